@@ -227,13 +227,14 @@ webhooks:
             schema: {$ref: "#/components/schemas/Call"}
       responses:
         "200":
-          description: Done, or refused without an effect.
+          description: Done, refused without an effect, or assigned to a database.
           content:
             application/json:
               schema:
                 oneOf:
                   - $ref: "#/components/schemas/Ok"
                   - $ref: "#/components/schemas/Refused"
+                  - $ref: "#/components/schemas/DatabaseChosen"
               example: {ok: {cents: 10}}
         "202":
           description: Accepted. The participant reports the result later.
@@ -290,7 +291,10 @@ webhooks:
           description: The committed rows of the primary.
           content:
             application/json:
-              schema: {$ref: "#/components/schemas/FencePage"}
+              schema:
+                oneOf:
+                  - $ref: "#/components/schemas/FencePage"
+                  - $ref: "#/components/schemas/Databases"
         "401":
           description: The signature is invalid.
         "500":
@@ -547,6 +551,7 @@ components:
         tried:
           type: boolean
           description: For a Cancel whose Try has answered OK. Without its row, refuse it.
+        database: {$ref: "#/components/schemas/Database"}
         fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         replay:
           type: object
@@ -578,6 +583,7 @@ components:
             properties:
               xid: {type: string}
               branch_id: {type: string}
+        database: {$ref: "#/components/schemas/Database"}
         fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         changed_since_us: {$ref: "#/components/schemas/Microseconds"}
         cursor: {type: string}
@@ -622,6 +628,25 @@ components:
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
         expired_until_us: {$ref: "#/components/schemas/Microseconds"}
+    Database:
+      type: string
+      pattern: "^[A-Za-z0-9_.-]{1,64}$"
+      description: The name of one of the participant's databases, if it has several.
+    DatabaseChosen:
+      type: object
+      description: Nothing has run. The coordinator repeats the call with this database.
+      additionalProperties: false
+      required: [database]
+      properties:
+        database: {$ref: "#/components/schemas/Database"}
+    Databases:
+      type: object
+      description: The answer to an Inspect that names none of several databases.
+      required: [databases]
+      properties:
+        databases:
+          type: array
+          items: {$ref: "#/components/schemas/Database"}
     ExpectedFence:
       type: string
       description: The id that the fence must have, or `?` if the coordinator knows none yet.

@@ -105,6 +105,7 @@ LIMIT_DESCRIPTIONS = {
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "
     "participants of one token",
     "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
+    "DATABASE_BYTES_MAX": "The name of one of a participant's databases",
     "INSPECTED_BRANCHES_MAX": "Branches that one `Inspect` names",
     "INSPECTED_ROWS_MAX": "Fence rows in one answer to `Inspect`",
     "INSPECT_CURSOR_BYTES_MAX": "The cursor in an answer to `Inspect`",

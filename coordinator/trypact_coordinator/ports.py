@@ -345,6 +345,7 @@ FENCE_ID = re.compile("[0-9a-f]{32}")
 class KnownFence(msgspec.Struct, frozen=True, gc=False):
     """The fence that all instances of a participant must have."""
 
+    # With its database; see `fence_of`.
     participant: str
     id: str
     # When it replaced another fence, which has the earlier operations; 0 if it is the first.
@@ -370,6 +371,8 @@ class CleanupProgress(msgspec.Struct, frozen=True, gc=False):
     # of the current run.
     orphaned: tuple[tuple[str, ...], int] = ((), 0)
     found: tuple[tuple[str, ...], int] = ((), 0)
+    # Whether the current run has left out a database that has failed.
+    is_incomplete: bool = False
 
     @property
     def key(self) -> str:
@@ -787,6 +790,7 @@ class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     cursor: str = ""
     cleanup: Cleanup | None = None
     # As in `Call`.
+    database: str = ""
     fence_id: str = ""
 
 
@@ -814,6 +818,8 @@ class FencePage(msgspec.Struct, frozen=True, gc=False):
     next_cursor: str = ""
     # For cleanup: the retention has ended for rows that last changed until then.
     expired_until: int = 0
+    # Replaces the other fields if the participant has several databases and the query names none.
+    databases: tuple[str, ...] | None = None
 
 
 class Transport(Protocol):

@@ -55,6 +55,8 @@ class Call(Generic[RequestT]):
     initiator: str = ""
     # Whether `trypact reconcile` repeats the call, because a restore has removed its effect.
     is_replay: bool = False
+    # The name of the call's database, if the participant has several.
+    database: str = ""
 
     def derived_id(self, name: str) -> str:
         """Return a UUID that is the same in each attempt and replay of this operation.
@@ -128,6 +130,8 @@ class IncomingCall(NamedTuple):
     first_result: bytes | None = None
     # The id that the fence must have; empty for no check.
     fence_id: str = ""
+    # The database that an earlier call of the branch has chosen.
+    database: str = ""
 
 
 class PendingType(Enum):

@@ -301,7 +301,8 @@ def accept_fence(
 
     If you can, copy the old fence instead. The new one lacks the rows of open branches, so their
     Confirms and Cancels become stuck, and an unacknowledged Try or message can run twice. Earlier
-    operations are never replayed into it.
+    operations are never replayed into it. For one of several databases, NAME is
+    PARTICIPANT/DATABASE.
     """
     request = admin_pb2.AcceptFenceRequest(
         participant=name, fence_id=fence_id, reason=reason, actor=user_name(), restored=restored

@@ -28,7 +28,7 @@ from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.core.reconciliation import is_half_done
-from trypact_coordinator.core.transaction import FenceStatus, Kind
+from trypact_coordinator.core.transaction import FenceStatus, Kind, fence_of
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.message_fields import (
     branch_state_name,
@@ -344,7 +344,7 @@ class _Run:
             yield {"xid": xid, "lost_branches": lost}
 
     def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> Iterator[tuple[str, Any]]:
-        """Yield the lost operations of these actions with their participants, oldest first."""
+        """Yield the lost operations of these actions with their fences, oldest first."""
         rows = [row for row in self.differences.values() if row["action"] in actions]
         replays = [(each, row) for row in rows for each in row["replays"]]
         for replay, row in sorted(replays, key=lambda pair: pair[0]["at_us"]):
@@ -354,7 +354,7 @@ class _Run:
                 "operation": f"OPERATION_{replay['operation'].upper()}",
                 "ignore_result": row["action"] in ignored,
             }
-            yield row["participant"], item
+            yield fence_of(row["participant"], row["database"]), item
 
 
 def _by_xid(rows: Any, *kinds: str) -> dict[str, list[dict[str, Any]]]:
@@ -377,6 +377,7 @@ def _view(difference: Any) -> dict[str, Any]:
         "branch_kind": kind_name(difference.branch_kind),
         "participant": difference.action.partition(".")[0],
         "action": difference.action,
+        "database": difference.database,
         "journal": branch_state_name(difference.state) if difference.state else None,
         "fence": fence_name(difference.fence),
         "replays": [
@@ -395,6 +396,7 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
     rows = sorted(run.differences.values(), key=lambda row: (row["kind"], row["xid"]))
     if output is not Format.TABLE:
         columns = [*map(_column, ("xid", "branch_id", "action", "kind", "journal", "fence"))]
+        columns += [_column("database")] if any(row["database"] for row in rows) else []
         print_rows(output, rows, columns, id_of=lambda row: row["xid"], empty="", view=dict)
     elif rows:
         _print_summary(rows, is_applied)
@@ -429,7 +431,8 @@ def _column(key: str) -> Column:
 def _print_summary(rows: Sequence[dict[str, Any]], is_applied: bool) -> None:
     groups: dict[tuple[str, ...], list[str]] = {}
     for row in rows:
-        key = (row["kind"], row["action"], row["journal"] or "MISSING", row["fence"])
+        action = " in ".join(filter(None, (row["action"], row["database"])))
+        key = (row["kind"], action, row["journal"] or "MISSING", row["fence"])
         groups.setdefault(key, []).append(row["xid"])
     header = ("KIND", "ACTION", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "--APPLY")
     lines = [(*key, str(len(ids)), ids[0], _REPAIRS[key[0]]) for key, ids in sorted(groups.items())]

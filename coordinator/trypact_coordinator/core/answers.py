@@ -10,6 +10,7 @@ from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY
 from trypact_coordinator.core.events import (
     Answered,
+    DatabaseChosen,
     Ok,
     Pending,
     Refused,
@@ -163,6 +164,19 @@ def _pending(
     _schedule_retry(draft, index, waiting, operation, wait_us=wait_us, failed=False)
 
 
+def _database_chosen(
+    draft: Draft, index: int, branch: Branch, operation: Operation, answer: DatabaseChosen
+) -> None:
+    """Repeat the attempt once the name is durable, so that no later call can choose again."""
+    if branch.database:
+        why = f"the participant has ignored the database {branch.database} in the call"
+        _unknown(draft, index, branch, operation, Unknown(why, Failure.INVALID_ANSWER))
+        return
+    attempt = branch.attempt - 1
+    draft.update_branch(index, database=answer.name, attempt=attempt, in_flight=False, due_at=0)
+    draft.write_forced()
+
+
 def _unknown(
     draft: Draft, index: int, branch: Branch, operation: Operation, answer: Unknown
 ) -> None:
@@ -195,6 +209,7 @@ _ANSWERS: dict[type[Any], Callable[[Draft, int, Branch, Operation, Any], None]] 
     Refused: _refused,
     Retry: _retry,
     Pending: _pending,
+    DatabaseChosen: _database_chosen,
     Unknown: _unknown,
 }
 

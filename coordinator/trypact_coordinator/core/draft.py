@@ -355,6 +355,7 @@ class Draft:
                 spec.initiator,
                 spec.name,
                 branch.tried and operation is Operation.CANCEL,
+                branch.database,
             )
         )
 

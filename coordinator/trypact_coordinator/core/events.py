@@ -1,4 +1,4 @@
-"""The events that `step` accepts, and the five answers of a participant.
+"""The events that `step` accepts, and the answers of a participant.
 
 The runtime converts every answer, timeout, request and operator command into one of these events.
 """
@@ -63,6 +63,12 @@ class Pending(msgspec.Struct, frozen=True, gc=False):
     """The operation was accepted. Its result follows as a report, or in reply to a later call."""
 
 
+class DatabaseChosen(msgspec.Struct, frozen=True, gc=False):
+    """The operation did not run. This and all later calls of the branch must name this database."""
+
+    name: str
+
+
 class Unknown(msgspec.Struct, frozen=True, gc=False):
     """An error, a timeout or an invalid reply. The operation may have run."""
 
@@ -84,7 +90,7 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
         return self.failure in _UNAVAILABLE
 
 
-Answer = Ok | Refused | Retry | Pending | Unknown
+Answer = Ok | Refused | Retry | Pending | DatabaseChosen | Unknown
 
 
 class Answered(msgspec.Struct, frozen=True, gc=False):

@@ -83,6 +83,7 @@ class Difference(msgspec.Struct, frozen=True, gc=False):
     fence: FenceStatus
     # For LOST_OPERATIONS, in order.
     replays: tuple[Replay, ...] = ()
+    database: str = ""
 
 
 def decision_shown(branch: Branch, fence: FenceStatus) -> Decision | None:
@@ -124,7 +125,7 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
         replays = tuple(Replay(each, _acknowledged_at(tx, branch, each)) for each in operations)
     else:
         return None
-    return Difference(kind, tx.xid, branch.spec, branch.state, fence, replays)
+    return Difference(kind, tx.xid, branch.spec, branch.state, fence, replays, branch.database)
 
 
 def _forces_decision(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:

@@ -53,6 +53,8 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     transaction_name: str = ""
     # For Cancel: whether the Try has answered OK, so that the fence must have its row.
     tried: bool = False
+    # As in `Branch`.
+    database: str = ""
     # The id that the fence must have; "" for no check. The runtime sets it.
     fence_id: str = ""
     # Whether the fence has lost this operation, and the result that its handler must return again.

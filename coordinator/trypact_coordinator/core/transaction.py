@@ -222,6 +222,11 @@ class BranchSpec(
         return self.kind in _DELIVERIES
 
 
+def fence_of(participant: str, database: str) -> str:
+    """Return the name of a fence: "shop", or "shop/acme" for one of several databases."""
+    return f"{participant}/{database}" if database else participant
+
+
 def participant_of(action: str) -> str:
     """Return the participant part of an action's name."""
     return action.partition(".")[0]
@@ -260,6 +265,8 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     retry_after_at: int = 0
     # The status of its fence row, if that was read because of a doubt or a contradiction.
     fence: FenceStatus | None = None
+    # The participant's choice among its databases; "" before that, and if it has only one.
+    database: str = ""
 
     @property
     def pending(self) -> bool:

@@ -57,6 +57,8 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     tried: bool
     retry_after_at: int
     fence: FenceStatus | None
+    # Written only if it is set, because release 0.1.0 rejects it.
+    database: str = ""
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -110,6 +112,7 @@ def encode_progress(tx: Transaction) -> bytes:
             b.retry_after_at,
             b.fence,
         )
+        + ((b.database,) if b.database else ())
         for b in tx.branches
     ]
     return _FORMAT + _encode(
@@ -167,6 +170,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
             b.tried,
             b.retry_after_at,
             b.fence,
+            b.database,
         )
         for spec, role, b in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True

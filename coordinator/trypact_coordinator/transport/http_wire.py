@@ -22,7 +22,7 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry,
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
-from trypact_coordinator.transport.wire import invalid_answer, other_fence
+from trypact_coordinator.transport.wire import database_chosen, invalid_answer, other_fence
 
 JSON = "application/json"
 # The largest result, and room for the rest of its answer.
@@ -91,6 +91,7 @@ class _Body(msgspec.Struct, gc=False):
     decision: str | None
     initiator: str
     tried: bool | msgspec.UnsetType
+    database: str | msgspec.UnsetType
     fence_id: str | msgspec.UnsetType
     replay: dict[str, str] | msgspec.UnsetType
     metadata: dict[str, str]
@@ -104,6 +105,7 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     failed: bool = False
     pending: bool = False
     error: str | None = None
+    database: str | None = None
     fence_id: str = ""
     retry: str | None = None
     after_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.RETRY_AFTER_MS_MAX)] | None = None
@@ -134,6 +136,7 @@ def body_of(call: Call) -> bytes:
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
             call.tried or msgspec.UNSET,
+            call.database or msgspec.UNSET,
             call.fence_id or msgspec.UNSET,
             _replay(call.first_result) if call.is_replay else msgspec.UNSET,
             dict(call.metadata),
@@ -249,6 +252,8 @@ def _convert(status: int, answer: _Answer) -> Answer:
             return Refused(shorten(reason, limits.REASON_BYTES_MAX), answer.failed)
         case 202, False, None, True, None:
             return Pending()
+        case 200, False, None, False, None if answer.database is not None:
+            return database_chosen(answer.database)
     return _no_answer(status, "expected 200 with ok, 200 or 409 with refused, or 202 with pending")
 
 

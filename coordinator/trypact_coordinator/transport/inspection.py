@@ -12,6 +12,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 from trypact.protocol import limits
 from trypact.protocol.signatures import signed_headers
+from trypact.protocol.text import is_database_name
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Retry, Unknown
@@ -51,7 +52,12 @@ class _JsonPage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     expired_until_us: int | None = None
 
 
+class _JsonDatabases(msgspec.Struct, gc=False):
+    databases: list[str] | None = None
+
+
 _decode_page = msgspec.json.Decoder(_JsonPage).decode
+_decode_databases = msgspec.json.Decoder(_JsonDatabases).decode
 
 
 def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
@@ -62,6 +68,7 @@ def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
         branches=[key(xid=xid, branch_id=branch_id) for xid, branch_id in query.branches],
         changed_since_us=max(query.changed_since, 0),
         cursor=query.cursor,
+        database=query.database,
         fence_id=query.fence_id,
     )
 
@@ -84,6 +91,7 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
             "changed_since_us": max(query.changed_since, 0),
             "cursor": query.cursor,
             "timeout_ms": timeout_ms,
+            **({"database": query.database} if query.database else {}),
             **({"fence_id": query.fence_id} if query.fence_id else {}),
             **({"cleanup": cleanup} if cleanup else {}),
             # A service without Inspect parses the body as a call, and then finds no handler.
@@ -106,6 +114,8 @@ def page_of_message(query: FenceQuery, data: bytes) -> FencePage | Unknown:
         return wire.undecodable(data, "InspectResponse")
     if response.HasField("error"):
         return wire.from_error(response.error)
+    if response.HasField("databases"):
+        return _databases(query, response.databases.names)
     if len(response.rows) > limits.INSPECTED_ROWS_MAX:
         return wire.invalid_answer(f"the page has more than {limits.INSPECTED_ROWS_MAX} rows")
     kinds = {kind.value: kind for kind in Kind}
@@ -118,6 +128,8 @@ def page_of_body(query: FenceQuery, body: bytes) -> FencePage | Unknown:
         why = f"the body has more than {limits.INSPECT_ANSWER_BYTES_MAX} bytes"
         return wire.invalid_answer(why)
     try:
+        if (names := _decode_databases(body).databases) is not None:
+            return _databases(query, names)
         return _page(query, _decode_page(body.decode()), _KINDS, _STATUSES)
     except (ValueError, RecursionError):
         return wire.invalid_answer("HTTP 200: the body is not a page of fence rows")
@@ -135,6 +147,14 @@ def page_of_response(
     if isinstance(answer, Unknown):
         return answer
     return wire.invalid_answer("the answer is not a page of fence rows")
+
+
+def _databases(query: FenceQuery, names: Sequence[str]) -> FencePage | Unknown:
+    if query.database:
+        return wire.invalid_answer("the participant has ignored the database in the request")
+    if not all(map(is_database_name, names)):
+        return wire.invalid_answer(wire.BAD_DATABASE)
+    return FencePage((), 0, databases=tuple(sorted(set(names))))
 
 
 def _page(

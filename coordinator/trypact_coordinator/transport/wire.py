@@ -7,10 +7,18 @@ from trypact.protocol import limits
 from trypact.protocol.channels import ConnectionFailed
 from trypact.protocol.connection_faults import Fault
 from trypact.protocol.metadata import CALL_KEY, Metadata
-from trypact.protocol.text import shorten
+from trypact.protocol.text import DATABASE_NAMES, is_database_name, shorten
 from trypact.v1 import participant_pb2, transaction_pb2
 
-from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.events import (
+    Answer,
+    DatabaseChosen,
+    Ok,
+    Pending,
+    Refused,
+    Retry,
+    Unknown,
+)
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, Operation
 from trypact_coordinator.ports import FENCE_ID, Endpoint
@@ -19,6 +27,7 @@ from trypact_coordinator.transport.resolver import NoTarget
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
 
 CLOSED = Unknown("CANCELLED: the coordinator is shutting down")
+BAD_DATABASE = f"a database has an invalid name; allowed: {DATABASE_NAMES}"
 # The failures that gRPC statuses stand for. Any other status is an error of the participant.
 _STATUS_FAILURES = {
     grpc.StatusCode.UNAVAILABLE: Failure.UNREACHABLE,
@@ -63,6 +72,8 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.initiator = call.initiator
     if call.tried:
         body.tried = True
+    if call.database:
+        body.database = call.database
     if call.fence_id:
         body.fence_id = call.fence_id
     if call.is_replay:
@@ -106,6 +117,8 @@ def decode(answer: transaction_pb2.Answer) -> Answer:
         return Retry(max(answer.retry.after_ms, 0), reason, overload)
     if kind == "pending":
         return Pending()
+    if kind == "database":
+        return database_chosen(answer.database)
     if kind == "error":
         return from_error(answer.error)
     return invalid_answer("the answer has none of ok, refused, retry, pending, error")
@@ -117,6 +130,11 @@ def from_error(error: transaction_pb2.Answer.Error) -> Unknown:
         return other_fence(error.fence_id)
     failure = _FAILURES.get(error.failure, Failure.PARTICIPANT_ERROR)
     return _unknown(failure.name, error.message, failure)
+
+
+def database_chosen(name: str) -> DatabaseChosen | Unknown:
+    """Return the answer that names the database of a branch."""
+    return DatabaseChosen(name) if is_database_name(name) else invalid_answer(BAD_DATABASE)
 
 
 def other_fence(fence_id: str) -> Unknown:

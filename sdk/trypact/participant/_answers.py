@@ -8,8 +8,8 @@ from trypact._database.outage_log import OutageLog
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused, decode_result
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.participant._coordinator_clock import CoordinatorClock
+from trypact.participant._databases import DatabaseChosen, OtherFence
 from trypact.participant._executor import Overloaded
-from trypact.participant._fence_identity import OtherFence
 from trypact.participant._handlers import HandlerNotFound, Rehearsed
 from trypact.participant._transient import is_transient
 from trypact.protocol.text import shorten
@@ -56,6 +56,8 @@ def to_wire(
             return transaction_pb2.Answer(refused=refused)
         case RetryLater():
             return _retry(result)
+        case DatabaseChosen():
+            return transaction_pb2.Answer(database=result.name)
         case OtherFence():
             return other_fence_answer(result)
         case BaseException():

@@ -12,6 +12,9 @@ arrived since the previous batch of that queue started. So a queue runs one batc
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
 With a `batch_delay`, the next batch also collects calls for as long as the previous one took
 (docs/decisions/0021-accumulate-calls-under-load.md).
+
+Several databases share the workers, and each has queues of its own. The calls to a database that
+has stalled no longer count as workers of the others, so that it does not stop them.
 """
 
 import asyncio
@@ -19,7 +22,7 @@ import logging
 import math
 import threading
 from asyncio import AbstractEventLoop, TimerHandle
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
@@ -31,6 +34,7 @@ from trypact.errors import RetryLater
 from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
 from trypact.participant._accumulation import Accumulation
+from trypact.participant._databases import DatabaseChosen, Databases
 
 logger = logging.getLogger("trypact.participant")
 
@@ -42,6 +46,10 @@ COLLECT_INTERVAL_S = 0.005
 
 # Timeouts of queued and running calls are checked at this interval.
 TIMEOUT_CHECK_INTERVAL_S = 0.5
+# A database has stalled if it has running calls, and none has succeeded for this long.
+STALL_S = 0.5
+# Calls beyond this multiple of the workers wait for a thread, even if their databases have stalled.
+THREADS_FACTOR = 64
 
 
 class Overloaded(RetryLater):
@@ -72,6 +80,7 @@ class CallHandler(Protocol):
     batch_size: int
     # Maximum number of seconds for which a batch collects calls.
     batch_delay: float
+    databases: Databases
 
     def batch_key(self, call: IncomingCall, /) -> Hashable | None:
         """Return a value that is equal for calls that may share a local transaction; else None."""
@@ -105,10 +114,20 @@ class _QueuedCall(NamedTuple):
     start_before: float
 
 
-class _Queue:
-    """The waiting calls with one batch key, or those without a key."""
+class _Database:
+    """The local transactions that run in one database."""
 
-    def __init__(self, accumulation: Accumulation) -> None:
+    def __init__(self) -> None:
+        self.running = 0
+        # The last success, or else the start of the first running call.
+        self.progressed_at = 0.0
+
+
+class _Queue:
+    """The waiting calls of one database with one batch key, or those without a key."""
+
+    def __init__(self, database: _Database, accumulation: Accumulation) -> None:
+        self.database = database
         self.calls: deque[_QueuedCall] = deque()
         self.accumulation = accumulation
         # The running batch that the next one waits for.
@@ -146,11 +165,13 @@ class HandlerExecutor:
         self._handler = handler
         self._loop = loop
         self._name = name
-        self._threads = threads or ThreadPoolExecutor(handler.workers, f"{name}-handler")
+        size = handler.workers * (THREADS_FACTOR if handler.databases.are_named else 1)
+        self._threads = threads or ThreadPoolExecutor(size, f"{name}-handler")
         self._tasks: set[asyncio.Task[None]] = set()
-        # By batch key. The queues take turns, in this order, so that none starves another.
-        self._queues: dict[Hashable | None, _Queue] = {}
-        self._individual = self._queue_for(None).calls
+        self._databases: defaultdict[str, _Database] = defaultdict(_Database)
+        self._stalled: set[_Database] = set()
+        # By database and batch key. They take turns, in this order, so that none starves another.
+        self._queues: dict[tuple[str, Hashable | None], _Queue] = {}
         # Worker threads take their next individual call themselves, so removals need this lock.
         self._removal = threading.Lock()
         # The results of worker threads, and whether the event loop is about to collect them.
@@ -205,7 +226,7 @@ class HandlerExecutor:
             self._branches[key].append(queued)
         else:
             self._branches[key] = deque()
-            self._queue_for(self._handler.batch_key(queued.call)).calls.append(queued)
+            self._queue_for(queued, self._handler.batch_key(queued.call)).calls.append(queued)
 
     def _end(self, queued: _QueuedCall, result: Answer | BaseException) -> list[_QueuedCall]:
         """Return the calls that the result of a call answers: it and its repetitions."""
@@ -223,9 +244,11 @@ class HandlerExecutor:
             self._add(other)
         _notify(queued, Overloaded())
 
-    def _queue_for(self, key: Hashable | None) -> _Queue:
+    def _queue_for(self, queued: _QueuedCall, batch_key: Hashable | None) -> _Queue:
+        key = (queued.call.database, batch_key)
         if key not in self._queues:
-            self._queues[key] = _Queue(Accumulation(self._start, self._handler.batch_delay))
+            accumulation = Accumulation(self._start, self._handler.batch_delay)
+            self._queues[key] = _Queue(self._databases[queued.call.database], accumulation)
         return self._queues[key]
 
     def _schedule_start(self) -> None:
@@ -237,21 +260,27 @@ class HandlerExecutor:
     def _start(self) -> None:
         """Start queued calls while there are free workers."""
         self._start_scheduled = False
-        while not self._closed and self._running < self._handler.workers:
+        while not self._closed and self._busy_workers() < self._handler.workers:
             for key, queue in self._queues.items():
-                if self._is_ready(queue):
+                if self._is_ready(queue) and queue.database.running < self._handler.workers:
                     self._queues[key] = self._queues.pop(key)
                     break
             else:
                 return
-            queued = self._take(queue, 1 if key is None else self._handler.batch_size)
+            queued = self._take(queue, 1 if key[1] is None else self._handler.batch_size)
             if not queued:
                 continue
             self._running += 1
-            if key is None:
-                self._start_one(queued[0])
+            queue.database.running += 1
+            if queue.database.running == 1:
+                queue.database.progressed_at = self._loop.time()
+            if key[1] is None:
+                self._start_one(queue, queued[0])
             else:
                 self._start_batch(_Batch(queue, queued, self._loop.time()))
+
+    def _busy_workers(self) -> int:
+        return self._running - sum(database.running for database in self._stalled)
 
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:
@@ -268,11 +297,11 @@ class HandlerExecutor:
                 self._drop(queued)
         return [queued for queued in first if queued.start_before > now]
 
-    def _start_one(self, queued: _QueuedCall) -> None:
+    def _start_one(self, queue: _Queue, queued: _QueuedCall) -> None:
         if self._handler.is_async:
-            self._start_task(self._run_one_async(queued))
+            self._start_task(self._run_one_async(queue, queued))
         else:
-            self._threads.submit(self._run_individually, queued)
+            self._threads.submit(self._run_individually, queue, queued)
 
     def _start_batch(self, batch: _Batch) -> None:
         batch.queue.accumulation.cancel()
@@ -295,8 +324,8 @@ class HandlerExecutor:
 
     # ------------------------------------------------------------ on a worker thread
 
-    def _run_individually(self, queued: _QueuedCall | None) -> None:
-        """Run a call, and further ones until there are none, or a batch waits for a worker."""
+    def _run_individually(self, queue: _Queue, queued: _QueuedCall | None) -> None:
+        """Run a call, and further ones of its queue until another queue waits for a worker."""
         while queued is not None:
             result: Answer | BaseException
             try:
@@ -305,15 +334,14 @@ class HandlerExecutor:
             except BaseException as error:  # without a result the coordinator would wait
                 result = error
             self._finished.append((queued, result))
-            queued = self._next_individual()
+            queued = self._next_individual(queue.calls)
             if queued is not None and not self._collects:
                 self._collects = True
                 loop = self._loop
-                loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, 0)
-        self._loop.call_soon_threadsafe(self._collect, 1)
+                loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, None)
+        self._loop.call_soon_threadsafe(self._collect, queue)
 
-    def _next_individual(self) -> _QueuedCall | None:
-        calls = self._individual
+    def _next_individual(self, calls: deque[_QueuedCall]) -> _QueuedCall | None:
         with self._removal:
             if self._closed or not calls or calls[0].start_before <= self._loop.time():
                 return None
@@ -333,20 +361,20 @@ class HandlerExecutor:
 
     # ------------------------------------------------------------ on the event loop
 
-    def _collect(self, free_workers: int) -> None:
-        if not free_workers:
+    def _collect(self, ended: _Queue | None) -> None:
+        if ended is None:
             self._collects = False
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
-        self._on_results(finished, free_workers)
+        self._on_results(finished, ended)
 
-    async def _run_one_async(self, queued: _QueuedCall) -> None:
+    async def _run_one_async(self, queue: _Queue, queued: _QueuedCall) -> None:
         result: Answer | BaseException
         try:
             with self._context():
                 result = await self._handler.answer_async(queued.call)
         except BaseException as error:  # without a result the coordinator would wait
             result = error
-        self._on_results([(queued, result)])
+        self._on_results([(queued, result)], queue)
 
     async def _run_batch_async(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
@@ -373,21 +401,31 @@ class HandlerExecutor:
             # With concurrent transactions, more calls arrive soon.
             if accumulates and len({one.call.fenced.xid for one in queued}) > 1:
                 queue.accumulation.begin(self._loop, self._loop.time() - started_at)
-        self._on_results(zip(queued, results, strict=True))
+        self._on_results(zip(queued, results, strict=True), queue)
 
     def _on_results(
         self,
         results: Iterable[tuple[_QueuedCall, CallResult | BaseException]],
-        free_workers: int = 1,
+        ended: _Queue | None,
     ) -> None:
-        """Start the next calls, and answer these calls and the repeated ones that joined them."""
-        self._running -= free_workers
+        """Start the next calls, and answer these calls and the repeated ones that joined them.
+
+        `ended` is the queue whose worker has become free, if one has.
+        """
+        if ended is not None:
+            self._running -= 1
+            ended.database.running -= 1
+        now = self._loop.time()
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
         for queued, result in results:
             if result is RUN_INDIVIDUALLY:
-                self._individual.append(queued)
-            else:
-                answers += [(answered, result) for answered in self._end(queued, result)]
+                self._queue_for(queued, None).calls.append(queued)
+                continue
+            if not isinstance(result, BaseException) or isinstance(result, DatabaseChosen):
+                database = self._databases[queued.call.database]
+                database.progressed_at = now
+                self._stalled.discard(database)
+            answers += [(answered, result) for answered in self._end(queued, result)]
         # The next calls run while the answers are sent.
         self._start()
         for queued, answer in answers:
@@ -407,6 +445,8 @@ class HandlerExecutor:
         self._timeout_check = None
         self._handler.report_overdue_handlers()
         now = self._loop.time()
+        running = (each for each in self._databases.values() if each.running)
+        self._stalled.update(each for each in running if now - each.progressed_at >= STALL_S)
         for waiting in self._branches.values():
             for queued in _remove_late(waiting, now):
                 _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
@@ -430,9 +470,9 @@ def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
     return late
 
 
-def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool]:
+def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str]:
     call = queued.call.fenced
-    return call.action, call.kind, call.operation, queued.call.rehearsal
+    return call.action, call.kind, call.operation, queued.call.rehearsal, queued.call.database
 
 
 def _notify(queued: _QueuedCall, result: Answer | BaseException) -> None:

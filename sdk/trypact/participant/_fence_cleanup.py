@@ -7,8 +7,9 @@ first interval, so that instances that start together do not all query the same 
 import asyncio
 import contextlib
 import logging
+import math
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from inspect import iscoroutinefunction
 
@@ -19,6 +20,7 @@ from trypact.errors import CoordinatorUnavailable, FenceUnavailable
 from trypact.fence.cleanup import CleanupResult, FenceCleaner
 from trypact.fence.protocols import CleanableFence
 from trypact.participant._coordinator_clock import CoordinatorClock
+from trypact.protocol.limits import ORPHANED_XIDS_MAX
 from trypact.protocol.text import shorten
 
 logger = logging.getLogger("trypact.participant")
@@ -42,7 +44,7 @@ class FenceCleanupTask:
 
     Args:
         name: the participant's name.
-        fence: the fence to clean up.
+        fences: the fences to clean up, by the name of their database.
         coordinator: the address of the coordinator that runs the fence's transactions, or several,
             as for `Client`.
         older_than: see `FenceCleaner`.
@@ -57,7 +59,7 @@ class FenceCleanupTask:
     def __init__(
         self,
         name: str,
-        fence: CleanableFence,
+        fences: Mapping[str, CleanableFence],
         coordinator: str,
         older_than: float,
         report: Callable[[float, CleanupResult | None], None],
@@ -66,7 +68,7 @@ class FenceCleanupTask:
         installation: Callable[[], str] = str,
     ) -> None:
         self._name = name
-        self._fence = fence
+        self._fences = fences
         self._coordinator = coordinator
         self._older_than = older_than
         self._report = report
@@ -94,63 +96,71 @@ class FenceCleanupTask:
         pause_s = interval_s * random.random()  # noqa: S311
         while True:
             await self._sleep(pause_s)
-            duration_s = 0.0
-            try:
-                duration_s = await self._clean_up()
-            except Exception:
-                logger.exception("%s: fence cleanup failed", self._name)
-                self._report_failure()
+            duration_s = await self._clean_up(interval_s)
             idle_s = min(IDLE_FACTOR * duration_s, PAUSE_INTERVALS_MAX * interval_s)
             pause_s = max(interval_s * random.uniform(0.5, 1.5), idle_s)  # noqa: S311
 
-    async def _clean_up(self) -> float:
-        """Repeat a run until no outage interrupts it; return the seconds of the last attempt."""
+    async def _clean_up(self, interval_s: float) -> float:
+        """Clean each fence; return the seconds of the attempts that have succeeded.
+
+        After an outage, a fence is repeated until the next run of the others is due.
+        """
         loop = asyncio.get_running_loop()
-        async with self._cleaner() as run:
-            while True:
-                started_at = loop.time()
+        fences, first_at, duration_s = dict(self._fences), math.inf, 0.0
+        expected, results = len(fences), list[CleanupResult]()
+        while fences and loop.time() < first_at + interval_s:
+            for database, fence in list(fences.items()):
+                name, started_at = f"{self._name}/{database}".rstrip("/"), loop.time()
                 try:
-                    result = await run()
+                    async with self._cleaner(fence) as run:
+                        results.append(await run())
                 except (FenceUnavailable, CoordinatorUnavailable) as error:
-                    self._outage_log.warn(f"{self._name}: fence cleanup failed", str(error))
-                    self._report_failure()
-                    await self._sleep(OUTAGE_DELAY_S)
+                    self._outage_log.warn(f"{name}: fence cleanup failed", str(error))
                     continue
-                self._log(result)
+                except Exception:
+                    logger.exception("%s: fence cleanup failed", name)
+                else:
+                    self._log(name, results[-1])
+                    first_at = min(first_at, started_at)
+                    duration_s += loop.time() - started_at
+                del fences[database]
+            if len(results) == expected:
                 self._has_completed = True
-                self._report(started_at, result)
-                return loop.time() - started_at
+                self._report(first_at, _total(results))
+            elif not self._has_completed:
+                self._report(loop.time() - UNKNOWN_LAG_S, None)
+            if fences:
+                await self._sleep(OUTAGE_DELAY_S)
+        return duration_s
 
     @contextlib.asynccontextmanager
-    async def _cleaner(self) -> AsyncIterator[Callable[[], Awaitable[CleanupResult]]]:
+    async def _cleaner(
+        self, fence: CleanableFence
+    ) -> AsyncIterator[Callable[[], Awaitable[CleanupResult]]]:
         """Open a client that suits the fence, and provide a function for one run."""
         older_than = self._older_than + max(0.0, -self._clock.ahead_us / 1e6)
-        if iscoroutinefunction(self._fence.run):
+        if iscoroutinefunction(fence.run):
             from trypact.fence.asynchronous import AsyncFenceCleaner
 
             async with Client(self._coordinator, installation=self._installation()) as client:
                 yield AsyncFenceCleaner(
-                    client, self._fence, older_than=older_than, participant=self._name
+                    client, fence, older_than=older_than, participant=self._name
                 ).run
         else:
             with SyncClient(self._coordinator, installation=self._installation()) as sync_client:
                 cleaner = FenceCleaner(
-                    sync_client, self._fence, older_than=older_than, participant=self._name
+                    sync_client, fence, older_than=older_than, participant=self._name
                 )
                 yield partial(_run_in_thread, cleaner, sync_client)
 
-    def _report_failure(self) -> None:
-        if not self._has_completed:
-            self._report(asyncio.get_running_loop().time() - UNKNOWN_LAG_S, None)
-
-    def _log(self, result: CleanupResult) -> None:
+    def _log(self, name: str, result: CleanupResult) -> None:
         if result.removed:
-            logger.info("%s: fence cleanup removed %d rows", self._name, result.removed)
+            logger.info("%s: fence cleanup removed %d rows", name, result.removed)
         if result.unknown:
             logger.warning(
                 "%s: fence cleanup kept the rows of %d transactions that are unknown to the "
                 "coordinator at %s",
-                self._name,
+                name,
                 result.unknown,
                 self._coordinator,
             )
@@ -158,10 +168,17 @@ class FenceCleanupTask:
             logger.error(
                 "%s: the reservations of %d transactions will get no Confirm or Cancel; they are "
                 "settled, or unknown to the coordinator: %s",
-                self._name,
+                name,
                 len(result.orphaned) + result.more_orphaned,
                 shorten(", ".join(result.orphaned)),
             )
+
+
+def _total(results: list[CleanupResult]) -> CleanupResult:
+    removed, kept, unknown, orphaned, more = zip(*results, strict=True)
+    xids = tuple(xid for each in orphaned for xid in each)
+    listed, omitted = xids[:ORPHANED_XIDS_MAX], len(xids[ORPHANED_XIDS_MAX:])
+    return CleanupResult(sum(removed), sum(kept), sum(unknown), listed, sum(more) + omitted)
 
 
 async def _run_in_thread(cleaner: FenceCleaner, client: SyncClient) -> CleanupResult:

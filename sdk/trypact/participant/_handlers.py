@@ -362,6 +362,12 @@ class BoundHandler:
             return refusal
 
     def _decode(self, incoming: IncomingCall, try_result: bytes, connection: Any) -> Call[Any]:
+        decoded = self.argument(incoming, try_result)
+        if self._checks is not None:
+            self._checks.check(decoded, connection)
+        return decoded
+
+    def argument(self, incoming: IncomingCall, try_result: bytes = b"") -> Call[Any]:
         """Return the handler's argument. Raises Refuse for an invalid payload."""
         call = incoming.fenced
         read = partial(decode, incoming.payload, self._request, strict=self._strict)
@@ -370,7 +376,7 @@ class BoundHandler:
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
-        decoded = Call(
+        return Call(
             xid=call.xid,
             branch_id=call.branch_id,
             action=call.action,
@@ -384,10 +390,8 @@ class BoundHandler:
             initiator=incoming.initiator,
             is_replay=call.is_replay,
             encoded_try_result=try_result and decode_result(try_result).result,
+            database=incoming.database,
         )
-        if self._checks is not None:
-            self._checks.check(decoded, connection)
-        return decoded
 
     def _encode_item(
         self, call: Call[Any], result: Any, incoming: IncomingCall, connection: Any

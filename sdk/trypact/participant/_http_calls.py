@@ -135,6 +135,7 @@ def _inspection(members: Mapping[str, str]) -> Inspection:
         participant=_field(members, "participant", str),
         changed_since_us=_field(members, "changed_since_us", int, 0),
         cursor=_field(members, "cursor", str, ""),
+        database=_field(members, "database", str, ""),
         fence_id=_field(members, "fence_id", str, ""),
     )
     for key in _field(members, "branches", list, []):
@@ -175,6 +176,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         metadata=field("metadata", dict, {}),
         initiator=field("initiator", str, ""),
         needs_json=True,
+        database=field("database", str, ""),
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
         first_result=None if first_result is None else str(first_result).encode(),
@@ -200,6 +202,8 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
         case "refused":
             failed = {"failed": True} if answer.refused.failed else {}
             return _response(200, {"refused": answer.refused.reason, **failed})
+        case "database":
+            return _response(200, {"database": answer.database})
         case "pending":
             return _response(202, {"pending": True})
         case "retry":
@@ -220,6 +224,8 @@ def response_of_inspection(answer: InspectResponse, **added: int) -> Response:
     """Return the response for the answer to Inspect."""
     if answer.HasField("error"):
         return response_of(transaction_pb2.Answer(error=answer.error))
+    if answer.HasField("databases"):
+        return _response(200, {"databases": list(answer.databases.names)})
     rows = [
         {
             "xid": row.xid,

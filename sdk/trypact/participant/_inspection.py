@@ -1,14 +1,16 @@
 """Answers Inspect from a participant's fence, for gRPC and for HTTP.
 
 Queries do not wait in the queues of calls, because the coordinator needs them most when handlers
-are busy. They run one at a time, so that they take at most one connection from the handlers.
+are busy. They run one at a time in each database, so that they take at most one of its connections.
 """
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol
 
 from trypact._database.outage_log import OutageLog
@@ -17,7 +19,7 @@ from trypact.errors import FenceUnavailable
 from trypact.fence.protocols import InspectableFence
 from trypact.fence.rules import InspectedPage, InspectQuery
 from trypact.participant._answers import error_answer, other_fence_answer
-from trypact.participant._fence_identity import FenceIdentity, OtherFence
+from trypact.participant._databases import Databases, OtherFence
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
@@ -34,7 +36,8 @@ class Inspected(Protocol):
     # Of any type; only an `InspectableFence` is read.
     fence: Any
     is_async: bool
-    fence_identity: FenceIdentity
+    workers: int
+    databases: Databases
 
 
 class FenceInspector:
@@ -42,17 +45,19 @@ class FenceInspector:
 
     Args:
         participant: the participant.
-        thread: runs the queries of a fence that blocks; by default, a thread of its own.
+        thread: runs the queries of a fence that blocks; by default, threads of its own.
     """
 
     def __init__(self, participant: Inspected, thread: Executor | None = None) -> None:
         self._participant = participant
-        self._thread = thread or ThreadPoolExecutor(1, f"{participant.name}-inspect")
-        self._turn = asyncio.Lock()
+        self._thread = thread or ThreadPoolExecutor(
+            participant.workers, f"{participant.name}-inspect"
+        )
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._outage_log = OutageLog(logger)
 
     async def answer(
-        self, request: InspectRequest, run: Callable[[InspectQuery], Any] | None = None
+        self, request: InspectRequest, run: Callable[[Any, InspectQuery], Any] | None = None
     ) -> InspectResponse:
         """Return the rows of a request, or its error. `run` replaces the fence's `inspect`."""
         name, fence = self._participant.name, self._participant.fence
@@ -65,11 +70,15 @@ class FenceInspector:
         if run is None and not isinstance(fence, InspectableFence):
             why = f"{type(fence).__name__} has no method `inspect`"
             return _error(why, transaction_pb2.FAILURE_NO_HANDLER)
+        databases = self._participant.databases
+        if databases.are_named and not request.database:
+            return InspectResponse(databases=InspectResponse.Databases(names=[*databases.fences]))
         keys = [(key.xid, key.branch_id) for key in request.branches]
         try:
-            await self._identify(request.fence_id)
+            fence = await self._identified(request.database, request.fence_id)
             query = InspectQuery(name, keys, request.changed_since_us, request.cursor)
-            return _response(await self._read(run or fence.inspect, query))
+            read = partial(run, fence) if run else fence.inspect
+            return _response(await self._read(request.database, read, query))
         except OtherFence as error:
             return InspectResponse(error=other_fence_answer(error).error)
         except FenceUnavailable as error:
@@ -82,25 +91,41 @@ class FenceInspector:
     async def create_identity(self) -> None:
         """Give a new fence its id, so that a backup from before the first call has it too."""
         # A participant starts even if its database is down. The first call then creates the id.
-        with suppress(Exception):
+        with suppress(TimeoutError):
             async with asyncio.timeout(_IDENTITY_TIMEOUT_S):
-                await self._identify("?")
+                for database in list(self._participant.databases.fences):
+                    with suppress(Exception):
+                        await self._identified(database, "?")
 
-    async def _identify(self, expected: str) -> None:
-        identity, fence = self._participant.fence_identity, self._participant.fence
-        if identity.must_read(fence, expected, afresh=True):
-            identity.require(await self._read(fence.identity), expected)
+    async def _identified(self, database: str, expected: str) -> Any:
+        """Return the fence of a database. Raises OtherFence."""
+        databases = self._participant.databases
+        fence = databases.fence(database)
+        if databases.must_identify(database, fence, expected, afresh=True):
+            found = await self._read(database, fence.identity)
+            databases.require_id(database, fence, found, expected)
+        return fence
 
     async def close(self) -> None:
         """Wait for the running query of a fence that blocks."""
         await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
 
-    async def _read(self, run: Callable[..., Any], *arguments: Any) -> Any:
-        async with self._turn:
-            if self._participant.is_async:
+    async def _read(self, database: str, run: Callable[..., Any], *arguments: Any) -> Any:
+        turn = self._turns[database]
+        if self._participant.is_async:
+            async with turn:
                 return await run(*arguments)
-            loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, run, *arguments)
+        # A thread outlasts a cancelled request, so a database that hangs would otherwise take all.
+        await turn.acquire()
+        running = asyncio.get_running_loop().run_in_executor(self._thread, run, *arguments)
+        running.add_done_callback(partial(_end_turn, turn))
+        return await asyncio.shield(running)
+
+
+def _end_turn(turn: asyncio.Lock, query: asyncio.Future[Any]) -> None:
+    turn.release()
+    if not query.cancelled():
+        query.exception()  # asyncio would log the error of a query whose request has ended
 
 
 def _response(page: InspectedPage) -> InspectResponse:

@@ -30,6 +30,7 @@ from trypact.clock import now_us
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
 from trypact.fence.cleanup import answer_cleanup
 from trypact.fence.protocols import CleanableFence
+from trypact.fence.rules import InspectQuery
 from trypact.participant._answers import to_wire
 from trypact.participant._call_stream import CALLS_MAX
 from trypact.participant._coordinator_clock import CoordinatorClock
@@ -170,11 +171,15 @@ class MountedParticipant:
         rows, removable = self.participant.fence.local, inspection.removable or []
         until_us = int(max(0, rows.now() - retention * 1e6))
         before_us = min(until_us, inspection.before_us) if removable else until_us
-        run: Callable[..., Any] = partial(answer_cleanup, rows, removable, before_us)
-        if self.participant.is_async:
+
+        def run(fence: Any, query: InspectQuery) -> Any:
+            clean = partial(answer_cleanup, fence.local, removable, before_us, query)
+            if not self.participant.is_async:
+                return clean()
             from sqlalchemy.util import greenlet_spawn
 
-            run = partial(greenlet_spawn, run)
+            return greenlet_spawn(clean)
+
         answer = await inspector.answer(inspection.request, run)
         return response_of_inspection(answer, expired_until_us=until_us)
 
@@ -182,7 +187,7 @@ class MountedParticipant:
         if loop not in self._executors:
             name = self.participant.name
             executor = HandlerExecutor(self.participant, name, loop, context=self._context)
-            thread = _ThreadWithContext(f"{name}-inspect", self._context)
+            thread = _ThreadsWithContext(self.participant.workers, f"{name}-inspect", self._context)
             self._inspectors[loop] = FenceInspector(self.participant, thread)
             self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 
@@ -376,11 +381,11 @@ def _is_not_about_an_answer(record: logging.LogRecord) -> bool:
 # ---------------------------------------------------------------- threads
 
 
-class _ThreadWithContext(ThreadPoolExecutor):
+class _ThreadsWithContext(ThreadPoolExecutor):
     """Runs each function in a new context, in which the fence finds the application's session."""
 
-    def __init__(self, name: str, context: ContextFactory) -> None:
-        super().__init__(1, name)
+    def __init__(self, workers: int, name: str, context: ContextFactory) -> None:
+        super().__init__(workers, name)
         self._context = context
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

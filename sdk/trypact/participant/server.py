@@ -226,7 +226,7 @@ class ParticipantServer:
             return None
         cleanup = FenceCleanupTask(
             self._participant.name,
-            fence,
+            self._participant.databases.fences,
             coordinator,
             older_than,
             registration.report_cleanup,
@@ -491,5 +491,6 @@ def _from_wire(
         initiator=call.initiator,
         rehearsal=call.rehearsal,
         fence_id=call.fence_id,
+        database=call.database,
         first_result=call.replay.result if call.replay.HasField("result") else None,
     )

@@ -1,6 +1,11 @@
-"""Text that is cut to a size."""
+"""Checks and shortens text for the fields of the protocol."""
 
-from trypact.protocol.limits import REASON_BYTES_MAX
+import re
+
+from trypact.protocol.limits import DATABASE_BYTES_MAX, REASON_BYTES_MAX
+
+DATABASE_NAMES = f"1 to {DATABASE_BYTES_MAX} ASCII letters, digits, '_', '.' and '-'"
+is_database_name = re.compile(rf"[A-Za-z0-9_.-]{{1,{DATABASE_BYTES_MAX}}}").fullmatch
 
 
 def shorten(text: str, bytes_max: int = REASON_BYTES_MAX) -> str:

@@ -45,6 +45,13 @@ def _payload(text: str) -> str:
     return text
 
 
+def _pair(text: str) -> tuple[str, str]:
+    key, has_value, value = text.partition("=")
+    if not (key and has_value):
+        raise click.BadParameter(f"{text} is not KEY=VALUE")
+    return key, value
+
+
 @click.command()
 @click.argument("address", metavar="HOST:PORT|URL")
 @click.argument("action")
@@ -63,6 +70,13 @@ def _payload(text: str) -> str:
 )
 @click.option(
     "--refused-payload", type=_payload, metavar="TEXT", help="A payload that the action refuses."
+)
+@click.option(
+    "--metadata",
+    type=_pair,
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Metadata of each call. Can be repeated.",
 )
 @click.option(
     "--probe",
@@ -88,6 +102,7 @@ def conformance(
     kind: str,
     payload: str,
     refused_payload: str | None,
+    metadata: tuple[tuple[str, str], ...],
     probe: str | None,
     restart: str | None,
     request_timeout: int,
@@ -108,6 +123,7 @@ def conformance(
         probe=None if probe is None else _probe_command(probe),
         restart=None if restart is None else _restart_command(restart),
         request_timeout=request_timeout / 1_000,
+        metadata=dict(metadata),
         # Starts at the current time, so that repeated runs use different numbers.
         numbers=itertools.count(clock.now_us() // 1_000_000),
     )

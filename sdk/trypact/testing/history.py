@@ -8,7 +8,15 @@ from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
-from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.events import (
+    Answer,
+    DatabaseChosen,
+    Ok,
+    Pending,
+    Refused,
+    Retry,
+    Unknown,
+)
 from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Operation, Transaction
@@ -118,5 +126,7 @@ def describe_answer(answer: Answer) -> str:
             return f"RETRY in {after_ms} ms"
         case Pending():
             return "PENDING"
+        case DatabaseChosen(name):
+            return f"the database {name}"
         case Unknown(error):
             return f"an error: {error}"

@@ -58,7 +58,9 @@ class SimulatedEndpoint:
 
     async def __call__(self, call: Call) -> Answer:
         """Deliver a call of the coordinator, with the next fault of its script."""
-        fault = self._scripts.next(call)
+        # A fault is meant for the call that runs, and not for the choice of its database.
+        only_chooses = self._participant.participant.databases.are_named and not call.database
+        fault = None if only_chooses else self._scripts.next(call)
         if fault is None:
             return await self.deliver(call)
         self._history.record_fault(self._bridge.loop.now_us, call, fault.name)

@@ -608,6 +608,7 @@ class BranchDetail(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
     action: _builtins.str
@@ -633,6 +634,8 @@ class BranchDetail(_message.Message):
     """Only with `ShowTransactionRequest.include_payloads`."""
     fence: _participant_pb2.FenceStatus.ValueType
     """The state of its fence at the last inspection after lost history; unspecified without one."""
+    database: _builtins.str
+    """The database that its participant has chosen, if that has several."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""
@@ -666,10 +669,11 @@ class BranchDetail(_message.Message):
         failure: _transaction_pb2.Failure.ValueType = ...,
         payload: _builtins.bytes = ...,
         fence: _participant_pb2.FenceStatus.ValueType = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1709,6 +1713,7 @@ class Difference(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     REPLAYS_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     kind: Global___DifferenceKind.ValueType
     xid: _builtins.str
     branch_id: _builtins.str
@@ -1717,6 +1722,8 @@ class Difference(_message.Message):
     state: _transaction_pb2.BranchState.ValueType
     """Unspecified if the journal lacks the branch."""
     fence: _participant_pb2.FenceStatus.ValueType
+    database: _builtins.str
+    """Set if the participant has several databases."""
     @_builtins.property
     def replays(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replay]:
         """For LOST_OPERATIONS. Replay those of all transactions in the order of their times."""
@@ -1732,10 +1739,11 @@ class Difference(_message.Message):
         state: _transaction_pb2.BranchState.ValueType = ...,
         fence: _participant_pb2.FenceStatus.ValueType = ...,
         replays: _abc.Iterable[Global___Replay] | None = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "branch_kind", b"branch_kind", "fence", b"fence", "kind", b"kind", "replays", b"replays", "state", b"state", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "branch_kind", b"branch_kind", "database", b"database", "fence", b"fence", "kind", b"kind", "replays", b"replays", "state", b"state", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

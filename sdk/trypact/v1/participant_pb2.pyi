@@ -120,6 +120,7 @@ class BranchCall(_message.Message):
     TRIED_FIELD_NUMBER: _builtins.int
     REPLAY_FIELD_NUMBER: _builtins.int
     FENCE_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -148,6 +149,10 @@ class BranchCall(_message.Message):
     """The id that the fence must have, or "?" if the coordinator knows none yet. A fence with another
     id runs nothing, and answers with an error that has its `fence_id`. Empty for no check.
     """
+    database: _builtins.str
+    """The `Answer.database` of this branch; empty before that answer. An instance that lacks this
+    database answers with FAILURE_DATABASE_UNAVAILABLE.
+    """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The metadata of the transaction."""
@@ -173,10 +178,11 @@ class BranchCall(_message.Message):
         tried: _builtins.bool = ...,
         replay: Global___BranchCall.Replay | None = ...,
         fence_id: _builtins.str = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -478,6 +484,7 @@ class InspectRequest(_message.Message):
     CHANGED_SINCE_US_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     FENCE_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -488,6 +495,8 @@ class InspectRequest(_message.Message):
     """The `next_cursor` of the previous page, which another instance may have returned."""
     fence_id: _builtins.str
     """As in BranchCall."""
+    database: _builtins.str
+    """The database to read, if the participant has several."""
     @_builtins.property
     def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectRequest.Key]:
         """At most 200."""
@@ -500,10 +509,11 @@ class InspectRequest(_message.Message):
         changed_since_us: _builtins.int = ...,
         cursor: _builtins.str = ...,
         fence_id: _builtins.str = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "fence_id", b"fence_id", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -514,6 +524,24 @@ class InspectResponse(_message.Message):
     """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Databases(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAMES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            names: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class Row(_message.Message):
@@ -553,6 +581,7 @@ class InspectResponse(_message.Message):
     CLEANED_UNTIL_US_FIELD_NUMBER: _builtins.int
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    DATABASES_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -572,6 +601,12 @@ class InspectResponse(_message.Message):
     def error(self) -> _transaction_pb2.Answer.Error:
         """Set instead of the other fields if the fence could not be read."""
 
+    @_builtins.property
+    def databases(self) -> Global___InspectResponse.Databases:
+        """Set instead of the other fields if the participant has several databases, and the request names
+        none.
+        """
+
     def __init__(
         self,
         *,
@@ -580,10 +615,11 @@ class InspectResponse(_message.Message):
         cleaned_until_us: _builtins.int = ...,
         next_cursor: _builtins.str = ...,
         error: _transaction_pb2.Answer.Error | None = ...,
+        databases: Global___InspectResponse.Databases | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -589,6 +589,11 @@ class Answer(_message.Message):
     RETRY_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    database: _builtins.str
+    """From a participant with several databases, for a call that names none: the database of this
+    branch. Nothing has run. The coordinator stores the name, and repeats the call with it.
+    """
     @_builtins.property
     def ok(self) -> Global___Answer.Ok: ...
     @_builtins.property
@@ -607,12 +612,13 @@ class Answer(_message.Message):
         retry: Global___Answer.Retry | None = ...,
         pending: Global___Answer.Pending | None = ...,
         error: Global___Answer.Error | None = ...,
+        database: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending", "error"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending", "error", "database"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -47,7 +47,15 @@ def validate(document: Any, name: str, value: object) -> None:
     """Validate a value that has exactly the fields of a schema."""
     jsonschema.validate(value, {**document, "$ref": f"#/components/schemas/{name}"})
     assert isinstance(value, dict)
-    optional = {"rehearsal", "cleanup", "expired_until_us", "tried", "fence_id", "replay"}
+    optional = {
+        "rehearsal",
+        "cleanup",
+        "expired_until_us",
+        "tried",
+        "fence_id",
+        "replay",
+        "database",
+    }
     described = set(document["components"]["schemas"][name]["properties"])
     assert set(value) == described - optional
 

@@ -91,7 +91,7 @@ async def test_cleanup_task_logs_errors_reports_lag_and_continues(
     lags: list[float] = []
     cleanup = FenceCleanupTask(
         "shop",
-        fence_of(tmp_path),
+        {"": fence_of(tmp_path)},
         "127.0.0.1:1",
         OLDER_THAN_S,
         lambda since, _: lags.append(loop.time() - since),
@@ -127,7 +127,7 @@ async def test_cleanup_task_stops_while_coordinator_hangs(tmp_path: Path, is_asy
     with socket.create_server(("127.0.0.1", 0)) as hangs:
         endpoint = f"127.0.0.1:{hangs.getsockname()[1]}"
         cleanup = FenceCleanupTask(
-            "shop", fence, endpoint, OLDER_THAN_S, ignore, CoordinatorClock(), sleep=Sleeps(1)
+            "shop", {"": fence}, endpoint, OLDER_THAN_S, ignore, CoordinatorClock(), sleep=Sleeps(1)
         )
         cleanup.start()
         await asyncio.to_thread(hangs.accept)
@@ -142,7 +142,7 @@ async def test_cleanup_task_keeps_recent_rows_when_its_clock_is_ahead(
     fence, clock, sleeps = create_old_row(tmp_path), CoordinatorClock(), Sleeps(1)
     clock.ahead_us = -90_000_000
     cleanup = FenceCleanupTask(
-        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, clock, sleep=sleeps
+        "shop", {"": fence}, "127.0.0.1:1", OLDER_THAN_S, ignore, clock, sleep=sleeps
     )
     cleanup.start()
     async with asyncio.timeout(SECONDS_MAX):
@@ -161,7 +161,7 @@ async def test_cleanup_task_pauses_for_at_most_six_intervals_after_a_long_run(
     fence = SqlAlchemyFence(sqlite_engine(tmp_path / "shop.db"))
     fence.create_tables()
     cleanup = FenceCleanupTask(
-        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, CoordinatorClock(), sleep=sleeps
+        "shop", {"": fence}, "127.0.0.1:1", OLDER_THAN_S, ignore, CoordinatorClock(), sleep=sleeps
     )
     cleanup.start()
     async with asyncio.timeout(SECONDS_MAX):

@@ -101,7 +101,7 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
         print_rich("No branches.")
         return
     if tx.lost:
-        found = [[b.id, kind_name(b.kind), b.action, fence_name(b.fence)] for b in tx.branches]
+        found = [[b.id, kind_name(b.kind), _action(b), fence_name(b.fence)] for b in tx.branches]
         print_table(["BRANCH", "KIND", "ACTION", "FENCE"], found)
         return
     titles = ["BRANCH", "KIND", "ACTION", "STATE", "ATTEMPTS", "NEXT", "REASON"]
@@ -113,7 +113,7 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
         cells = [
             f"{_SIGNS.get(state, _IN_PROGRESS)} {branch.id}",
             kind_name(branch.kind) + (", pivot" if branch.pivot else ""),
-            branch.action + (f" on {branch.topic}" if branch.topic else ""),
+            _action(branch),
             state,
             _attempts(branch),
             ahead(micros(branch, "next_attempt_at"), now),
@@ -123,6 +123,11 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
             cells[3:3] = [", ".join(branch.after) or "-", f"{branch.payload_bytes} B"]
         rows.append(cells)
     print_table(titles, rows)
+
+
+def _action(branch: Any) -> str:
+    topic, database = branch.topic, branch.database
+    return f"{branch.action}{topic and ' on '}{topic}{database and ' in '}{database}"
 
 
 def _attempts(branch: Any) -> str:

@@ -20,7 +20,16 @@ import msgspec
 from msgspec.structs import replace
 
 from trypact_coordinator.core.enum_members import TRY
-from trypact_coordinator.core.events import Answer, Answered, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.events import (
+    Answer,
+    Answered,
+    DatabaseChosen,
+    Ok,
+    Pending,
+    Refused,
+    Retry,
+    Unknown,
+)
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
@@ -148,15 +157,18 @@ class ParticipantQueue:
     @property
     def circuit(self) -> CircuitState:
         """CLOSED if the circuits of all actions are closed."""
-        states = {queue.breaker.state for queue in self.queues}
+        states = {queue.breaker.state for queue in self.queues if not queue.database}
         worst_first = (CircuitState.OPEN, CircuitState.HALF_OPEN)
         return next((state for state in worst_first if state in states), CircuitState.CLOSED)
 
 
 class ActionQueue:
-    """The queued calls of one action, and its circuit breaker."""
+    """The queued calls of one action in one database, and its circuit breaker."""
 
-    def __init__(self, participant: ParticipantQueue, settings: RuntimeSettings) -> None:
+    def __init__(
+        self, participant: ParticipantQueue, database: str, settings: RuntimeSettings
+    ) -> None:
+        self.database = database
         self.participant = participant
         self.instances: dict[Endpoint, InstanceCalls] = {}
         # In the order of their priority.
@@ -257,7 +269,7 @@ class Dispatcher:
         self._instances_max = 0
         self.share_concurrency(1)
         self._participants: dict[str, ParticipantQueue] = {}
-        self._queues: dict[str, ActionQueue] = {}
+        self._queues: dict[tuple[str, str], ActionQueue] = {}
 
     def share_concurrency(self, coordinators: int) -> None:
         """Divide the maximum calls in flight to an instance by the number of coordinators."""
@@ -274,7 +286,8 @@ class Dispatcher:
         may_send = self._may_send()
         self._is_paused |= not may_send
         for call in calls:
-            queue = self._queues.get(call.branch.action) or self._add_queue(call.branch.action)
+            key = (call.branch.action, call.database)
+            queue = self._queues.get(key) or self._add_queue(*key)
             participant = queue.participant
             # Separate limits: many new calls must not cause rejections of decided ones.
             if _is_new(call):
@@ -351,11 +364,11 @@ class Dispatcher:
             self._participants[name] = participant
         return participant
 
-    def _add_queue(self, action: str) -> ActionQueue:
+    def _add_queue(self, action: str, database: str) -> ActionQueue:
         participant = self._participant(participant_of(action))
-        queue = ActionQueue(participant, self._settings)
+        queue = ActionQueue(participant, database, self._settings)
         participant.queues.append(queue)
-        self._queues[action] = queue
+        self._queues[action, database] = queue
         return queue
 
     def _send_queued(self, participant: ParticipantQueue) -> None:
@@ -446,7 +459,9 @@ class Dispatcher:
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
         if len(queue.instances) >= INSTANCES_MAX:
             queue.instances = {k: each for k, each in queue.instances.items() if each.in_flight}
-        instance = InstanceCalls(endpoint, queue, self._concurrency)
+        # A database that hangs must leave capacity for the others.
+        concurrency = (self._concurrency // 4 or 1) if queue.database else self._concurrency
+        instance = InstanceCalls(endpoint, queue, concurrency)
         queue.instances[endpoint] = instance
         return instance
 
@@ -473,11 +488,12 @@ class Dispatcher:
             self._update_limits(instance, answer, now)
         if type(answer) is Ok:
             participant.attempts[call.operation, Ok] += 1
-        else:
+        elif type(answer) is not DatabaseChosen:
             has_failed = type(answer) is Refused and answer.failed
             participant.attempts[call.operation, FAILED if has_failed else type(answer)] += 1
             result = _series_position(call, answer)
-        self._stats.on_call(call.transaction_name, call.branch.action, result, now - sent_at)
+        if type(answer) is not DatabaseChosen:
+            self._stats.on_call(call.transaction_name, call.branch.action, result, now - sent_at)
         self._on_answer(call.xid, Answered(call.branch.id, call.operation, call.attempt, answer))
         if participant.queued:
             self._send_queued(participant)
@@ -491,7 +507,8 @@ class Dispatcher:
             queue.last_error = answer
             queue.participant.failures += 1
             instance.on_timeout(now)
-            if answer.unavailable and queue.participant.route is not None:
+            serves_others = queue.database and answer.failure is Failure.DATABASE_UNAVAILABLE
+            if answer.unavailable and not serves_others and queue.participant.route is not None:
                 queue.participant.route.on_unreachable(instance.endpoint)
             return
         queue.participant.responses += 1

@@ -12,7 +12,7 @@ from trypact.protocol.limits import INSPECTED_BRANCHES_MAX, ORPHANED_XIDS_MAX
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
-from trypact_coordinator.core.transaction import Decision, Failure, FenceStatus, Kind
+from trypact_coordinator.core.transaction import Decision, Failure, FenceStatus, Kind, fence_of
 from trypact_coordinator.ports import (
     Cleanup,
     CleanupProgress,
@@ -24,6 +24,7 @@ from trypact_coordinator.ports import (
     Journal,
     Transport,
 )
+from trypact_coordinator.runtime.participants.fence_scan import scan
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -86,43 +87,61 @@ class FenceCleaner:
                 await objects.save(fences[name])
             stop_at = now() + self._settings.clean_fences_every_ms * MILLISECOND
             while (due := min(fences.values(), key=lambda f: f.due_at)).due_at <= now() < stop_at:
-                try:
-                    fences[due.participant] = await self._clean_page(due)
-                except _RequestFailed as error:
-                    fences[due.participant] = self._postpone(due, str(error))
+                fences[due.participant] = await self._advance(due)
                 await objects.save(fences[due.participant])
         for progress in fences.values():
             self._registry.on_cleanup(progress)
 
-    def _postpone(self, progress: CleanupProgress, why: str) -> CleanupProgress:
-        now = self._clock.now()
-        if now >= progress.warned_at + _WARNING_INTERVAL_US:
-            log.warning("fence cleanup failed", participant=progress.participant, error=why)
-            progress = replace(progress, warned_at=now)
-        return replace(progress, due_at=now + _RETRY_US)
-
-    async def _clean_page(self, progress: CleanupProgress) -> CleanupProgress:
+    async def _advance(self, progress: CleanupProgress) -> CleanupProgress:
+        """Clean the next page. A database that fails is left out until the next run."""
         name, cleanup = progress.participant, Cleanup(self._settings.fence_retention_ms)
         listing = FenceQuery(name, cursor=progress.cursor, cleanup=cleanup)
-        page = await self._request(listing)
-        retention_us = page.now - page.expired_until
+        listing, page, next_cursor = await scan(self._request, listing)
+        pause_us = _RETRY_US
+        try:
+            page = _required(page)
+            suspects = await self._clean_page(listing, cleanup, page)
+        except _RequestFailed as error:
+            progress = self._warn(progress, fence_of(name, listing.database), str(error))
+            if not listing.database:
+                return replace(progress, due_at=self._clock.now() + _RETRY_US)
+            progress = replace(progress, is_incomplete=True)
+        else:
+            xids = sorted({*progress.found[0], *(row.xid for row in suspects)})
+            more = progress.found[1] + len(xids[ORPHANED_XIDS_MAX:])
+            progress = replace(progress, found=(tuple(xids[:ORPHANED_XIDS_MAX]), more))
+            if retention_us := page.now - page.expired_until:
+                pause_us = min(_INTERVAL_US, max(retention_us // _RUNS_IN_RETENTION, SECOND))
+        now = self._clock.now()
+        if next_cursor:
+            return replace(progress, due_at=now, cursor=next_cursor)
+        ended = CleanupProgress(name, now + pause_us, completed_at=now, orphaned=progress.found)
+        if progress.is_incomplete:
+            return replace(ended, completed_at=progress.completed_at, warned_at=progress.warned_at)
+        return ended
+
+    def _warn(self, progress: CleanupProgress, fence: str, why: str) -> CleanupProgress:
+        now = self._clock.now()
+        if now < progress.warned_at + _WARNING_INTERVAL_US:
+            return progress
+        log.warning("fence cleanup failed", participant=fence, error=why)
+        return replace(progress, warned_at=now)
+
+    async def _clean_page(
+        self, listing: FenceQuery, cleanup: Cleanup, page: FencePage
+    ) -> set[FenceRow]:
+        """Delete the removable rows of a page, and return its orphaned reservations."""
         # A participant's clock that is ahead must not shorten the retention.
-        before = min(page.now, self._clock.now()) - retention_us
-        removable, suspects = await self._classify(name, page.rows, before)
+        before = page.expired_until - max(page.now - self._clock.now(), 0)
+        removable, suspects = await self._classify(listing.participant, page.rows, before)
         if suspects:
             # A Confirm or Cancel may have arrived between reading the row and reading the status.
-            suspects.intersection_update((await self._request(listing)).rows)
+            suspects.intersection_update(_required(await self._request(listing)).rows)
         for first in range(0, len(removable), INSPECTED_BRANCHES_MAX):
             part = tuple(removable[first : first + INSPECTED_BRANCHES_MAX])
             deletion = replace(cleanup, before=before, rows=part)
-            await self._request(FenceQuery(name, cleanup=deletion))
-        xids = sorted({*progress.found[0], *(row.xid for row in suspects)})
-        found = tuple(xids[:ORPHANED_XIDS_MAX]), progress.found[1] + len(xids[ORPHANED_XIDS_MAX:])
-        now = self._clock.now()
-        if page.next_cursor:
-            return replace(progress, due_at=now, cursor=page.next_cursor, found=found)
-        pause_us = min(_INTERVAL_US, max(retention_us // _RUNS_IN_RETENTION, SECOND))
-        return CleanupProgress(name, now + pause_us, completed_at=now, orphaned=found)
+            _required(await self._request(replace(listing, cursor="", cleanup=deletion)))
+        return suspects
 
     async def _classify(
         self, name: str, rows: tuple[FenceRow, ...], before: int
@@ -141,17 +160,20 @@ class FenceCleaner:
                 (removable if _is_removable(row, stored.status) else abandoned).append(row)
         return removable, {row for row in abandoned if row.status in _RESERVED}
 
-    async def _request(self, query: FenceQuery) -> FencePage:
+    async def _request(self, query: FenceQuery) -> FencePage | Unknown:
         endpoint = self._registry.url_endpoint(query.participant)
         if endpoint is None:
-            raise _RequestFailed("the URL is not reachable")
+            return Unknown("the URL is not reachable", Failure.UNREACHABLE)
         page = await self._transport.inspect(query, endpoint, _TIMEOUT_MS)
-        if not isinstance(page, Unknown):
-            return page
-        if page.failure is not Failure.NO_HANDLER:
-            raise _RequestFailed(page.error)
         # A service without Inspect has no fence of trypact.
-        return FencePage((), self._clock.now())
+        has_no_fence = isinstance(page, Unknown) and page.failure is Failure.NO_HANDLER
+        return FencePage((), self._clock.now()) if has_no_fence else page
+
+
+def _required(page: FencePage | Unknown) -> FencePage:
+    if isinstance(page, Unknown):
+        raise _RequestFailed(page.error)
+    return page
 
 
 def _is_removable(row: FenceRow, settled: DecisionStatus) -> bool:

@@ -11,7 +11,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, JournalError, UnknownParticipant
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.core.transaction import Failure, fence_of
 from trypact_coordinator.ports import (
     FENCE_ID,
     AnswerCallback,
@@ -34,7 +34,7 @@ _NOT_COMPARED = Unknown(
 
 
 class FenceIds:
-    """A Transport that remembers the first fence of each participant, and reaches no other.
+    """A Transport that remembers the first fence of each database, and reaches no other.
 
     Args:
         transport: sends the requests.
@@ -49,7 +49,7 @@ class FenceIds:
         self._objects = objects
         self._avoid = avoid
         self._known: dict[str, KnownFence] = {}
-        # The last wrong id that was logged, by participant.
+        # The last wrong id that was logged, by the name of the fence.
         self._logged: dict[str, str] = {}
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -59,7 +59,8 @@ class FenceIds:
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
         """Send a call, and once more if its answer shows that the id in memory was outdated."""
-        named = replace(call, fence_id=self._id_of(call.branch.participant))
+        name = fence_of(call.branch.participant, call.database)
+        named = replace(call, fence_id=self._id_of(name))
         self._transport.send(named, endpoint, partial(self._on_answer, endpoint, done))
 
     def _on_answer(
@@ -75,7 +76,7 @@ class FenceIds:
     async def _send_again(
         self, call: Call, endpoint: Endpoint, done: AnswerCallback, found: str
     ) -> None:
-        if error := await self._check(call.branch.participant, endpoint, found):
+        if error := await self._check(call.branch.participant, call.database, endpoint, found):
             done(call, error)
         else:
             self._transport.send(replace(call, fence_id=found), endpoint, done)
@@ -84,37 +85,50 @@ class FenceIds:
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
     ) -> FencePage | Unknown:
         """Read rows. Those of an earlier fence count as cleaned up, so that none is replayed."""
-        name, read = query.participant, self._transport.inspect
+        name, read = fence_of(query.participant, query.database), self._transport.inspect
         page = await read(replace(query, fence_id=self._id_of(name)), endpoint, timeout_ms)
         if isinstance(page, Unknown) and (found := page.fence_id):
-            error = await self._check(name, endpoint, found)
+            error = await self._check(query.participant, query.database, endpoint, found)
             page = error or await read(replace(query, fence_id=found), endpoint, timeout_ms)
         if isinstance(page, FencePage) and name in self._known:
             return replace(page, cleaned_until=max(page.cleaned_until, self._known[name].since))
         return page
 
-    def _id_of(self, participant: str) -> str:
-        known = self._known.get(participant)
+    def _id_of(self, name: str) -> str:
+        known = self._known.get(name)
         return known.id if known else _ASK
 
-    async def _check(self, name: str, endpoint: Endpoint, found: str) -> Unknown | None:
-        """Return an error unless a fence is the participant's known one, or its first."""
+    def _database_with(self, participant: str, fence_id: str) -> KnownFence | None:
+        """Return the fence with this id among the named databases of a participant."""
+        own = (each for name, each in self._known.items() if name.startswith(f"{participant}/"))
+        return next((each for each in own if each.id == fence_id), None)
+
+    async def _check(
+        self, participant: str, database: str, endpoint: Endpoint, found: str
+    ) -> Unknown | None:
+        """Return an error unless a fence is the database's known one, or its first."""
+        name, twin = fence_of(participant, database), None
         try:
             async with self._turn:
                 if self._id_of(name) != found:
-                    await self._load(name)
+                    await self._load(participant)
                 if name not in self._known:
-                    await self._objects.compare_and_set(None, KnownFence(name, found))
-                    await self._load(name)
+                    # A router that falls back to its default would write to another tenant.
+                    twin = self._database_with(participant, found) if database else None
+                    if twin is None:
+                        await self._objects.compare_and_set(None, KnownFence(name, found))
+                        await self._load(name)
         except JournalError:
             return _NOT_COMPARED
         if self._id_of(name) == found:
             return None
-        self._avoid(name, endpoint)
+        if not database:
+            self._avoid(name, endpoint)
+        how = f"which is that of {twin.key}" if twin else f"and not {self._id_of(name)}"
         error = (
-            f"an instance of {name} has the fence {found}, and not {self._id_of(name)}; connect it "
-            "to the right database, or if the fence is new on purpose, run `trypact participant "
-            f"accept-fence {name} {found} --reason TEXT`"
+            f"an instance of {name} has the fence {found}, {how}; connect it to the right "
+            f"database, or if the fence is {'copied' if twin else 'new'} on purpose, run "
+            f"`trypact participant accept-fence {name} {found} --reason TEXT`"
         )
         if self._logged.get(name) != found:
             self._logged[name] = found
@@ -131,15 +145,17 @@ class FenceIds:
                 await self._load()
 
     async def accept(self, name: str, fence_id: str, is_restored: bool, audit: AuditEntry) -> None:
-        """Replace the known fence of a participant.
+        """Replace the known fence with a name; see `fence_of`.
 
         Raises InvalidArgument, UnknownParticipant or JournalError.
         """
         if not FENCE_ID.fullmatch(fence_id):
             raise InvalidArgument("fence_id", "is invalid", "32 hex digits, as in the error")
         async with self._turn:
-            await self._load(name)
-            old = self._known.get(name)
+            participant, _, database = name.partition("/")
+            await self._load(participant)
+            twin = self._database_with(participant, fence_id) if database else None
+            old = self._known.get(name, twin)
             if old is None:
                 raise UnknownParticipant(f"no fence of a participant {name!r} is known")
             since = old.since if old.id == fence_id else audit.at

@@ -16,8 +16,15 @@ from trypact_coordinator.core.reconciliation import (
     difference_of,
     fits_decision,
 )
-from trypact_coordinator.core.transaction import BranchSpec, Decision, FenceStatus, Transaction
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Decision,
+    FenceStatus,
+    Transaction,
+    fence_of,
+)
 from trypact_coordinator.ports import Clock, FenceQuery, FenceRow, Journal, Query
+from trypact_coordinator.runtime.participants.fence_scan import scan
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 
 log = structlog.get_logger(__name__)
@@ -37,7 +44,7 @@ class Comparison(msgspec.Struct, frozen=True):
     compared: int = 0
     # See `Reading`.
     errors: Mapping[str, Unknown] = {}
-    # For each participant, the branches of the compared time whose rows cleanup may have deleted.
+    # For each fence, the branches of the compared time whose rows cleanup may have deleted.
     cleaned: Mapping[str, int] = {}
     # "" on the last page.
     next_cursor: str = ""
@@ -97,7 +104,7 @@ class Comparer:
             decided = {x for x, s in stored.items() if s.status.decision is not Decision.UNDECIDED}
             differences = [each for each in differences if each.xid not in decided]
         cleaned = Counter(
-            branch.spec.participant
+            fence_of(branch.spec.participant, branch.database)
             for tx, branch in reading.cleaned
             if (lost := difference_of(tx, branch, FenceStatus.MISSING))
             and max((each.at for each in lost.replays), default=tx.created_at) > since
@@ -109,24 +116,26 @@ class Comparer:
 
         These are the branches that the journal lacks, and those of older transactions.
         """
-        page = await self._fences.inspect(FenceQuery(participant, (), since, cursor))
+        query = FenceQuery(participant, (), since, cursor)
+        query, page, next_cursor = await scan(self._fences.inspect, query)
         if isinstance(page, Unknown):
-            return Comparison(errors={participant: page})
+            errors = {fence_of(participant, query.database): page}
+            return Comparison(errors=errors, next_cursor=next_cursor)
         # The journal has each branch before its first call.
         stored = await self._journal.decisions(list(dict.fromkeys(row.xid for row in page.rows)))
         differences: list[Difference] = []
         for row in page.rows:
             if row.xid not in stored:
-                differences.append(_lost(DifferenceKind.LOST_TRANSACTION, row))
+                differences.append(_lost(DifferenceKind.LOST_TRANSACTION, row, query.database))
                 continue
             if fits_decision(row.kind, row.status, stored[row.xid].status.decision):
                 continue
             for tx in await with_xid(self._journal, row.xid):
                 if tx.branch(row.branch_id) is None:
-                    differences.append(_lost(DifferenceKind.LOST_BRANCH, row))
+                    differences.append(_lost(DifferenceKind.LOST_BRANCH, row, query.database))
                 elif tx.created_at <= since:
                     differences += (await self._compare([tx], participant)).differences
-        return Comparison(differences, len(page.rows), next_cursor=page.next_cursor)
+        return Comparison(differences, len(page.rows), next_cursor=next_cursor)
 
     async def sample(self) -> None:
         """Compare a sample of the last hour, and again the transactions that have differed."""
@@ -137,7 +146,7 @@ class Comparer:
         )
         # A difference stays while its participant does not answer.
         found = [*again.differences]
-        found += [each for each in self.sampled if each.branch.participant in again.errors]
+        found += [each for each in self.sampled if _fence(each) in again.errors]
         failed = set(again.errors)
         for period in range(_SAMPLED_PERIODS):
             end = now - period * _PERIOD_US
@@ -149,7 +158,7 @@ class Comparer:
         # Many skips leave such a row, so it is no sign of a loss.
         found = [each for each in found if each.kind is not DifferenceKind.SKIPPED_BRANCH]
         if found and not self.sampled:
-            participants = ", ".join(sorted({each.branch.participant for each in found}))
+            participants = ", ".join(sorted(set(map(_fence, found))))
             remedy = "run `trypact reconcile`"
             log.error("fences differ from the journal", participants=participants, remedy=remedy)
         self.sampled = list({(each.xid, each.branch.id): each for each in found}.values())
@@ -164,7 +173,10 @@ def _last_event_at(tx: Transaction) -> int:
     return max([tx.created_at, *(entry.at for entry in tx.timeline)])
 
 
-def _lost(kind: DifferenceKind, row: FenceRow) -> Difference:
-    return Difference(
-        kind, row.xid, BranchSpec(row.branch_id, row.kind, row.action), None, row.status
-    )
+def _fence(difference: Difference) -> str:
+    return fence_of(difference.branch.participant, difference.database)
+
+
+def _lost(kind: DifferenceKind, row: FenceRow, database: str) -> Difference:
+    branch = BranchSpec(row.branch_id, row.kind, row.action)
+    return Difference(kind, row.xid, branch, None, row.status, database=database)

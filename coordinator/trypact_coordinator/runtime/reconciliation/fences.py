@@ -1,8 +1,10 @@
 """Reads the fences of participants, and repeats single operations there."""
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
+from msgspec.structs import replace
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 
 from trypact_coordinator.core.events import Answer, Unknown
@@ -17,21 +19,39 @@ from trypact_coordinator.core.transaction import (
     Operation,
     Role,
     Transaction,
+    fence_of,
 )
-from trypact_coordinator.ports import Clock, FencePage, FenceQuery, LateAnswer, Transport
+from trypact_coordinator.ports import Clock, FencePage, FenceQuery, FenceRow, LateAnswer, Transport
 from trypact_coordinator.runtime.dispatch.dispatcher import Routes, without_endpoint
 
 # The clocks of a participant's instances may differ by this much.
 _CLOCK_MARGIN_US = 300 * SECOND
 _INSTANCES_TRIED_MAX = 2
+# Each needs a connection of the participant.
+_DATABASES_AT_ONCE = 4
 _NO_INSTANCE = Unknown("no instance is live", Failure.NO_INSTANCE)
+
+
+class Found(NamedTuple):
+    """The rows of some branches of one participant."""
+
+    # By database.
+    pages: dict[str, FencePage]
+    # By the name of the fence.
+    errors: dict[str, Unknown]
+    # False if a database has failed or was skipped, so that a missing row shows nothing.
+    is_complete: bool = False
+
+    def rows(self) -> list[tuple[str, FenceRow]]:
+        """Return each row with its database."""
+        return [(name, row) for name, page in self.pages.items() for row in page.rows]
 
 
 class Reading:
     """What the fences show of some transactions.
 
     Attributes:
-        errors: why a participant's fence was not read.
+        errors: why a fence was not read, by its name; see `fence_of`.
         cleaned: the branches whose missing row cleanup may have deleted.
         statuses: of the other branches, by xid and branch id.
     """
@@ -40,26 +60,34 @@ class Reading:
         self.errors: dict[str, Unknown] = {}
         self.cleaned: list[tuple[Transaction, Branch]] = []
         self.statuses: dict[tuple[str, str], FenceStatus] = {}
+        self._databases: dict[tuple[str, str], str] = {}
 
     def of(self, tx: Transaction) -> list[tuple[Branch, FenceStatus]]:
-        """Return the branches whose status is known."""
-        found = ((b, self.statuses.get((tx.xid, b.spec.id))) for b in tx.branches)
-        return [(branch, status) for branch, status in found if status]
+        """Return the branches whose status is known, each with the database that has its row."""
+        return [
+            (replace(branch, database=self._databases[key]), self.statuses[key])
+            for branch in tx.branches
+            if (key := (tx.xid, branch.spec.id)) in self.statuses
+        ]
 
-    def add(
-        self, branches: Iterable[tuple[Transaction, Branch]], page: FencePage, now: int
-    ) -> None:
+    def add(self, branches: Iterable[tuple[Transaction, Branch]], found: Found, now: int) -> None:
         """Add the answer to a query for these branches, which has arrived at `now`."""
-        rows = {(row.xid, row.branch_id, row.action): row.status for row in page.rows}
+        self.errors |= found.errors
+        rows = {(r.xid, r.branch_id, r.action): (name, r.status) for name, r in found.rows()}
         # Cleanup may have deleted the rows that last changed until then.
-        until = page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
+        cutoffs = [
+            page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
+            for page in found.pages.values()
+            if page.cleaned_until
+        ]
         for tx, branch in branches:
-            spec = branch.spec
-            status = rows.get((tx.xid, spec.id, spec.action))
-            if status is None and page.cleaned_until and row_changed_after(tx, branch) <= until:
+            key = (tx.xid, branch.spec.id)
+            if row := rows.get((*key, branch.spec.action)):
+                self._databases[key], self.statuses[key] = row
+            elif cutoffs and row_changed_after(tx, branch) <= max(cutoffs):
                 self.cleaned.append((tx, branch))
-            else:
-                self.statuses[tx.xid, spec.id] = status or FenceStatus.MISSING
+            elif found.is_complete:
+                self._databases[key], self.statuses[key] = branch.database, FenceStatus.MISSING
 
 
 class Fences:
@@ -85,32 +113,53 @@ class Fences:
         skipped: Collection[str] = (),
         timeout_ms: int = 0,
     ) -> Reading:
-        """Read the rows of the transactions' branches, of one participant or all but some."""
-        wanted: dict[str, list[tuple[Transaction, Branch]]] = {}
+        """Read the rows of the transactions' branches, of one participant or of all.
+
+        `skipped` has the names of participants and of fences to leave out.
+        """
+        wanted: dict[tuple[str, str], list[tuple[Transaction, Branch]]] = {}
         for tx in transactions:
             for branch in tx.branches:
                 name = branch.spec.participant
                 if only in ("", name) and name not in skipped and branch.role is not Role.NOTICE:
-                    wanted.setdefault(name, []).append((tx, branch))
+                    wanted.setdefault((name, branch.database), []).append((tx, branch))
         reading = Reading()
-        await asyncio.gather(*(self._read(*each, reading, timeout_ms) for each in wanted.items()))
+        turns = {name: asyncio.Semaphore(_DATABASES_AT_ONCE) for name, _ in wanted}
+
+        async def read(participant: str, database: str) -> None:
+            branches = wanted[participant, database]
+            for first in range(0, len(branches), INSPECTED_BRANCHES_MAX):
+                part = branches[first : first + INSPECTED_BRANCHES_MAX]
+                keys = tuple((tx.xid, branch.spec.id) for tx, branch in part)
+                async with turns[participant]:
+                    query = FenceQuery(participant, keys, database=database)
+                    found = await self.find(query, {*skipped, *reading.errors}, timeout_ms)
+                reading.add(part, found, self._clock.now())
+
+        await asyncio.gather(*(read(*each) for each in wanted))
         return reading
 
-    async def _read(
-        self,
-        participant: str,
-        branches: Sequence[tuple[Transaction, Branch]],
-        reading: Reading,
-        timeout_ms: int,
-    ) -> None:
-        for first in range(0, len(branches), INSPECTED_BRANCHES_MAX):
-            part = branches[first : first + INSPECTED_BRANCHES_MAX]
-            keys = tuple((tx.xid, branch.spec.id) for tx, branch in part)
-            page = await self.inspect(FenceQuery(participant, keys), timeout_ms)
+    async def find(
+        self, query: FenceQuery, skipped: Collection[str] = (), timeout_ms: int = 0
+    ) -> Found:
+        """Read the rows of a query's branches, in all databases if it names none.
+
+        The journal may have lost the name, or the participant had a single database at the time.
+        """
+        found, names, is_complete = Found({}, {}), [query.database], True
+        while names:
+            name = names.pop()
+            if (fence := fence_of(query.participant, name)) in skipped:
+                is_complete = False
+                continue
+            page = await self.inspect(replace(query, database=name), timeout_ms)
             if isinstance(page, Unknown):
-                reading.errors[participant] = page
-                return
-            reading.add(part, page, self._clock.now())
+                found.errors[fence], is_complete = page, False
+            elif page.databases is None:
+                found.pages[name] = page
+            else:
+                names += page.databases
+        return found._replace(is_complete=is_complete)
 
     async def inspect(self, query: FenceQuery, timeout_ms: int = 0) -> FencePage | Unknown:
         """Send a query to an instance of its participant, and after an error to a second one."""
@@ -159,6 +208,7 @@ class Fences:
             trace_parent=spec.trace_parent,
             metadata=spec.metadata,
             initiator=spec.initiator,
+            database=branch.database,
             is_replay=True,
             first_result=result,
         )

@@ -12,6 +12,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import (
+    DatabaseChosen,
     Idle,
     Inspected,
     Ok,
@@ -228,12 +229,12 @@ class Repairer:
     async def _read_lost(self, xid: str, keys: Sequence[tuple[str, str]]) -> list[Branch] | Unknown:
         lost: dict[str, Branch] = {}
         for participant, branch_id in keys:
-            page = await self._fences.inspect(FenceQuery(participant, ((xid, branch_id),)))
-            if isinstance(page, Unknown):
-                return page
-            for row in page.rows:
+            found = await self._fences.find(FenceQuery(participant, ((xid, branch_id),)))
+            if found.errors and not found.rows():
+                return next(iter(found.errors.values()))
+            for database, row in found.rows():
                 (branch,) = new_branches([BranchSpec(row.branch_id, row.kind, row.action)])
-                lost[branch_id] = replace(branch, fence=row.status)
+                lost[branch_id] = replace(branch, fence=row.status, database=database)
         return list(lost.values())
 
     async def replay(self, steps: Sequence[Step]) -> list[Repaired]:
@@ -321,6 +322,9 @@ class Repairer:
                     return Repaired(Outcome.REPAIRED, reason)
                 is_stuck = refused or any(b.stuck for b in tx.branches if b.spec.id == branch_id)
                 return Repaired(Outcome.STUCK if is_stuck else Outcome.FAILED, reason)
+            case DatabaseChosen():
+                why = "the branch ran before its participant had several databases"
+                return Repaired(Outcome.FAILED, f"{why}; repair it and its fence row by hand")
             case Unknown(error):
                 return Repaired(Outcome.FAILED, error)
             case other:

@@ -6,6 +6,7 @@ from typing import Any
 
 from trypact.protocol.limits import (
     BRANCHES_MAX,
+    DATABASE_BYTES_MAX,
     INSPECT_CURSOR_BYTES_MAX,
     NAME_BYTES_MAX,
     REASON_BYTES_MAX,
@@ -38,7 +39,7 @@ class ReconciliationMethods:
         since = request.since.seconds * 1_000_000 + request.since.nanos // 1_000
         if not 0 <= since <= self._coordinator.clock.now():
             raise InvalidArgument("since", "is before 1970 or in the future")
-        check_size("cursor", request.cursor, INSPECT_CURSOR_BYTES_MAX)
+        check_size("cursor", request.cursor, DATABASE_BYTES_MAX + 1 + INSPECT_CURSOR_BYTES_MAX)
         check_size("participant", name, NAME_BYTES_MAX)
         if not request.from_fence:
             if not request.cursor:
@@ -115,7 +116,7 @@ class ReconciliationMethods:
     ) -> admin_pb2.AcceptFenceResponse:
         """Replace the id of the fence that a participant's instances must have."""
         name = request.participant
-        check_size("participant", name, NAME_BYTES_MAX)
+        check_size("participant", name, NAME_BYTES_MAX + DATABASE_BYTES_MAX)
         entry = self._entry(request, context, "accept fence", name)
         await self._coordinator.fence_ids.accept(name, request.fence_id, request.restored, entry)
         return admin_pb2.AcceptFenceResponse()
@@ -154,6 +155,7 @@ def _difference(found: Difference) -> admin_pb2.Difference:
         branch_id=found.branch.id,
         branch_kind=wire.number(found.branch.kind),
         action=found.branch.action,
+        database=found.database,
         state=wire.number(found.state),
         fence=wire.number(found.fence),
         replays=[

@@ -459,6 +459,7 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
         last_answer=wire.number(branch.last_answer),
         failure=wire.number(branch.failure),
         fence=wire.number(branch.fence),
+        database=branch.database,
     )
 
 

@@ -6,7 +6,7 @@ The cases cover atomicity, crashes, and duplicate, reordered, concurrent and lat
 `trypact conformance ADDRESS ACTION` runs them against a participant in any language.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -52,6 +52,7 @@ async def conformance(
     payload: Any = None,
     *,
     refused_payload: Any = None,
+    metadata: Mapping[str, str] | None = None,
     probe: Callable[[], Any] | None = None,
     request_timeout: float = 10.0,
 ) -> Report:
@@ -65,6 +66,7 @@ async def conformance(
             returns such a payload. The function receives a number that is different for each
             branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
+        metadata: the metadata of each call, for example its tenant.
         probe: reads the business state as any comparable value; async, or sync on a thread.
             Without it, only the answers are checked, and neither atomicity nor effects.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
@@ -93,6 +95,7 @@ async def conformance(
         probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
         request_timeout=request_timeout,
+        metadata=metadata or {},
     )
     results: list[CaseResult] = []
     try:

@@ -2,11 +2,20 @@
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
-from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.events import (
+    Answer,
+    DatabaseChosen,
+    Ok,
+    Pending,
+    Refused,
+    Retry,
+    Unknown,
+)
 from trypact_coordinator.core.transaction import Failure, FenceStatus
 from trypact_coordinator.ports import FencePage, FenceQuery
 
@@ -47,6 +56,8 @@ class ActionUnderTest:
     restart: Restart | None = None
     # Seconds within which a call must succeed or be refused, retries included.
     request_timeout: float = 10.0
+    # The metadata of each call.
+    metadata: Mapping[str, str] = field(default_factory=dict)
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
 
@@ -96,6 +107,8 @@ class CaseRun:
         self.has_external_effects = False
         # What the case could not check, although it has passed.
         self.unchecked = ""
+        # All branches of a case use the database that the participant has chosen for the first.
+        self._database = ""
 
     def branch(self, branch_id: str = "b") -> Branch:
         """Return a branch of a new transaction."""
@@ -124,6 +137,9 @@ class CaseRun:
         body = self._body(operation, branch, attempt, not_after_us)
         body.rehearsal = rehearsal
         answer = await self.target.call(operation, body)
+        if isinstance(answer, DatabaseChosen):
+            body.database = self._database = self._database or answer.name
+            answer = await self.target.call(operation, body)
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer
@@ -138,6 +154,8 @@ class CaseRun:
             action=self.subject.action,
             payload=branch.payload,
             attempt=attempt,
+            metadata=self.subject.metadata,
+            database=self._database,
         )
         if operation is Operation.TRY:
             deadline_us = clock.now_us() + TRY_TIMEOUT_US
@@ -191,7 +209,7 @@ class CaseRun:
                         f"{operation.value.capitalize()} returned the same error "
                         f"{EQUAL_FAILURES_MAX} times in a row."
                     )
-                case Pending() | Unknown():
+                case _:
                     delay = min(RETRY_DELAY_S * 2**attempt, RETRY_DELAY_S_MAX)
             if loop.time() + delay > ends_at:
                 raise Failed(
@@ -221,16 +239,13 @@ class CaseRun:
 
     async def _has_intent(self, operation: Operation, branch: Branch) -> bool:
         """Whether the fence has committed a row before the handler, as `ExternalFence` does."""
-        keys = ((branch.xid, branch.branch_id),)
-        page = await self.target.inspect(FenceQuery(self.subject.action.partition(".")[0], keys))
+        page = await self._inspect([branch])
         pending = FenceStatus[f"{operation.name}_PENDING"]
         return isinstance(page, FencePage) and any(row.status is pending for row in page.rows)
 
     async def inspect(self, *branches: Branch, since_us: int = 0, cursor: str = "") -> FencePage:
         """Return the rows of branches, or else a page of the changed rows. Raises Skipped."""
-        keys = tuple((branch.xid, branch.branch_id) for branch in branches)
-        query = FenceQuery(self.subject.action.partition(".")[0], keys, since_us, cursor)
-        match await self.target.inspect(query):
+        match await self._inspect(branches, since_us, cursor):
             case Unknown(failure=Failure.NO_HANDLER):
                 raise Skipped("requires a participant that serves Inspect")
             case Unknown(error):
@@ -241,6 +256,17 @@ class CaseRun:
                 )
             case FencePage() as page:
                 return page
+
+    async def _inspect(
+        self, branches: Sequence[Branch], since_us: int = 0, cursor: str = ""
+    ) -> FencePage | Unknown:
+        keys = tuple((branch.xid, branch.branch_id) for branch in branches)
+        query = partial(FenceQuery, self.subject.action.partition(".")[0], keys, since_us, cursor)
+        page = await self.target.inspect(query(database=self._database))
+        if isinstance(page, FencePage) and page.databases:
+            # No call has chosen a database yet.
+            return await self.target.inspect(query(database=page.databases[0]))
+        return page
 
     # ------------------------------------------------------------ checks
 

@@ -65,6 +65,8 @@ class HttpTarget:
             transaction.Decision.CONFIRM,
             timeout_ms=round(CALL_TIMEOUT_S * 1000),
             not_after=body.not_after_us,
+            metadata=tuple(body.metadata.items()),
+            database=body.database,
         )
         data = http_wire.body_of(call)
         if body.rehearsal:
