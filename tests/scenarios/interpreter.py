@@ -12,7 +12,7 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
                          [attempts=3] [retry_for=30s] [topic=order.paid]
     subscribe TOPIC [ACTION ...]                replace the subscribers of a topic
     answer ID OPERATION ok [until=30s] [RESULT] | refused REASON | retry 2s | pending
-                        | failed REASON | unknown [ERROR]
+                        | failed REASON | unknown [ERROR] | database NAME
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
     register                                    + one branch line
@@ -39,6 +39,7 @@ from trypact_coordinator.core.events import (
     CallEnded,
     CancelDeliveryRequested,
     CommitRequested,
+    DatabaseChosen,
     DecideCommand,
     Event,
     Ok,
@@ -182,6 +183,8 @@ def read_answer(words: list[str], now: int) -> Answer:
             return Retry(duration_us(rest) // 1000)
         case "pending":
             return Pending()
+        case "database":
+            return DatabaseChosen(rest)
         case "unknown":
             return Unknown(rest or "no answer")
     raise ValueError(f"unknown answer {name!r}")
@@ -344,7 +347,8 @@ class Scenario:
             decision = f" after {call.decision.name.lower()}" if not call.not_after else ""
             until = f" not after {instant(call.not_after)}" if call.not_after else ""
             operation = call.operation.name.lower()
-            yield f"call {operation} {call.branch_id} #{call.attempt}{decision}{until}"
+            where = call.database and f" in {call.database}"
+            yield f"call {operation} {call.branch_id} #{call.attempt}{where}{decision}{until}"
         yield self._states()
         if self.wake_at is not None:
             yield f"wake {instant(self.wake_at)}"

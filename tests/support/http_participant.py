@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 import trypact
+import uvicorn
 from aiohttp import web
 from standardwebhooks import Webhook, WebhookVerificationError
 from trypact_coordinator.bootstrap import RunningServer, running
@@ -18,7 +19,7 @@ from trypact_coordinator.settings import load_settings
 
 from tests.servers.process import free_address, free_port
 from tests.support.cli import Result, run
-from tests.support.waiting import SECONDS_MAX, last_for
+from tests.support.waiting import SECONDS_MAX, last_for, until
 
 USE = [trypact.tcc("limits.use", {"cents": 500})]
 Respond = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -171,3 +172,18 @@ async def deployed(
     settings = load_settings(flags, {"LIMITS_SECRET": SECRET}, config, defaults)
     async with running(settings) as server, trypact.Client(server.address) as client:
         yield Deployment(server, client, folder)
+
+
+@contextlib.asynccontextmanager
+async def served(participant: trypact.Participant, secret: str = SECRET) -> AsyncIterator[str]:
+    """Serve a participant's route; yield its URL."""
+    port = free_port()
+    config = uvicorn.Config(participant.asgi(secret=secret), port=port, ws="none", log_config=None)
+    server = uvicorn.Server(config)
+    serving = asyncio.create_task(server.serve())
+    try:
+        await until(lambda: server.started)
+        yield f"http://127.0.0.1:{port}/"
+    finally:
+        server.should_exit = True
+        await serving

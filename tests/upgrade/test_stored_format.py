@@ -11,6 +11,7 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 from msgspec import msgpack
+from msgspec.structs import replace
 from sqlalchemy.schema import CreateIndex, CreateTable
 from trypact.fence import fence_table, redis
 from trypact.fence.rules import FenceRow
@@ -132,7 +133,16 @@ def transaction_fields() -> list[str]:
 
 
 def test_stored_transaction_has_the_recorded_fields() -> None:
-    assert transaction_fields() == (FORMATS / "transaction_fields_1.txt").read_text().splitlines()
+    recorded = "".join(path.read_text() for path in FORMATS.glob("transaction_fields_*.txt"))
+
+    assert sorted(transaction_fields()) == sorted(recorded.splitlines())
+
+
+def test_codec_keeps_the_database_of_a_branch() -> None:
+    tx = full_transaction()
+    tx = replace(tx, branches=tuple(replace(each, database="acme") for each in tx.branches))
+
+    assert codec.decode("everything", SPEC, codec.encode_progress(tx)) == tx
 
 
 def participant_formats() -> Iterator[str]:

@@ -12,7 +12,6 @@ import pytest
 import sqlalchemy as sa
 import structlog
 import trypact
-import uvicorn
 from msgspec.structs import replace
 from trypact.clock import now_us
 from trypact.fence import (
@@ -29,13 +28,12 @@ from trypact_coordinator.runtime.jobs import Stage
 
 from tests.integration.languages.builds import start_limits, start_seats
 from tests.integration.languages.wallet import start_wallet
-from tests.servers.process import free_port
 from tests.support.django_stock import add_database
-from tests.support.http_participant import Deployment, Service, deployed, response
+from tests.support.http_participant import Deployment, Service, deployed, response, served
 from tests.support.language_services import SECRET, execute, install_fence
 from tests.support.metrics_client import scrape
 from tests.support.routines import Session
-from tests.support.waiting import SECONDS_MAX, last_for, until
+from tests.support.waiting import SECONDS_MAX, last_for
 
 pytestmark = pytest.mark.processes
 
@@ -197,17 +195,12 @@ async def mounted(file: Path, kind: str, **options: Any) -> AsyncIterator[str]:
 
     async def note(call: Any, connection: Any) -> None: ...
 
-    fees, port = trypact.Participant("fees", fence=fences[kind](), **options), free_port()
+    fees = trypact.Participant("fees", fence=fences[kind](), **options)
     fees.message("note")(note if kind == "async" else lambda call, connection: None)
-    config = uvicorn.Config(fees.asgi(secret=SECRET), port=port, ws="none", log_config=None)
-    server = uvicorn.Server(config)
-    serving = asyncio.create_task(server.serve())
     try:
-        await until(lambda: server.started)
-        yield f"http://127.0.0.1:{port}/"
+        async with served(fees, SECRET) as url:
+            yield url
     finally:
-        server.should_exit = True
-        await serving
         engine.dispose()
         await async_engine.dispose()
 
@@ -294,3 +287,18 @@ def test_routines_check_each_row_again_when_they_delete_it(
 
     assert fence.changed_at().keys() == kept | {MARKER}
     assert fence.changed_at()[MARKER] == first.now - 300_000_000
+
+
+async def test_coordinator_cleans_each_database_although_one_fails(tmp_path: Path) -> None:
+    engines = {name: sqlite_engine(tmp_path / name, poolclass=sa.NullPool) for name in "abc"}
+    fences = {name: SqlAlchemyFence(engine) for name, engine in engines.items()}
+    fees = trypact.Participant("fees", fence=fences, database=lambda call: "a")
+    fees.message("note")(lambda call, connection: None)
+    working = {name: Fence("fees", f"sqlite:///{tmp_path / name}") for name in "ac"}
+    for name, fence in working.items():
+        fences[name].create_tables()
+        fence.insert([fence.row("confirmed", str(n), "tcc", "CONFIRMED") for n in range(1100)])
+
+    async with served(fees, SECRET) as url, two_days_later(tmp_path, "fees", url) as deployment:
+        assert [list(fence.changed_at()) for fence in working.values()] == [[MARKER]] * 2
+        assert await lag_s(deployment, "fees") > 24 * 3600

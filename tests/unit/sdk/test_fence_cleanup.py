@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import NullPool, create_engine, event
 from trypact import Participant
 from trypact.call import FenceRequest
 from trypact.client import _rpc
@@ -177,3 +177,30 @@ def test_participant_fence_retention_defaults_to_one_day(tmp_path: Path) -> None
     assert Participant("shop", fence=fence, fence_retention=None).fence_retention is None
     with pytest.raises(ValueError, match=r"fence_retention: 59\.9 s; allowed: at least 60 s"):
         Participant("shop", fence=fence, fence_retention=59.9)
+
+
+async def test_cleanup_task_cleans_other_databases_while_one_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 1e-9)
+    engine, runs, results = sqlite_engine(tmp_path / "shop.db"), [], []
+    working = SqlAlchemyFence(engine)
+    working.create_tables()
+    down = SqlAlchemyFence(create_engine("postgresql+psycopg://n@127.0.0.1:1/n"))
+    sleeps = Sleeps(4)
+    event.listen(engine, "checkout", lambda *_: runs.append(len(sleeps.seconds)))
+    cleanup = FenceCleanupTask(
+        "shop",
+        {"a": down, "b": working},
+        "127.0.0.1:1",
+        OLDER_THAN_S,
+        lambda _, result: results.append(result),
+        CoordinatorClock(),
+        sleep=sleeps,
+    )
+    cleanup.start()
+    async with asyncio.timeout(SECONDS_MAX):
+        await sleeps.exhausted.wait()
+        await cleanup.stop()
+
+    assert (len(set(runs)), set(results)) == (2, {None})
