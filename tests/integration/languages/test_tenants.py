@@ -199,3 +199,17 @@ async def test_tenant_is_served_when_other_databases_hang_or_are_down(bank: Bank
 
     for name in "abc":
         assert bank.effects(name) == confirmed(*xids[name])
+
+
+async def test_call_has_no_effect_when_its_name_has_the_database_of_another_tenant(
+    bank: Bank,
+) -> None:
+    await asyncio.gather(bank.debit("a", "a1"), bank.debit("b", "b1"))
+    bank.configure("add", name="b", url=bank.urls["a"])
+
+    delayed = asyncio.create_task(bank.debit("b", "b2"))
+    await until(lambda: "accept-fence" in bank.cli("tx", "show", "b2", "-o", "json").stdout)
+    bank.configure("add", name="b", url=bank.urls["b"])
+    await delayed
+
+    assert (bank.effects("a"), bank.effects("b")) == (confirmed("a1"), confirmed("b1", "b2"))
