@@ -47,6 +47,11 @@ public final class Call<P> {
     return fields.path("branch_id").asText();
   }
 
+  /** Returns the name of the branch's database, or null unless the participant has several. */
+  public String database() {
+    return fields.path("database").textValue();
+  }
+
   /** Returns another field of the request, such as "attempt", "metadata" or "traceparent". */
   public JsonNode field(String name) {
     return fields.path(name);

@@ -7,9 +7,15 @@ import java.util.Map;
 /**
  * The call for which {@link Transactions} opens a transaction. The action and the metadata of a
  * completion are empty. An operation on the whole fence, such as "inspect", has no branch either.
+ * The database is null unless the participant has several.
  */
 public record Envelope(
-    String xid, String branchId, String operation, String action, Map<String, String> metadata) {
+    String xid,
+    String branchId,
+    String operation,
+    String action,
+    String database,
+    Map<String, String> metadata) {
 
   static Envelope of(JsonNode fields) {
     var metadata = new HashMap<String, String>();
@@ -21,6 +27,7 @@ public record Envelope(
         fields.path("branch_id").asText(),
         fields.path("operation").asText(),
         fields.path("action").asText(),
+        fields.path("database").textValue(),
         Map.copyOf(metadata));
   }
 }

@@ -9,13 +9,14 @@ final class Fence {
 
   private record Success(String text) {}
 
-  private final Transactions transactions;
-  // This library's own Transactions report each failed commit.
+  final Transactions transactions;
+  // This library's own Transactions pass exceptions on, and report each failed commit.
   final boolean isBuiltIn;
   // Whether a call has passed checkRollback.
   private volatile boolean isVerified;
 
   Fence(Transactions transactions) {
+    transactions.validate();
     this.transactions = transactions;
     isBuiltIn = transactions.getClass().getPackage() == Fence.class.getPackage();
   }
@@ -42,7 +43,7 @@ final class Fence {
 
   /** Throws unless the work gets an open transaction, and its exception is passed on. */
   void checkRollback(Envelope call) throws Exception {
-    if (isVerified) {
+    if (isBuiltIn || isVerified) {
       return;
     }
     var probe = new Refusal(SWALLOWED);

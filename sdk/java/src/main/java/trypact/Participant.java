@@ -18,6 +18,8 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Function;
 import java.util.function.UnaryOperator;
 import java.util.stream.Stream;
 
@@ -34,11 +36,15 @@ public final class Participant {
   static final int BODY_BYTES_MAX = 1 << 20;
   private static final System.Logger LOG = System.getLogger("trypact");
   private static final String JSON = "application/json";
+  private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";
   // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
   private static final byte[] PING = {'{', '}'};
 
-  private final Transactions transactions;
-  private final Fence fence;
+  // A participant has either a single fence, or databases and a function that chooses among them.
+  private final Fence single;
+  private final Map<String, ? extends Transactions> databases;
+  private final Function<Call<?>, String> chooser;
+  private final Map<String, Fence> fences = new ConcurrentHashMap<>();
   private final Signatures signatures;
   private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
   private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
@@ -50,8 +56,30 @@ public final class Participant {
   }
 
   public Participant(Transactions transactions, String signingSecret) {
-    this.transactions = transactions;
-    this.fence = new Fence(transactions);
+    this.single = new Fence(transactions);
+    this.databases = Map.of();
+    this.chooser = null;
+    this.signatures = new Signatures(signingSecret);
+  }
+
+  /**
+   * Serves several databases, such as one for each tenant.
+   *
+   * @param databases is read for each call, so a concurrent map may grow while the service runs
+   * @param database returns the name for the first call of a branch, which has no connection yet
+   */
+  public Participant(
+      Map<String, ? extends Transactions> databases, Function<Call<?>, String> database) {
+    this(databases, database, System.getenv("TRYPACT_SIGNING_SECRET"));
+  }
+
+  public Participant(
+      Map<String, ? extends Transactions> databases,
+      Function<Call<?>, String> database,
+      String signingSecret) {
+    this.single = null;
+    this.databases = databases;
+    this.chooser = Objects.requireNonNull(database);
     this.signatures = new Signatures(signingSecret);
   }
 
@@ -190,28 +218,50 @@ public final class Participant {
       Object result,
       Handler<Connection> effect)
       throws Exception {
+    return complete(client, null, xid, branchId, operation, result, effect);
+  }
+
+  /** Completes a pending operation in one of several databases, its {@link Call#database}. */
+  public String complete(
+      Client client,
+      String database,
+      String xid,
+      String branchId,
+      String operation,
+      Object result,
+      Handler<Connection> effect)
+      throws Exception {
     JsonNode json = Json.MAPPER.readTree(payloads.write(result));
     rejectFalse(operation, json, "call refuse instead of complete");
     ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", json);
-    return finish(client, xid, branchId, operation, answer, effect);
+    return finish(client, database, xid, branchId, operation, answer, effect);
   }
 
   /** Completes a pending operation as refused, and returns what {@link #complete} returns. */
   public String refuse(Client client, String xid, String branchId, String operation, String reason)
       throws Exception {
+    return refuse(client, null, xid, branchId, operation, reason);
+  }
+
+  /** Refuses a pending operation in one of several databases, its {@link Call#database}. */
+  public String refuse(
+      Client client, String database, String xid, String branchId, String operation, String reason)
+      throws Exception {
     ObjectNode answer = Json.MAPPER.createObjectNode().put("refused", reason);
-    return finish(client, xid, branchId, operation, answer, connection -> {});
+    return finish(client, database, xid, branchId, operation, answer, connection -> {});
   }
 
   private String finish(
       Client client,
+      String database,
       String xid,
       String id,
       String operation,
       ObjectNode answer,
       Handler<Connection> effect)
       throws Exception {
-    var call = new Envelope(xid, id, operation, "", Map.of());
+    var call = new Envelope(xid, id, operation, "", database, Map.of());
+    Fence fence = fenceOf(database);
     fence.checkRollback(call);
     String status =
         fence.transact(
@@ -219,7 +269,7 @@ public final class Participant {
             db -> {
               String found = Routines.call(db, "complete", xid, id, operation, answer.toString());
               if (found == null) {
-                runEffect(db, effect);
+                runEffect(fence, db, effect);
               }
               return found;
             });
@@ -240,13 +290,26 @@ public final class Participant {
    * Throws if the transaction ends within the effect, as `trypact_ok` does for a handler. After a
    * deadlock that the effect has caught, MySQL would commit the next statements without the fence.
    */
-  private void runEffect(Connection db, Handler<Connection> effect) throws Exception {
+  private void runEffect(Fence fence, Connection db, Handler<Connection> effect) throws Exception {
     try (Statement statement = db.createStatement()) {
       statement.execute("SAVEPOINT trypact_effect");
       effect.run(Routines.withoutCommit(db));
-      transactions.flush();
+      fence.transactions.flush();
       statement.execute("RELEASE SAVEPOINT trypact_effect");
     }
+  }
+
+  private Fence fenceOf(String name) {
+    if (name == null) {
+      return Objects.requireNonNull(
+          single, "there are several databases; pass call.database() after the client");
+    }
+    Transactions current = databases.get(name);
+    if (current == null) {
+      throw new IllegalStateException("this instance has no database named \"" + name + "\"");
+    }
+    return fences.compute(
+        name, (key, old) -> old != null && old.transactions == current ? old : new Fence(current));
   }
 
   /** Whether a call inspects a served participant. It needs no route: `trypact_enter` answers. */
@@ -304,9 +367,14 @@ public final class Participant {
 
     String answer(Route<?> route) throws Exception {
       var call = Envelope.of(fields);
+      if (single == null && call.database() == null) {
+        return Json.MAPPER.writeValueAsString(
+            isInspection(fields) ? Map.of("databases", databases.keySet()) : choose(route));
+      }
+      Fence fence = fenceOf(call.database());
       try {
         fence.checkRollback(call);
-        String answer = fence.transact(call, db -> fenced(route, db));
+        String answer = fence.transact(call, db -> fenced(fence, route, db));
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
@@ -314,7 +382,33 @@ public final class Participant {
       }
     }
 
-    private <P> String fenced(Route<P> route, Connection db) throws Exception {
+    /**
+     * Names the branch's database. The coordinator stores the name, and repeats the call with it.
+     */
+    private JsonNode choose(Route<?> route) throws IOException {
+      hasEntered = true; // The function fails as a handler does.
+      String operation = fields.path("operation").asText();
+      ObjectNode answer = Json.MAPPER.createObjectNode();
+      try {
+        var call = new Call<>(body, fields, decode(body, operation, route.type), null, payloads);
+        String name = Objects.requireNonNullElse(chooser.apply(call), "");
+        if (name.isEmpty() || databases.get(name) == null) {
+          throw new Refusal("UNKNOWN_DATABASE: no database is named \"" + name + "\"");
+        }
+        if (!name.matches(DATABASE_NAME)) {
+          throw new IllegalStateException(
+              "rename the database " + name + " to match " + DATABASE_NAME);
+        }
+        return answer.put("database", name);
+      } catch (Refusal refusal) {
+        // No Try runs before its database is stored, so this Cancel has nothing to undo.
+        return operation.equals("cancel") && !fields.path("tried").asBoolean()
+            ? answer.putNull("ok")
+            : answer.put("refused", refusal.getMessage()).put("failed", true);
+      }
+    }
+
+    private <P> String fenced(Fence fence, Route<P> route, Connection db) throws Exception {
       String answer = Routines.call(db, "enter", body);
       if (answer != null) {
         return answer;
@@ -324,7 +418,7 @@ public final class Participant {
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
       try {
         route.handler.run(call);
-        transactions.flush();
+        fence.transactions.flush();
       } catch (Exception error) {
         for (var reason : reasons.entrySet()) {
           if (reason.getKey().isInstance(error)

@@ -7,6 +7,7 @@ import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.util.Collections;
+import javax.sql.DataSource;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 final class Routines {
@@ -14,6 +15,17 @@ final class Routines {
 
   static boolean isPostgres(Connection connection) throws SQLException {
     return connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
+  }
+
+  /** Returns Spring's router, even behind proxies, or null. Spring need not be installed. */
+  static Object routerOf(DataSource database) {
+    try {
+      var type =
+          Class.forName("org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource");
+      return database.isWrapperFor(type) ? database.unwrap(type) : null;
+    } catch (ClassNotFoundException | SQLException | UnsupportedOperationException noRouter) {
+      return null;
+    }
   }
 
   static String call(Connection connection, String name, String... values) throws SQLException {

@@ -8,6 +8,7 @@ import static org.springframework.transaction.TransactionDefinition.PROPAGATION_
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Objects;
+import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.transaction.IllegalTransactionStateException;
@@ -29,6 +30,8 @@ final class SpringScope {
       "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace)'";
   private static final String USE_DEFINITION =
       "; return it for this action from the third argument of SpringTransactions";
+  static final String OTHER_TENANT =
+      "has selected another tenant than call.database(), or none; select it only in the function of Participant, and use a branch for each tenant";
 
   /** An outermost method, which would have a transaction of its own under a controller. */
   private record Method(TransactionDefinition definition, Object status, long writesBefore) {}
@@ -37,6 +40,8 @@ final class SpringScope {
   private final TransactionDefinition definition;
   private final TransactionStatus status;
   private final Connection connection;
+  // Whether a routing DataSource still selects the database of the connection.
+  private final BooleanSupplier isSelected;
   private Method running;
   private TransactionDefinition lastCommitted;
   // The status of an open transaction that is separate from the fence's.
@@ -48,11 +53,13 @@ final class SpringScope {
       PlatformTransactionManager manager,
       TransactionDefinition definition,
       TransactionStatus status,
-      Connection connection) {
+      Connection connection,
+      BooleanSupplier isSelected) {
     this.manager = targetOf(manager);
     this.definition = definition;
     this.status = status;
     this.connection = connection;
+    this.isSelected = isSelected;
   }
 
   <T> T run(Transactions.Work<T> work) throws Exception {
@@ -119,6 +126,9 @@ final class SpringScope {
       Object begun = call.proceed();
       separate = Objects.requireNonNullElse(separate, begun);
       return begun;
+    }
+    if (running == null && !isSelected.getAsBoolean()) {
+      throw reject(wanted, OTHER_TENANT);
     }
     if (running != null || propagation == TransactionDefinition.PROPAGATION_SUPPORTS) {
       return call.proceed(); // This method begins no transaction under a controller either.

@@ -3,8 +3,11 @@ package trypact;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
+import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
 import java.util.function.Function;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.ConnectionHolder;
@@ -22,6 +25,7 @@ public final class SpringTransactions implements Transactions {
   private final PlatformTransactionManager manager;
   private final DataSource database;
   private final Function<Envelope, TransactionDefinition> definitions;
+  private boolean hasReplicas;
 
   /** Throws IllegalArgumentException unless the application has the {@link TransactionGuard}. */
   public SpringTransactions(PlatformTransactionManager manager, DataSource database) {
@@ -44,6 +48,33 @@ public final class SpringTransactions implements Transactions {
   }
 
   /**
+   * Returns the current targets of an AbstractRoutingDataSource by their lookup keys, as the
+   * databases of a {@link Participant}.
+   *
+   * @param select sets the router's lookup key for this thread
+   * @param clear removes that key
+   */
+  public <K> Map<String, Transactions> tenants(Consumer<K> select, Runnable clear) {
+    return new SpringTenants<>(this, database, select, clear);
+  }
+
+  /** Permits a routing DataSource whose targets are one database and its read replicas. */
+  public SpringTransactions withReplicas() {
+    hasReplicas = true;
+    return this;
+  }
+
+  @Override
+  public void validate() {
+    if (!hasReplicas && Routines.routerOf(database) != null) {
+      throw new IllegalArgumentException(
+          "a routing DataSource connects before a handler can select its tenant; use"
+              + " new Participant(transactions.tenants(TENANT::set, TENANT::remove), call -> name),"
+              + " or transactions.withReplicas() if it only separates reads from writes");
+    }
+  }
+
+  /**
    * Runs code that may use REQUIRES_NEW, NOT_SUPPORTED or another transaction manager in a handler.
    * Such writes remain after a refusal, and happen again when the call is repeated.
    */
@@ -62,6 +93,11 @@ public final class SpringTransactions implements Transactions {
 
   @Override
   public <T> T run(Envelope call, Work<T> work) throws Exception {
+    validate(); // The application's own Transactions may wrap this object.
+    return run(call, () -> true, work);
+  }
+
+  <T> T run(Envelope call, BooleanSupplier isSelected, Work<T> work) throws Exception {
     if (TransactionSynchronizationManager.isActualTransactionActive()
         || SpringScope.CURRENT.get() != null) {
       throw new IllegalStateException(
@@ -79,7 +115,8 @@ public final class SpringTransactions implements Transactions {
         throw new IllegalStateException(
             "the transaction manager does not manage this DataSource; pass the one that it uses");
       }
-      result = new SpringScope(manager, definition, status, held.getConnection()).run(work);
+      result =
+          new SpringScope(manager, definition, status, held.getConnection(), isSelected).run(work);
       guardListeners(held.getConnection());
     } catch (Throwable error) {
       try {

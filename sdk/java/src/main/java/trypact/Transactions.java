@@ -20,8 +20,15 @@ public interface Transactions {
   /** Sends the writes that an ORM has buffered in this thread's transaction. */
   default void flush() {}
 
+  /** Throws if the configuration is wrong, so that the service does not start. Must not connect. */
+  default void validate() {}
+
   /** Returns transactions of plain JDBC. With Spring, use {@link SpringTransactions} instead. */
   static Transactions jdbc(DataSource database) {
+    if (Routines.routerOf(database) != null) {
+      throw new IllegalArgumentException(
+          "a routing DataSource would use its default for all calls; pass the pool of each database, or use SpringTransactions");
+    }
     return new Transactions() {
       @Override
       public <T> T run(Envelope call, Work<T> work) throws Exception {
