@@ -9,6 +9,7 @@ connections for each database. It has two more routes, which answer a GET with `
 """
 
 import asyncio
+import re
 import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
@@ -20,9 +21,10 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 import trypact
 
-from tests.integration.languages import builds
+from tests.integration.languages import builds, wallet
 from tests.servers.process import BIN, free_port, start_coordinator
 from tests.servers.programs import require
+from tests.support.call_sequences import StockAction
 from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
@@ -62,7 +64,15 @@ def typescript_command() -> list[str | Path]:
     return [require("node")[0], builds.TS_LIBRARY / "dist/test/tenants.js"]
 
 
+def java_command() -> list[str | Path]:
+    return wallet.recipes_command(main="Tenants")
+
+
+JAVA = pytest.param(
+    (java_command, "postgres"), id="java", marks=[pytest.mark.maven, pytest.mark.postgres]
+)
 LIBRARIES = [
+    JAVA,
     pytest.param((go_command, "postgres"), id="go", marks=[pytest.mark.go, pytest.mark.postgres]),
     pytest.param(
         (typescript_command, "postgres"),
@@ -213,3 +223,66 @@ async def test_call_has_no_effect_when_its_name_has_the_database_of_another_tena
     await delayed
 
     assert (bank.effects("a"), bank.effects("b")) == (confirmed("a1"), confirmed("b1", "b2"))
+
+
+def send(
+    bank: Bank, route: str, xid: str, payload: dict[str, Any], operation: str = "try", **fields: Any
+) -> dict[str, Any]:
+    action = StockAction(f"{bank.service.url}/{route}", "bank.debit", "")
+    return action.send(operation, xid, {"cents": 5, **payload}, **fields)
+
+
+@pytest.mark.parametrize("bank", [JAVA], indirect=True)
+async def test_jdbc_call_runs_only_when_it_names_a_known_database(bank: Bank) -> None:
+    unknown = {"refused": 'UNKNOWN_DATABASE: no database is named "x"', "failed": True}
+    cases: list[tuple[str, dict[str, Any], dict[str, Any], object]] = [
+        ("try", {"as": "b"}, {}, {"database": "b"}),
+        ("try", {"as": "x"}, {}, unknown),
+        ("cancel", {"as": "x"}, {}, {"ok": None}),
+        ("cancel", {"as": "x"}, {"tried": True}, unknown),
+        ("cancel", {"cents": "many"}, {}, {"ok": None}),
+        ("try", {}, {"metadata": {"tenant": "refuse"}}, {"refused": "CLOSED", "failed": True}),
+        ("try", {}, {"metadata": {"tenant": "raise"}}, {"error": "handler_failed"}),
+        ("cancel", {"as": "b"}, {"database": "x"}, {"error": "database_unavailable"}),
+    ]
+    for operation, payload, fields, answer in cases:
+        assert send(bank, "jdbc", "unrouted", payload, operation, **fields) == answer
+
+    assert send(bank, "jdbc", "routed", {"as": "a"}, database="b") == {"ok": None}
+    assert (bank.effects("a"), bank.effects("b")) == ([], ["routed try"])
+
+
+@pytest.mark.parametrize("bank", [JAVA], indirect=True)
+async def test_spring_router_reaches_the_tenant_of_the_call_or_fails(bank: Bank) -> None:
+    async def logged(pattern: str) -> None:
+        await until(lambda: re.search(pattern, bank.service.process.output))
+
+    get = bank.service.get
+    for stack in ("template", "lazy", "jpa", "lazy-jpa"):
+        assert get(f"/stack?name={stack}") is None
+        assert "transactions.tenants(" in get(f"/{stack}/no-function")
+        assert "pass the pool of each database" in get(f"/{stack}/jdbc")
+        for xid, route, payload, remedy in [
+            ("plain", "tenants", {}, None),
+            ("same", "tenants", {"as": "b"}, None),
+            ("listener", "tenants", {"then": "listen"}, None),
+            ("other", "tenants", {"as": "a"}, "has selected another tenant"),
+            ("kept", "tenants", {"as": "a", "then": "keep-tenant"}, "has selected another tenant"),
+            ("ignored", "wrong-setter", {}, "pass the setter of its lookup key"),
+            ("single", "replicas", {}, "has no database named"),
+        ]:
+            answer = send(bank, f"{stack}/{route}", f"{stack}-{xid}", payload, database="b")
+            assert list(answer) == ["error" if remedy else "ok"], (stack, xid)
+            if remedy:
+                await logged(rf"of {stack}-{xid} failed.*\n.*{remedy}")
+        assert send(bank, f"{stack}/replicas", stack, {}) == {"ok": None}
+
+        assert "pending" in send(bank, f"{stack}/tenants", stack, {"then": "pend"}, database="b")
+        assert "pass call.database()" in get(f"/{stack}/complete?xid={stack}")
+        assert get(f"/{stack}/complete?xid={stack}&database=b") is None
+        assert send(bank, f"{stack}/tenants", stack, {}, database="b") == {"ok": 1}
+
+        assert bank.effects("a") == [f"{stack} try"]
+        assert bank.effects("b") == [f"{stack}-{xid} try" for xid in ("listener", "plain", "same")]
+        for url in bank.urls.values():
+            execute(url, "DELETE FROM effects")

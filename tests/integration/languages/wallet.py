@@ -55,8 +55,8 @@ def jdbc_url(server: str, database_url: str) -> str:
     return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
 
 
-def recipes_command(database: str) -> list[str | Path]:
-    """Build the service with the recipes, and return its command for a JDBC URL."""
+def recipes_command(database: str = "", main: str = "Shop") -> list[str | Path]:
+    """Build a service with the recipes, and return its command for a JDBC URL."""
     # Not in Maven's folders, which the library's own tests may be compiling into.
     folder = ROOT / "build" / "java-recipes"
 
@@ -71,7 +71,7 @@ def recipes_command(database: str) -> list[str | Path]:
 
     build()  # Two runs of Maven must not download the same files at once.
     build_once("java-recipes", compile_all)
-    return [*_java(), f"-Ddatabase={database}", "-cp", class_path(), "recipes.Shop"]
+    return [*_java(), f"-Ddatabase={database}", "-cp", class_path(), f"recipes.{main}"]
 
 
 def _java() -> list[str | Path]:

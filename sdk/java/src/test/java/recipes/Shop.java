@@ -320,6 +320,10 @@ public final class Shop {
         call -> step(call, write, -1, 1),
         call -> step(call, write, 0, -1),
         call -> step(call, write, 1, -1));
+    mount(server, name, shop);
+  }
+
+  static void mount(HttpServer server, String name, Participant shop) {
     server.createContext(
         "/" + name,
         exchange -> {

@@ -1,0 +1,224 @@
+package recipes;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.fasterxml.jackson.databind.node.TextNode;
+import com.sun.net.httpserver.HttpServer;
+import com.zaxxer.hikari.HikariDataSource;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Executors;
+import javax.sql.DataSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
+import trypact.Call;
+import trypact.Client;
+import trypact.Handler;
+import trypact.Participant;
+import trypact.Refusal;
+import trypact.SpringTransactions;
+import trypact.TransactionGuard;
+import trypact.Transactions;
+
+/** The participant of tests/integration/languages/test_tenants.py. Its router falls back to "a". */
+public final class Tenants extends AbstractRoutingDataSource {
+  /** The handler selects the tenant `as` itself, as a controller would. */
+  public record Debit(long cents, String as, String then) {}
+
+  private static final ThreadLocal<String> TENANT = new ThreadLocal<>();
+  private final Map<Object, Object> pools = new HashMap<>();
+  private final Map<String, Transactions> plain = new ConcurrentHashMap<>();
+  private final Map<String, String> moved = new ConcurrentHashMap<>();
+  private final HttpServer server;
+
+  private Tenants(HttpServer server) {
+    this.server = server;
+    setTargetDataSources(pools);
+    initialize();
+  }
+
+  @Override
+  protected Object determineCurrentLookupKey() {
+    return TENANT.get();
+  }
+
+  public static void main(String[] arguments) throws Exception {
+    System.setProperty("sun.net.httpserver.nodelay", "true");
+    var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+    new Tenants(HttpServer.create(address, 0)).start();
+    System.out.println("listening on " + address);
+  }
+
+  private void start() {
+    var tm = TransactionGuard.of(new DataSourceTransactionManager(this));
+    var tenants = new SpringTransactions(tm, this).tenants(TENANT::set, TENANT::remove);
+    serve("trypact", new Participant(tenants, this::choose), call -> debit(tm, this, call));
+    serve(
+        "jdbc",
+        new Participant(plain, this::choose),
+        call -> insert(new SingleConnectionDataSource(call.connection(), true), call));
+    get("add", query -> add(query.get("name"), URI.create(query.get("url"))));
+    get("move", query -> moved.put(query.get("tenant"), query.get("name")));
+    get("stack", query -> serveStack(query.get("name")));
+    server.setExecutor(Executors.newCachedThreadPool());
+    server.start();
+  }
+
+  private String choose(Call<?> call) {
+    String tenant = call.field("metadata").path("tenant").asText();
+    return switch (tenant) {
+      case "" -> ((Debit) call.payload()).as;
+      case "refuse" -> throw new Refusal("CLOSED");
+      case "raise" -> throw new IllegalStateException("a bug");
+      default -> moved.getOrDefault(tenant, tenant);
+    };
+  }
+
+  private synchronized void add(String name, URI url) {
+    var pool = new HikariDataSource();
+    pool.setJdbcUrl(
+        "jdbc:postgresql://"
+            + url.getHost()
+            + ":"
+            + url.getPort()
+            + url.getPath()
+            + "?user="
+            + url.getUserInfo().replace(":", "&password="));
+    pool.setMaximumPoolSize(2);
+    plain.put(name, Transactions.jdbc(pool));
+    if (pools.putIfAbsent(name, new DelegatingDataSource(pool))
+        instanceof DelegatingDataSource old) {
+      old.setTargetDataSource(pool); // initialize() would empty the router under running calls.
+    } else {
+      setDefaultTargetDataSource(pools.get("a"));
+      initialize();
+    }
+  }
+
+  /** Adds the routes for a stack such as "lazy-jpa". JPA starts only when a database exists. */
+  private void serveStack(String name) {
+    DataSource db = name.contains("lazy") ? new LazyConnectionDataSourceProxy(this) : this;
+    var tm =
+        TransactionGuard.of(name.contains("jpa") ? jpa(db) : new DataSourceTransactionManager(db));
+    var tenants = new SpringTransactions(tm, db).tenants(TENANT::set, TENANT::remove);
+    var participant =
+        new Participant(tenants, call -> call.field("metadata").path("tenant").asText());
+    Handler<Call<Debit>> debit = call -> debit(tm, db, call);
+    serve(name + "/tenants", participant, debit);
+    serve(
+        name + "/replicas", new Participant(new SpringTransactions(tm, db).withReplicas()), debit);
+    var ignored = new SpringTransactions(tm, db).tenants(key -> {}, () -> {});
+    serve(name + "/wrong-setter", new Participant(ignored, this::choose), debit);
+    get(name + "/no-function", query -> new Participant(new SpringTransactions(tm, db)));
+    get(name + "/jdbc", query -> Transactions.jdbc(db));
+    var client = new Client("http://127.0.0.1:1", null, Duration.ZERO);
+    get(
+        name + "/complete",
+        query -> {
+          TENANT.set("a");
+          participant.complete(
+              client, query.get("database"), query.get("xid"), "b", "try", 1, c -> {});
+          if (!"a".equals(TENANT.get())) {
+            throw new IllegalStateException("the controller has lost its tenant");
+          }
+        });
+  }
+
+  private static PlatformTransactionManager jpa(DataSource db) {
+    var jpa = new LocalContainerEntityManagerFactoryBean();
+    jpa.setDataSource(db);
+    jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+    jpa.setManagedTypes(PersistenceManagedTypes.of(Stocks.Stock.class.getName()));
+    jpa.afterPropertiesSet();
+    return new JpaTransactionManager(jpa.getObject());
+  }
+
+  private static void debit(PlatformTransactionManager tm, DataSource db, Call<Debit> call) {
+    var template = new TransactionTemplate(tm);
+    if (call.payload().as != null) {
+      TENANT.set(call.payload().as);
+    }
+    switch ("" + call.payload().then) {
+      case "keep-tenant" -> {
+        insert(db, call);
+        return;
+      }
+      case "pend" -> call.pending();
+      case "listen" ->
+          TransactionSynchronizationManager.registerSynchronization(
+              new TransactionSynchronization() {
+                @Override
+                public void afterCommit() {
+                  template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+                  template.executeWithoutResult(status -> insert(db, call));
+                }
+              });
+      default -> template.executeWithoutResult(status -> insert(db, call));
+    }
+    TENANT.remove();
+  }
+
+  private static void insert(DataSource db, Call<Debit> call) {
+    String name = call.database() == null ? "a" : call.database();
+    new JdbcTemplate(db)
+        .update(
+            "INSERT INTO effects VALUES (?, ?, ?, ?)",
+            call.xid(),
+            call.field("operation").asText(),
+            name,
+            call.payload().cents);
+  }
+
+  private void serve(String path, Participant bank, Handler<Call<Debit>> handler) {
+    bank.tcc(
+        "bank.debit",
+        Debit.class,
+        call -> {
+          handler.run(call);
+          return call.ok();
+        },
+        handler,
+        handler);
+    Shop.mount(server, path, bank);
+  }
+
+  /** Adds a route that returns null, or the message of its exception. */
+  private void get(String path, Handler<Map<String, String>> handler) {
+    server.createContext(
+        "/" + path,
+        exchange -> {
+          var query = new HashMap<String, String>();
+          for (String pair : ("" + exchange.getRequestURI().getQuery()).split("&")) {
+            query.put(pair.split("=")[0], pair.substring(pair.indexOf('=') + 1));
+          }
+          String answer = "null";
+          try {
+            handler.run(query);
+          } catch (Exception error) {
+            answer = new TextNode(error.toString()).toString();
+          } finally {
+            TENANT.remove();
+          }
+          exchange.sendResponseHeaders(200, 0);
+          exchange.getResponseBody().write(answer.getBytes(UTF_8));
+          exchange.close();
+        });
+  }
+}
