@@ -129,7 +129,7 @@ async def bank(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 async def test_cancel_reaches_the_database_of_its_try_when_the_function_changes(bank: Bank) -> None:
     with contextlib.suppress(ZeroDivisionError):
         async with bank.site.client.transaction("pay", xid="x", metadata={"tenant": "b"}) as tx:
-            await tx.step("bank.debit")
+            await tx.try_("bank.debit", kind="saga")
             assert bank.free("a", "b") == [1000, 990]
             bank.moved["b"] = "a"
             raise ZeroDivisionError
@@ -213,7 +213,7 @@ async def test_open_branch_finishes_when_one_database_becomes_several(tmp_path: 
         await site.client.execute("pay", [DEBIT])
         with contextlib.suppress(ZeroDivisionError):
             async with site.client.transaction("pay", xid="x", metadata={"tenant": "b"}) as tx:
-                await tx.step("bank.debit")
+                await tx.try_("bank.debit", kind="saga")
                 await instance.aclose()
                 await instance.enter_async_context(serving(site, bank.participant, "grpc"))
                 raise ZeroDivisionError
