@@ -19,6 +19,7 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 from trypact_coordinator.audit import AuditEntry, hash_of
 from trypact_coordinator.core.errors import UnreadableRow
+from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal import codec, sql_objects
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
@@ -27,16 +28,22 @@ from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
 FORMATS = Path(__file__).with_name("formats")
-# The two blobs of `full_transaction`, in hexadecimal, with an empty line between them.
+# The two blobs of `recorded_transaction`, in hexadecimal, with an empty line between them.
 SPEC, PROGRESS = map(bytes.fromhex, (FORMATS / "transaction_1.txt").read_text().split("\n\n"))
 
 
+def recorded_transaction() -> Transaction:
+    """Return the sample without the fields that were added since release 0.1.0."""
+    tx = full_transaction()
+    return replace(tx, branches=tuple(replace(each, database="") for each in tx.branches))
+
+
 def test_codec_reads_a_recorded_transaction() -> None:
-    assert codec.decode("everything", SPEC, PROGRESS) == full_transaction()
+    assert codec.decode("everything", SPEC, PROGRESS) == recorded_transaction()
 
 
 def test_codec_writes_the_recorded_bytes() -> None:
-    tx = full_transaction()
+    tx = recorded_transaction()
 
     assert (codec.encode_spec(tx), codec.encode_progress(tx)) == (SPEC, PROGRESS)
 
@@ -82,7 +89,7 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
 
 def stored_hashes() -> list[str]:
     """Return the fingerprint by which a repeated request is recognised, and an audit row's hash."""
-    tx = full_transaction()
+    tx = recorded_transaction()
     branches = [branch.spec for branch in tx.branches]
     content = fingerprint(tx.spec.name, tx.spec.timeout_ms, branches, tx.spec.metadata)
     return [content.hex(), hash_of(1, 2, AuditEntry(3, *"abcdefghij"), "previous")]
@@ -136,13 +143,6 @@ def test_stored_transaction_has_the_recorded_fields() -> None:
     recorded = "".join(path.read_text() for path in FORMATS.glob("transaction_fields_*.txt"))
 
     assert sorted(transaction_fields()) == sorted(recorded.splitlines())
-
-
-def test_codec_keeps_the_database_of_a_branch() -> None:
-    tx = full_transaction()
-    tx = replace(tx, branches=tuple(replace(each, database="acme") for each in tx.branches))
-
-    assert codec.decode("everything", SPEC, codec.encode_progress(tx)) == tx
 
 
 def participant_formats() -> Iterator[str]:

@@ -149,6 +149,7 @@ def full_branches() -> tuple[Branch, ...]:
             tried=True,
             retry_after_at=T0 + 7,
             fence=FenceStatus.CONFIRMED,
+            database="acme",
         ),
         Branch(
             spec=BranchSpec(

@@ -98,7 +98,7 @@ class Bench:
 
     def limit_instances(self, calls: int) -> dict[str, InFlightLimit]:
         """Limit the calls of inventory.reserve to each instance."""
-        queue = self.dispatcher._add_queue("inventory.reserve")
+        queue = self.dispatcher._add_queue("inventory.reserve", "")
         limits = {}
         for endpoint in ("i:1", "i:2"):
             instance = self.dispatcher._add_instance(queue, Endpoint(endpoint))

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,6 +35,7 @@ class FakeParticipant:
         self.workers = 3
         self.batch_size = 4
         self.batch_delay = 0.0
+        self.databases = SimpleNamespace(are_named=False)
         self.ran: list[list[str]] = []
         # How often overdue handlers were reported.
         self.checks = 0

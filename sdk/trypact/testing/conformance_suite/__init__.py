@@ -78,15 +78,7 @@ async def conformance(
     (True, ())
     """
     target = LocalTarget(_factory(participant))
-    served = {
-        f"{target.participant.name}.{verb}": kinds
-        for verb, kinds in target.participant.actions.items()
-    }
-    if action is None and len(served) == 1:
-        (action,) = served
-    if action is None or action not in served:
-        allowed = ", ".join(served) or "none"
-        raise InvalidRequest(f"action: {action!r} is not served; allowed: {allowed}")
+    action, kinds = _served(target.participant, action)
     subject = ActionUnderTest(
         action,
         Kind.TCC,
@@ -100,7 +92,7 @@ async def conformance(
     results: list[CaseResult] = []
     try:
         with tracebacks_once():
-            for kind in served[action]:
+            for kind in kinds:
                 report = await run_cases(target, replace(subject, kind=kind))
                 results += report.results
     finally:
@@ -109,6 +101,17 @@ async def conformance(
     if not whole.passed:
         raise NotConformant(whole)
     return whole
+
+
+def _served(participant: Participant, action: str | None) -> tuple[str, Sequence[Kind]]:
+    """Return the named or the only action, with its kinds. Raises InvalidRequest."""
+    served = {f"{participant.name}.{verb}": kinds for verb, kinds in participant.actions.items()}
+    if action is None and len(served) == 1:
+        (action,) = served
+    if action is None or action not in served:
+        allowed = ", ".join(served) or "none"
+        raise InvalidRequest(f"action: {action!r} is not served; allowed: {allowed}")
+    return action, served[action]
 
 
 async def run_cases(
