@@ -21,7 +21,6 @@ import sqlalchemy as sa
 from trypact_coordinator.core.errors import SchemaMismatch
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
 from trypact_coordinator.journal.maintenance import migrate
-from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 
 from tests.cluster.orders import Orders
 from tests.servers.process import ServerProcess, free_address, start_coordinator
@@ -30,6 +29,7 @@ from tests.support.sandbox import SHOWN
 from tests.support.waiting import SECONDS_MAX
 from tests.upgrade.edits import JOURNAL, edit
 from tests.upgrade.last_release import environment_of
+from tests.upgrade.test_stored_format import recorded_transaction
 
 pytestmark = pytest.mark.processes
 
@@ -65,7 +65,7 @@ def run_python(tree: Path, script: Path, folder: Path, stdin: bytes = b"") -> by
 
 
 def reencode_transaction(release: Path) -> None:
-    tx = full_transaction()
+    tx = recorded_transaction()
     rows = msgspec.msgpack.encode([(tx.xid, encode_spec(tx), encode_progress(tx))])
 
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, rows) == rows

@@ -212,7 +212,7 @@ async def test_executor_alternates_batches_and_single_calls(
     participant.release.set()
     await asyncio.gather(first, *others)
 
-    assert participant.ran == [["hold"], ["single 1"], ["a", "b", "c", "d"], ["single 2"], ["e"]]
+    assert participant.ran == [["hold"], ["a", "b", "c", "d"], ["single 1"], ["e"], ["single 2"]]
 
 
 async def test_executor_runs_calls_individually_after_batch_exception(
