@@ -401,16 +401,18 @@ async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> No
     await registry.register(replace(other, instance="1", endpoint="a"))
 
     repaired = await site.replay("a", Operation.TRY)
-    assert repaired == Repaired(Outcome.FAILED, "no live instance serves a.do (saga)")
+    assert repaired == Repaired(Outcome.FAILED, "no live instance serves a.do (saga)", True)
 
 
 @on_virtual_time
-async def test_replay_passes_over_an_unreachable_instance(site: Site) -> None:
+async def test_replay_avoids_an_instance_that_was_unreachable(site: Site) -> None:
     await site.execute("x")
     await site.coordinator.registry.register(Instance("a", "2", "dead", (("do", (Kind.SAGA,)),), 0))
 
-    for _ in range(2):
-        assert await site.replay("a", Operation.TRY) == Repaired(Outcome.REPAIRED)
+    results = [await site.replay("a", Operation.TRY) for _ in range(4)]
+
+    failed = Repaired(Outcome.FAILED, "nothing serves dead", is_transient=True)
+    assert sorted(results) == [*[Repaired(Outcome.REPAIRED)] * 3, failed]
 
 
 @on_virtual_time

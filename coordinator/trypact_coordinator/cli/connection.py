@@ -56,10 +56,16 @@ def call(client: AdminClient, request: Any, error_message: str) -> Any:
         raise from_rpc_error(error.__cause__, error_message, client.server) from error
 
 
-def call_with_retries(client: AdminClient, request: Any, error_message: str) -> Any:
-    """Send an idempotent request like `call`, and repeat it after transient errors."""
+def call_with_retries(
+    client: AdminClient,
+    request: Any,
+    error_message: str,
+    repeats: Callable[[Any], bool] = lambda _: False,
+) -> Any:
+    """Send an idempotent request; repeat it after transient errors, or if `repeats(response)`."""
     for _ in range(ATTEMPTS_MAX - 1):
-        if (response := poll(client, request, error_message)) is not None:
+        response = poll(client, request, error_message)
+        if response is not None and not repeats(response):
             return response
         Event().wait(RETRY_AFTER_S)
     return call(client, request, error_message)

@@ -135,7 +135,7 @@ def reconcile(
         )
         run, unrepaired = begin(), 0
         with _progress() as progress:
-            run.compare(progress)
+            run.compare(progress, actions)
         _print_differences(run, output, apply)
         if apply:
             with _progress() as progress:
@@ -176,9 +176,11 @@ class _Run:
         # The repairs, by unit and outcome.
         self._outcomes: Counter[tuple[str, str]] = Counter()
 
-    def compare(self, progress: Progress, *, is_second: bool = False) -> None:
+    def compare(
+        self, progress: Progress, actions: Sequence[str] = (), *, is_second: bool = False
+    ) -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
-        names, began_at = self._participants(is_second), wall_clock_us()
+        names, began_at = self._participants(actions, is_second), wall_clock_us()
         task = progress.add_task("journal", total=began_at - self._since)
         for page in self._pages(participant=self.participant, began_after_us=self._began_after):
             self.differences |= _views(page)
@@ -216,24 +218,38 @@ class _Run:
             cursors.add(hash(page.next_cursor))
         self.differences |= found
 
-    def _participants(self, is_second: bool) -> list[str]:
+    def _participants(self, actions: Sequence[str], is_second: bool) -> list[str]:
+        """Return the participants to compare. Raises CommandError if they lack an action."""
         failure = "nothing was compared"
         # A wrong address is reported at once.
         send = call_with_retries if is_second else call
         listed = send(self._client, ListParticipantsRequest(), failure).participants
-        names = [each.name for each in listed]
-        if self.participant and self.participant not in names:
+        listed = [each for each in listed if self.participant in ("", each.name)]
+        if self.participant and not listed:
             cause = f"no participant {self.participant!r} is registered"
             fix = "Check the name with `trypact participant list`, or start the participant."
             raise CommandError(failure, cause, fix, NOT_FOUND)
-        return [self.participant] if self.participant else names
+        served = {f"{each.name}.{action.verb}" for each in listed for action in each.actions}
+        if unknown := ", ".join(sorted(set(actions) - served)):
+            cause = f"no compared participant serves the action {unknown}"
+            fix = "Copy the name from the output of the command without --apply."
+            raise CommandError(failure, cause, fix, NOT_FOUND)
+        return [each.name for each in listed]
+
+    def _call(self, request: Any, subject: str, parts: Callable[[Any], Sequence[Any]]) -> Any:
+        """Send a request, and repeat it while a part of its response has a transient error."""
+
+        def repeats(response: Any) -> bool:
+            return any(part.is_transient for part in parts(response))
+
+        return call_with_retries(self._client, request, f"the {subject} is incomplete", repeats)
 
     def _pages(self, **fields: Any) -> Iterator[Any]:
         request = admin_pb2.CompareFencesRequest(**fields)
         request.since.FromMicroseconds(self._since)
         while True:
             request.skipped[:] = self.unchecked
-            page = call_with_retries(self._client, request, "the comparison is incomplete")
+            page = self._call(request, "comparison", lambda page: page.unchecked)
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
             self.loss = page.loss
@@ -301,7 +317,9 @@ class _Run:
         done, size = 0, 1
         while page := items[done : done + size]:
             request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
-            results = call_with_retries(self._client, request, "the repair is incomplete").results
+            results = self._call(request, "repair", lambda response: response.results[:1]).results
+            # A later operation with a transient error begins the next page, and is repeated there.
+            results = [each for each in results if not each.is_transient] or results
             for item, result in zip(page, results, strict=False):
                 done += 1
                 # A later operation may depend on this one.
@@ -331,7 +349,7 @@ class _Run:
             # An operator would decide it without the other branches, which may show the decision.
             why = "adding it needs the answers of all participants, and no --participant"
             return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
-        return call_with_retries(self._client, request, "the repair is incomplete")
+        return self._call(request, "repair", lambda response: [response])
 
     def _resolutions(self) -> Iterator[dict[str, Any]]:
         kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _SKIPPED, _LOST_AND_COMPLETE}

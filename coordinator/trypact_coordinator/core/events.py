@@ -25,6 +25,7 @@ _UNAVAILABLE = frozenset(
     }
 )
 _NOT_PROCESSED = _UNAVAILABLE | {Failure.TIMED_OUT, Failure.NO_ANSWER}
+_PERMANENT = frozenset({Failure.HANDLER_FAILED, Failure.NO_HANDLER, Failure.INVALID_ANSWER})
 
 
 class Ok(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +89,11 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
     def unavailable(self) -> bool:
         """Whether the instance can process no calls, so that the next one should go to another."""
         return self.failure in _UNAVAILABLE
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether a repeated request may succeed without a change by an operator."""
+        return self.failure not in _PERMANENT and not self.fence_id
 
 
 Answer = Ok | Refused | Retry | Pending | DatabaseChosen | Unknown

@@ -1682,20 +1682,24 @@ class UncheckedFence(_message.Message):
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    IS_TRANSIENT_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     failure: _transaction_pb2.Failure.ValueType
     """NO_HANDLER if the participant does not serve Inspect."""
     error: _builtins.str
+    is_transient: _builtins.bool
+    """The cause may end without an operator, so repeat the request."""
     def __init__(
         self,
         *,
         participant: _builtins.str = ...,
         failure: _transaction_pb2.Failure.ValueType = ...,
         error: _builtins.str = ...,
+        is_transient: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failure", b"failure", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failure", b"failure", "is_transient", b"is_transient", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1840,18 +1844,22 @@ class RepairTransactionResponse(_message.Message):
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    IS_TRANSIENT_FIELD_NUMBER: _builtins.int
     outcome: Global___RepairOutcome.ValueType
     reason: _builtins.str
     """The participant's reason or error."""
+    is_transient: _builtins.bool
+    """With FAILED: the cause may end without an operator, so repeat the request."""
     def __init__(
         self,
         *,
         outcome: Global___RepairOutcome.ValueType = ...,
         reason: _builtins.str = ...,
+        is_transient: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_transient", b"is_transient", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

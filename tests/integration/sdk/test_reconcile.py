@@ -6,6 +6,7 @@ import re
 import shlex
 import sqlite3
 import textwrap
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -15,13 +16,14 @@ import pytest
 import trypact
 from sqlalchemy import Connection, text
 from trypact.clock import now_us
+from trypact.errors import FenceUnavailable
 from trypact.fence import FenceCleaner, SqlAlchemyFence, sqlite_engine
 from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 from trypact.ids import new_xid
 
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address, start_coordinator
-from tests.support.cli import Result, run
+from tests.support.cli import Result, run, run_process
 from tests.support.repository import ROOT
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -209,6 +211,78 @@ async def test_replay_stops_at_another_result_and_commits_nothing(site: Site) ->
     assert (stopped.code, site.bank.account) == (6, (1000, 0))
     accepted = await site.cli(f"{apply} --ignore-result bank.move")
     assert (accepted.code, site.bank.account) == (0, (980, 0))
+
+
+@pytest.mark.parametrize(
+    ("method", "error"),
+    [
+        ("inspect", FenceUnavailable("restarting")),
+        ("run", FenceUnavailable("restarting")),
+        ("run", trypact.RetryLater(0.1)),
+    ],
+)
+async def test_repair_repeats_requests_after_transient_errors(
+    site: Site, monkeypatch: pytest.MonkeyPatch, method: str, error: Exception
+) -> None:
+    def unreliable(*arguments: Any) -> Any:
+        if next(fails, False):
+            raise error
+        return reliable(*arguments)
+
+    apply, reliable = await lose_transfers(site, 2), getattr(site.bank.fence, method)
+    # Inspects of the comparison and of a replay, or the first and a later call of a page.
+    fails = iter([True, False, False, True])
+    monkeypatch.setattr(site.bank.fence, method, unreliable)
+
+    applied = await site.cli(apply)
+
+    assert "Repairs: 4 operations repaired." in applied.err
+    assert (applied.code, site.bank.account, list(fails)) == (0, (980, 0), [])
+
+
+async def test_concurrent_repairs_both_succeed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_repeated_a_replay() -> bool:
+        audit = json.loads((await site.cli("trypact audit list -o json")).out)
+        return sum(row["command"] == "replay" for row in audit) > 2
+
+    apply, released, run = await lose_transfers(site, 2), threading.Event(), site.bank.fence.run
+    monkeypatch.setattr(site.bank.fence, "run", lambda *a: released.wait(SECONDS_MAX) and run(*a))
+    words = shlex.split(apply)[1:]
+    repairs = asyncio.gather(*(run_process(*words, server=site.address) for _ in range(2)))
+
+    await until(has_repeated_a_replay)
+    released.set()
+
+    assert ([each.code for each in await repairs], site.bank.account) == ([0, 0], (980, 0))
+
+
+async def test_repair_rejects_an_action_that_no_compared_participant_serves(site: Site) -> None:
+    apply = await lose_transfers(site, 1)
+
+    for action in ("bank.mvoe", "other.move"):
+        rejected = await site.cli(f"{apply} --action {action}")
+
+        assert f"no compared participant serves the action {action}" in rejected.error
+        assert (rejected.code, site.bank.account) == (4, (1000, 0))
+
+
+async def test_age_max_leaves_out_an_older_transaction_with_a_recent_call(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.bank.deferred = {"confirm"}
+    await site.transfer("old", until="decided")
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    site.bank.deferred = set()
+    await site.client.wait("old")
+    await site.written()
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    (found,) = json.loads((await site.cli("trypact reconcile -o json")).out)
+    # The compared hour begins just before the Confirm.
+    now = found["replays"][0]["at_us"] - 1 + 3_600_000_000
+    monkeypatch.setattr("trypact_coordinator.cli.reconcile.wall_clock_us", lambda: now)
+
+    for option, xids in (("", ["old"]), ("--age-max 2h", ["old"]), ("--age-max 1h", [])):
+        assert (await site.cli(f"trypact reconcile --since 1h {option} -o ids")).out.split() == xids
 
 
 async def test_repair_fails_if_the_second_comparison_finds_a_difference(site: Site) -> None:

@@ -133,7 +133,7 @@ class FenceIds:
         if self._logged.get(name) != found:
             self._logged[name] = found
             log.error("an instance has another fence", endpoint=endpoint.address, error=error)
-        return Unknown(error, Failure.PARTICIPANT_ERROR)
+        return Unknown(error, Failure.PARTICIPANT_ERROR, fence_id=found)
 
     async def _load(self, prefix: str = "") -> None:
         self._known |= {each.key: each for each in await self._objects.all(KnownFence, prefix)}

@@ -180,16 +180,6 @@ class Fences:
 
         If a `result` is given, a handler that returns another one must commit nothing.
         """
-        for _ in range(_INSTANCES_TRIED_MAX):
-            answer = await self._call_once(tx, branch, operation, result)
-            # After a restore, the instance that was killed for it may still count as live.
-            if not (isinstance(answer, Unknown) and answer.unavailable):
-                break
-        return answer
-
-    async def _call_once(
-        self, tx: Transaction, branch: Branch, operation: Operation, result: bytes | None
-    ) -> Answer:
         route, now = self._routes.route(branch.spec.participant), self._clock.now()
         endpoint = route.next_endpoint(now, branch.spec) if route else None
         if endpoint is None:

@@ -71,6 +71,7 @@ class Repaired(NamedTuple):
 
     outcome: Outcome
     reason: str = ""
+    is_transient: bool = False
 
 
 class Step(NamedTuple):
@@ -205,7 +206,7 @@ class Repairer:
         """
         lost = await self._read_lost(xid, lost_branches)
         if isinstance(lost, Unknown):
-            return Repaired(Outcome.FAILED, lost.error)
+            return Repaired(Outcome.FAILED, lost.error, lost.is_transient)
         if xid not in self._driver and await self._journal.load(xid) is None:
             if not is_half_done((each.spec.kind, each.fence) for each in lost):
                 return Repaired(Outcome.UNCHANGED)
@@ -223,8 +224,9 @@ class Repairer:
             return Repaired(Outcome.STUCK)
         if tx.decided and not before.decided:
             return Repaired(Outcome.REPAIRED)
-        errors = "; ".join(each.error for each in reading.errors.values())
-        return Repaired(Outcome.FAILED, errors) if errors else Repaired(Outcome.UNCHANGED)
+        for failed in reading.errors.values():
+            return Repaired(Outcome.FAILED, failed.error, failed.is_transient)
+        return Repaired(Outcome.UNCHANGED)
 
     async def _read_lost(self, xid: str, keys: Sequence[tuple[str, str]]) -> list[Branch] | Unknown:
         lost: dict[str, Branch] = {}
@@ -251,7 +253,7 @@ class Repairer:
         own = {step.key: replace(tx, branches=(branch,)) for step, tx, branch in page}
         reading = await self._fences.read(own.values())
         for failed in reading.errors.values():
-            return [Repaired(Outcome.FAILED, failed.error)]
+            return [Repaired(Outcome.FAILED, failed.error, failed.is_transient)]
         due = _due_steps(page, reading)
         first, tx, branch = page[0]
         # An operator may be correcting the branch by hand.
@@ -325,10 +327,11 @@ class Repairer:
             case DatabaseChosen():
                 why = "the branch ran before its participant had several databases"
                 return Repaired(Outcome.FAILED, f"{why}; repair it and its fence row by hand")
-            case Unknown(error):
-                return Repaired(Outcome.FAILED, error)
-            case other:
-                return Repaired(Outcome.FAILED, other.reason or "the participant returned RETRY")
+            case Unknown(error, is_transient=is_transient):
+                return Repaired(Outcome.FAILED, error, is_transient)
+            case retry:
+                reason = retry.reason or "the participant returned RETRY"
+                return Repaired(Outcome.FAILED, reason, is_transient=True)
 
 
 def _is_next(step: Step, tx: Transaction, branch: Branch, fence: FenceStatus | None) -> bool:

@@ -42,9 +42,6 @@ class ReconciliationMethods:
         check_size("cursor", request.cursor, DATABASE_BYTES_MAX + 1 + INSPECT_CURSOR_BYTES_MAX)
         check_size("participant", name, NAME_BYTES_MAX)
         if not request.from_fence:
-            if not request.cursor:
-                # A restored participant may just have registered with another coordinator.
-                await self._coordinator.registry_exchange.refresh()
             began_after = request.began_after_us if request.HasField("began_after_us") else since
             query = Query(participant=name, created_after=began_after)
             found = await comparer.from_journal(query, request.cursor, set(request.skipped), since)
@@ -57,7 +54,10 @@ class ReconciliationMethods:
             compared=found.compared,
             unchecked=[
                 admin_pb2.UncheckedFence(
-                    participant=participant, failure=wire.number(why.failure), error=why.error
+                    participant=participant,
+                    failure=wire.number(why.failure),
+                    error=why.error,
+                    is_transient=why.is_transient,
                 )
                 for participant, why in found.errors.items()
             ],
@@ -144,8 +144,10 @@ class ReconciliationMethods:
 
 
 def _response(repaired: Repaired) -> admin_pb2.RepairTransactionResponse:
-    outcome, reason = repaired
-    return admin_pb2.RepairTransactionResponse(outcome=wire.number(outcome), reason=reason)
+    outcome, reason, is_transient = repaired
+    return admin_pb2.RepairTransactionResponse(
+        outcome=wire.number(outcome), reason=reason, is_transient=is_transient
+    )
 
 
 def _difference(found: Difference) -> admin_pb2.Difference:
