@@ -415,8 +415,8 @@ class BoundHandler:
 
 def _require_same_result(first: bytes, replayed: bytes) -> None:
     if difference := result_difference(first, replayed):
-        # Unlike an error, this answer has a text over HTTP too.
-        raise RetryLater(1, reason=f"{difference}, which was not committed")
+        # Unlike an error, this answer has a text over HTTP too. The long delay ends the repair.
+        raise RetryLater(60, reason=f"{difference}, which was not committed")
 
 
 def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:

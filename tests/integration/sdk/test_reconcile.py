@@ -139,6 +139,10 @@ class Site:
             file.unlink()
         copy(self.backup, self.journal)
 
+    async def audited_replays(self) -> int:
+        audit = json.loads((await self.cli("trypact audit list -o json")).out)
+        return sum(row["command"] == "replay" for row in audit)
+
     async def stuck(self) -> list[str]:
         return sorted((await self.cli("trypact tx stuck -o ids")).out.split())
 
@@ -209,6 +213,7 @@ async def test_replay_stops_at_another_result_and_commits_nothing(site: Site) ->
     assert 'lost-0: failed: the first run returned "held", but the replay "new"' in stopped.err
     assert "1 operation failed, 3 operations not attempted" in stopped.err
     assert (stopped.code, site.bank.account) == (6, (1000, 0))
+    assert await site.audited_replays() == 1
     accepted = await site.cli(f"{apply} --ignore-result bank.move")
     assert (accepted.code, site.bank.account) == (0, (980, 0))
 
@@ -242,8 +247,7 @@ async def test_repair_repeats_requests_after_transient_errors(
 
 async def test_concurrent_repairs_both_succeed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_repeated_a_replay() -> bool:
-        audit = json.loads((await site.cli("trypact audit list -o json")).out)
-        return sum(row["command"] == "replay" for row in audit) > 2
+        return await site.audited_replays() > 2
 
     apply, released, run = await lose_transfers(site, 2), threading.Event(), site.bank.fence.run
     monkeypatch.setattr(site.bank.fence, "run", lambda *a: released.wait(SECONDS_MAX) and run(*a))

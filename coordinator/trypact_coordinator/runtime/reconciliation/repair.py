@@ -53,6 +53,8 @@ from trypact_coordinator.runtime.transactions.wait_conditions import exists
 _INSPECT_BEFORE_DECISION_MS = 2_000
 # A request starts no further replay after this time, so that slow handlers cause no timeout.
 _PAGE_TIME_US = 5 * SECOND
+# A RETRY with this delay is not transient, because it outlasts the attempts of the command.
+_RETRY_AFTER_MS_MAX = 10_000
 _ANSWERED = frozenset({FenceStatus.TRIED, FenceStatus.REFUSED, FenceStatus.DELIVERED})
 
 
@@ -331,7 +333,7 @@ class Repairer:
                 return Repaired(Outcome.FAILED, error, is_transient)
             case retry:
                 reason = retry.reason or "the participant returned RETRY"
-                return Repaired(Outcome.FAILED, reason, is_transient=True)
+                return Repaired(Outcome.FAILED, reason, retry.after_ms < _RETRY_AFTER_MS_MAX)
 
 
 def _is_next(step: Step, tx: Transaction, branch: Branch, fence: FenceStatus | None) -> bool:
