@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from sqlalchemy import Connection, bindparam, func, select
 from trypact import Call, Refuse, batch_handler
+from trypact.replays import forbid_replay
 
 from trypact_shop.contracts.order import CreateRequest
 from trypact_shop.order import deliveries, snapshots
@@ -19,6 +20,7 @@ from trypact_shop.order.tables import (
     Visible,
     blocked_buyer,
     item_order_ex,
+    order_submission,
     orders,
 )
 from trypact_shop.runtime.batch_handlers import accepted, decide_each
@@ -55,6 +57,7 @@ _CANCEL = settling(
 _BLOCKED = select(blocked_buyer.c.user_id, blocked_buyer.c.reason).where(
     blocked_buyer.c.user_id.in_(bindparam("users", expanding=True))
 )
+_SUBMITTED = select(order_submission.c.id).where(order_submission.c.order_id == bindparam("number"))
 
 
 class Create:
@@ -69,6 +72,12 @@ class Create:
         self, calls: Sequence[Call[CreateRequest]], connection: Connection
     ) -> list[Refuse | None]:
         """Insert each order; refuse a blocked buyer, too many pieces or a used order id."""
+        for call in calls:
+            # No query finds an order without its submission, which the initiator has written.
+            if call.is_replay and not connection.scalar(
+                _SUBMITTED, {"number": call.request.order_id}
+            ):
+                forbid_replay("needs the order's row in order_submission, which the backup lacks")
         blocked = _blocked(connection, {call.request.buyer_user_id for call in calls})
         taken = existing(connection, [call.request.order_id for call in calls])
 
