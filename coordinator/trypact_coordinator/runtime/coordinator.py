@@ -13,7 +13,6 @@ from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import (
-    Endpoint,
     Health,
     Ids,
     Journal,
@@ -106,12 +105,12 @@ class Coordinator:
         self.objects = journal.objects
         self._journal = journal
         self._settings = settings
-        self.fence_ids = FenceIds(transport, journal.objects, self._avoid)
-        self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._load = load = Load()
         self._retry_on_reconnect = RetryOnReconnect(self._find, self._run_command, clock.now)
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(policy, settings)
+        self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
+        self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._url_probe = UrlProbe(
             transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
         )
@@ -369,10 +368,6 @@ class Coordinator:
         coordinators = sum(1 for member in self.membership.members if member.name)
         self._dispatcher.share_concurrency(max(coordinators, 1))
         await self.fence_ids.refresh()
-
-    def _avoid(self, participant: str, endpoint: Endpoint) -> None:
-        if route := self.registry.route(participant):
-            route.on_unreachable(endpoint)
 
     def _health(self) -> Health:
         health = self.readiness.health()

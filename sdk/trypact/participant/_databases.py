@@ -3,11 +3,13 @@
 The reasons are in docs/decisions/0042 and 0043.
 """
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from inspect import isawaitable
 from typing import Any
 
+from trypact._database.outage_log import OutageLog
 from trypact.call import Call, FenceRequest, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
@@ -58,6 +60,7 @@ class Databases:
         self._choose: Any = choose
         # The last id that was read from each fence, so that a usual call needs no query for it.
         self._ids: dict[str, tuple[Any, str]] = {}
+        self._log = OutageLog(logging.getLogger("trypact.participant"))
 
     def _problem(self, name: object, fence: Any) -> str:
         if isinstance(fence, type) or not callable(getattr(fence, "run", None)):
@@ -115,6 +118,9 @@ class Databases:
     def require_id(self, name: str, fence: Any, found: str, expected: str) -> None:
         """Remember the result of a fence's `identity`. Raises OtherFence if it is unexpected."""
         self._ids[name] = fence, found
+        if expected not in (found, "?"):
+            why = f"its fence is {found}, but the coordinator expects {expected}; check its address"
+            self._log.warn(f"no call runs in the database {name}".rstrip(), why)
         if found != expected:
             raise OtherFence(found)
 

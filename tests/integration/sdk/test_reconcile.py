@@ -322,6 +322,7 @@ async def test_new_fence_gets_no_call_until_it_is_accepted_and_never_a_replay(si
         return accept in (await site.cli("trypact tx show new -o json")).out
 
     await until(shows_remedy)
+    assert "and correct the error above" in (await site.cli("trypact tx explain new")).out
     assert site.bank.account == (990, 0)
     assert (await site.cli(f"{accept} moved")).code == 0
     await site.client.wait("new")
@@ -341,16 +342,21 @@ async def test_backup_without_an_id_is_replayed_after_it_is_accepted(site: Site)
     assert ((await site.cli(apply)).code, site.bank.account) == (0, (990, 0))
 
 
-async def test_instance_with_another_database_runs_nothing(site: Site, tmp_path: Path) -> None:
+async def test_instance_with_another_database_runs_nothing_and_costs_no_attempt(
+    site: Site, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    once = [trypact.tcc("bank.move", {"out": 10, "into": 0}, attempts=1)]
     await site.transfer("first")
     (tmp_path / "stray").mkdir()
     stray = Bank("bank", tmp_path / "stray")
 
     async with stray.participant.serve(coordinator=site.address, grace=0.1) as server:
         await server.wait_registered()
-        await asyncio.gather(*(site.transfer(f"x{n}") for n in range(9)))
+        await asyncio.gather(*(site.client.execute("debit", once) for _ in range(9)))
 
     assert (site.bank.account, stray.account) == ((900, 0), (1000, 0))
+    own, right = stray.fence.identity(), site.bank.fence.identity()
+    assert f"its fence is {own}, but the coordinator expects {right}" in caplog.text
     stray.engine.dispose()
 
 

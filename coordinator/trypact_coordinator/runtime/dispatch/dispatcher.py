@@ -61,8 +61,8 @@ class Route(Protocol):
         """Return the next endpoint that serves a branch; None if no such instance may be called."""
         ...
 
-    def live(self, now: int) -> Sequence[Endpoint]:
-        """Return the endpoints of the instances that send heartbeats."""
+    def live(self, now: int, branch: BranchSpec | None = None) -> Sequence[Endpoint]:
+        """Return the endpoints of the instances that send heartbeats, and serve a branch."""
         ...
 
     def has_address(self, address: str) -> bool:

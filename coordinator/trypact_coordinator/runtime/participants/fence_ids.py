@@ -1,7 +1,6 @@
 """Makes each call and each Inspect name the fence that it must reach; see docs/decisions/0042."""
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 
 import structlog
@@ -15,6 +14,7 @@ from trypact_coordinator.core.transaction import Failure, fence_of
 from trypact_coordinator.ports import (
     FENCE_ID,
     AnswerCallback,
+    Clock,
     Endpoint,
     FencePage,
     FenceQuery,
@@ -23,6 +23,7 @@ from trypact_coordinator.ports import (
     ObjectStore,
     Transport,
 )
+from trypact_coordinator.runtime.dispatch.dispatcher import Routes
 
 log = structlog.get_logger(__name__)
 
@@ -31,6 +32,8 @@ _ASK = "?"
 _NOT_COMPARED = Unknown(
     "the fence's id was not compared with the journal", Failure.PARTICIPANT_ERROR
 )
+# The endpoints that have received a call, in order.
+_Tried = tuple[Endpoint, ...]
 
 
 class FenceIds:
@@ -39,15 +42,17 @@ class FenceIds:
     Args:
         transport: sends the requests.
         objects: has the known fences of all coordinators.
-        avoid: called with a participant and its endpoint that has another fence.
+        routes: finds the instances of a participant.
+        clock: the journal's time.
     """
 
     def __init__(
-        self, transport: Transport, objects: ObjectStore, avoid: Callable[[str, Endpoint], None]
+        self, transport: Transport, objects: ObjectStore, routes: Routes, clock: Clock
     ) -> None:
         self._transport = transport
         self._objects = objects
-        self._avoid = avoid
+        self._route = routes.route
+        self._clock = clock
         self._known: dict[str, KnownFence] = {}
         # The last wrong id that was logged, by the name of the fence.
         self._logged: dict[str, str] = {}
@@ -57,29 +62,37 @@ class FenceIds:
         self.disconnect = transport.disconnect
         self.ping = transport.ping
 
-    def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
-        """Send a call, and once more if its answer shows that the id in memory was outdated."""
+    def send(
+        self, call: Call, endpoint: Endpoint, done: AnswerCallback, wrong: _Tried = ()
+    ) -> None:
+        """Send a call until it reaches its fence, or all instances have proved `wrong`."""
         name = fence_of(call.branch.participant, call.database)
         named = replace(call, fence_id=self._id_of(name))
-        self._transport.send(named, endpoint, partial(self._on_answer, endpoint, done))
+        self._transport.send(named, endpoint, partial(self._on_answer, (*wrong, endpoint), done))
 
     def _on_answer(
-        self, endpoint: Endpoint, done: AnswerCallback, call: Call, answer: Answer | LateAnswer
+        self, tried: _Tried, done: AnswerCallback, call: Call, answer: Answer | LateAnswer
     ) -> None:
         if type(answer) is Unknown and answer.fence_id:
-            task = asyncio.create_task(self._send_again(call, endpoint, done, answer.fence_id))
+            task = asyncio.create_task(self._send_again(call, tried, done, answer.fence_id))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         else:
             done(call, answer)
 
     async def _send_again(
-        self, call: Call, endpoint: Endpoint, done: AnswerCallback, found: str
+        self, call: Call, tried: _Tried, done: AnswerCallback, found: str
     ) -> None:
-        if error := await self._check(call.branch.participant, call.database, endpoint, found):
-            done(call, error)
+        error = await self._check(call.branch.participant, call.database, tried[-1], found)
+        route = self._route(call.branch.participant)
+        live = route.live(self._clock.now(), call.branch) if route else ()
+        if error is None:
+            self._transport.send(replace(call, fence_id=found), tried[-1], done)
+        elif others := [each for each in live if each not in tried]:
+            # Nothing has run, so this is still the same attempt.
+            self.send(call, others[-1], done, tried)
         else:
-            self._transport.send(replace(call, fence_id=found), endpoint, done)
+            done(call, error)
 
     async def inspect(
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
@@ -122,8 +135,8 @@ class FenceIds:
             return _NOT_COMPARED
         if self._id_of(name) == found:
             return None
-        if not database:
-            self._avoid(name, endpoint)
+        if not database and (route := self._route(participant)):
+            route.on_unreachable(endpoint)
         how = f"which is that of {twin.key}" if twin else f"and not {self._id_of(name)}"
         error = (
             f"an instance of {name} has the fence {found}, {how}; connect it to the right "

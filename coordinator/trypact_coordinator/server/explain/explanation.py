@@ -54,7 +54,7 @@ _PENDING_IS_NO_RETRY = (
 )
 # The repair for each failure. The others are backpressure, which ends without an operator.
 _REPAIRS: dict[Failure | None, str] = {
-    Failure.PARTICIPANT_ERROR: _CHECK_LOG,
+    Failure.PARTICIPANT_ERROR: f"{_CHECK_LOG}, and correct the error above",
     Failure.HANDLER_FAILED: "find the exception in the log of {participant} and fix the handler",
     Failure.DATABASE_UNAVAILABLE: "check the database of {participant}",
     Failure.NO_HANDLER: "deploy a release of {participant} that serves {action}",
@@ -416,7 +416,9 @@ def _repair(tx: Transaction, over_http: Container[str]) -> str:
     for branch in blocking_branches(tx):
         if branch.pending:
             return _find_report(branch)
-        if branch.failure in _REPAIRS and failed_calls(tx, branch) >= _FAILED_CALLS_MIN:
+        # Such an error, for example another fence, can need an operator from the start.
+        calls_min = 1 if branch.failure is Failure.PARTICIPANT_ERROR else _FAILED_CALLS_MIN
+        if branch.failure in _REPAIRS and failed_calls(tx, branch) >= calls_min:
             spec = branch.spec
             repairs = _HTTP_REPAIRS if spec.participant in over_http else _REPAIRS
             advice = repairs[branch.failure].format(
