@@ -4,6 +4,7 @@ The reasons are in docs/decisions/0042 and 0043.
 """
 
 import logging
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from inspect import isawaitable
@@ -15,6 +16,9 @@ from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.participant._signatures import is_async
 from trypact.protocol.text import DATABASE_NAMES, is_database_name
+
+# A fence's id is read again after this time, because its database may have been exchanged.
+ID_AGE_MAX_S = 1.0
 
 
 class DatabaseChosen(Exception):
@@ -58,8 +62,8 @@ class Databases:
         if choose and is_async(choose) and not is_async(self.first.run):
             raise TypeError("database: is async, but the fences are not; allowed: a plain function")
         self._choose: Any = choose
-        # The last id that was read from each fence, so that a usual call needs no query for it.
-        self._ids: dict[str, tuple[Any, str]] = {}
+        # The last id that was read from each fence, and when, so that most calls need no query.
+        self._ids: dict[str, tuple[Any, str, float]] = {}
         self._log = OutageLog(logging.getLogger("trypact.participant"))
 
     def _problem(self, name: object, fence: Any) -> str:
@@ -110,14 +114,15 @@ class Databases:
 
     # ------------------------------------------------------------ ids
 
-    def must_identify(self, name: str, fence: Any, expected: str, *, afresh: bool = False) -> bool:
+    def must_identify(self, name: str, fence: Any, expected: str, age_max_s: float) -> bool:
         """Whether a request may run only after `require_id`. A fence may lack `identity`."""
-        is_known = not afresh and self._ids.get(name) == (fence, expected)
+        *known, read_at = self._ids.get(name, (None, "", 0.0))
+        is_known = known == [fence, expected] and time.monotonic() - read_at < age_max_s
         return bool(expected) and not is_known and hasattr(fence, "identity")
 
     def require_id(self, name: str, fence: Any, found: str, expected: str) -> None:
         """Remember the result of a fence's `identity`. Raises OtherFence if it is unexpected."""
-        self._ids[name] = fence, found
+        self._ids[name] = fence, found, time.monotonic()
         if expected not in (found, "?"):
             why = f"its fence is {found}, but the coordinator expects {expected}; check its address"
             self._log.warn(f"no call runs in the database {name}".rstrip(), why)

@@ -30,11 +30,11 @@ from typing import Any, NamedTuple, Protocol
 
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
-from trypact.errors import RetryLater
+from trypact.errors import FenceUnavailable, RetryLater
 from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
 from trypact.participant._accumulation import Accumulation
-from trypact.participant._databases import DatabaseChosen, Databases
+from trypact.participant._databases import DatabaseChosen, Databases, OtherFence
 
 logger = logging.getLogger("trypact.participant")
 
@@ -390,6 +390,8 @@ class HandlerExecutor:
     ) -> None:
         timer.cancel()
         queue, queued, started_at = batch
+        if isinstance(results, FenceUnavailable | OtherFence):
+            results = [results] * len(queued)
         # The fence may be the user's own implementation.
         if isinstance(results, BaseException) or len(results) != len(queued):
             why = repr(results) if isinstance(results, BaseException) else f"{len(results)} results"

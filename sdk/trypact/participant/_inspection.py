@@ -101,7 +101,7 @@ class FenceInspector:
         """Return the fence of a database. Raises OtherFence."""
         databases = self._participant.databases
         fence = databases.fence(database)
-        if databases.must_identify(database, fence, expected, afresh=True):
+        if databases.must_identify(database, fence, expected, age_max_s=0):
             found = await self._read(database, fence.identity)
             databases.require_id(database, fence, found, expected)
         return fence

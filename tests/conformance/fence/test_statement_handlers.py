@@ -19,6 +19,7 @@ from trypact.enums import Operation
 from trypact.errors import TryTooLate
 from trypact.fence import SqlAlchemyFence
 from trypact.fence.protocols import RUN_INDIVIDUALLY
+from trypact.participant import _databases
 from trypact.testing import conformance
 
 from tests.conformance.fence.inventory import TWO, Inventory, Pieces, call, on
@@ -69,6 +70,26 @@ def test_statements_pass_the_conformance_suite(inventory: Inventory) -> None:
     report = asyncio.run(conformance(participant, None, TWO, refused_payload=refused, probe=probe))
 
     assert report.passed
+
+
+@on(("sqlite", "aiosqlite", "postgresql", "asyncpg"))
+def test_participant_notices_an_exchanged_database_after_a_second(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(_databases, "time", clock)
+    own = inventory.individually(call("try")._replace(fence_id="?")).fence_id
+    calls = [call("try", xid)._replace(fence_id=own) for xid in "abcd"]
+    clock.monotonic = lambda: 1.0
+    assert inventory.answers(*calls[:2]) == [Ok()] * 2
+
+    inventory.sql("DELETE FROM trypact_fence")
+    clock.monotonic = lambda: 2.0
+
+    # A group raises the error, and a single call returns it.
+    with pytest.raises(_databases.OtherFence):
+        raise inventory.answers(*calls[2:])[0]
+    assert inventory.store.stock() == (6, 4, 0)
 
 
 @on(LOCKING)
