@@ -59,6 +59,9 @@ def to_wire(
         case DatabaseChosen():
             return transaction_pb2.Answer(database=result.name)
         case OtherFence():
+            if call.fence_id != "?":
+                why = f"{result}, but the coordinator expects {call.fence_id}; check the database"
+                outage_log.warn(_describe(call.fenced), why)
             return other_fence_answer(result)
         case BaseException():
             return _error(result, call)

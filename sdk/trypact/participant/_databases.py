@@ -3,14 +3,12 @@
 The reasons are in docs/decisions/0042 and 0043.
 """
 
-import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from inspect import isawaitable
 from typing import Any
 
-from trypact._database.outage_log import OutageLog
 from trypact.call import Call, FenceRequest, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
@@ -64,7 +62,6 @@ class Databases:
         self._choose: Any = choose
         # The last id that was read from each fence, and when, so that most calls need no query.
         self._ids: dict[str, tuple[Any, str, float]] = {}
-        self._log = OutageLog(logging.getLogger("trypact.participant"))
 
     def _problem(self, name: object, fence: Any) -> str:
         if isinstance(fence, type) or not callable(getattr(fence, "run", None)):
@@ -123,9 +120,6 @@ class Databases:
     def require_id(self, name: str, fence: Any, found: str, expected: str) -> None:
         """Remember the result of a fence's `identity`. Raises OtherFence if it is unexpected."""
         self._ids[name] = fence, found, time.monotonic()
-        if expected not in (found, "?"):
-            why = f"its fence is {found}, but the coordinator expects {expected}; check its address"
-            self._log.warn(f"no call runs in the database {name}".rstrip(), why)
         if found != expected:
             raise OtherFence(found)
 

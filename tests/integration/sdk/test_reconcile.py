@@ -356,7 +356,7 @@ async def test_instance_with_another_database_runs_nothing_and_costs_no_attempt(
 
     assert (site.bank.account, stray.account) == ((900, 0), (1000, 0))
     own, right = stray.fence.identity(), site.bank.fence.identity()
-    assert f"its fence is {own}, but the coordinator expects {right}" in caplog.text
+    assert f"has the id {own}, but the coordinator expects {right}" in caplog.text
     stray.engine.dispose()
 
 
