@@ -195,6 +195,8 @@ class Inspected(_Audited, frozen=True, gc=False):
     refused: str = ""
     # The id of a branch whose replay has committed another result than its first run.
     diverged: str = ""
+    # The named databases that have the rows, by branch id.
+    databases: tuple[tuple[str, str], ...] = ()
 
 
 class OperatorCommand(_Audited, frozen=True, gc=False):

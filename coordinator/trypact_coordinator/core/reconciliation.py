@@ -230,6 +230,12 @@ def is_half_done(rows: Iterable[tuple[Kind, FenceStatus | None]]) -> bool:
 def inspected(draft: Draft, event: Inspected) -> None:
     """Follow a lost decision, or make the transaction stuck if the fences contradict it."""
     tx, fences = draft.tx, dict(event.fences)
+    for branch_id, database in event.databases:
+        index, branch = draft.find(branch_id)
+        # The journal has lost the name, and the participant might now choose another one.
+        if not branch.database and branch.state not in SETTLED:
+            draft.update_branch(index, database=database)
+            draft.write_forced()
     # Any other transaction would call a branch without its payload.
     if tx.decided or tx.doubt is Doubt.PAYLOADS_LOST:
         _add_lost_branches(draft, event.lost_branches)

@@ -17,6 +17,7 @@ from trypact.protocol.text import DATABASE_NAMES, is_database_name
 
 # A fence's id is read again after this time, because its database may have been exchanged.
 ID_AGE_MAX_S = 1.0
+_SPARE_THREADS = 512
 
 
 class DatabaseChosen(Exception):
@@ -74,6 +75,10 @@ class Databases:
         if len({(type(each), getattr(each, "dialect", "")) for each in (fence, self.first)}) > 1:
             return f"fence: {name!r} differs from the first; allowed: one class and SQL dialect"
         return ""
+
+    def threads(self, usual: int) -> int:
+        """Return the size of a pool of threads, with spare ones for databases that hang."""
+        return usual + _SPARE_THREADS * self.are_named
 
     def fence(self, name: str) -> Any:
         """Return the fence of a database. Raises FenceUnavailable and ParticipantError."""

@@ -48,8 +48,6 @@ COLLECT_INTERVAL_S = 0.005
 TIMEOUT_CHECK_INTERVAL_S = 0.5
 # A database has stalled if it has running calls, and none has succeeded for this long.
 STALL_S = 0.5
-# Calls beyond this multiple of the workers wait for a thread, even if their databases have stalled.
-THREADS_FACTOR = 64
 
 
 class Overloaded(RetryLater):
@@ -165,7 +163,7 @@ class HandlerExecutor:
         self._handler = handler
         self._loop = loop
         self._name = name
-        size = handler.workers * (THREADS_FACTOR if handler.databases.are_named else 1)
+        size = handler.databases.threads(handler.workers)
         self._threads = threads or ThreadPoolExecutor(size, f"{name}-handler")
         self._tasks: set[asyncio.Task[None]] = set()
         self._databases: defaultdict[str, _Database] = defaultdict(_Database)
@@ -262,7 +260,7 @@ class HandlerExecutor:
         self._start_scheduled = False
         while not self._closed and self._busy_workers() < self._handler.workers:
             for key, queue in self._queues.items():
-                if self._is_ready(queue) and queue.database.running < self._handler.workers:
+                if self._is_ready(queue) and self._may_start_in(queue.database):
                     self._queues[key] = self._queues.pop(key)
                     break
             else:
@@ -281,6 +279,11 @@ class HandlerExecutor:
 
     def _busy_workers(self) -> int:
         return self._running - sum(database.running for database in self._stalled)
+
+    def _may_start_in(self, database: _Database) -> bool:
+        # A slow server with many databases must not get the workers' connections for each of them.
+        is_waiting = database.running and database in self._stalled
+        return not is_waiting or self._running < self._handler.workers
 
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:

@@ -36,7 +36,6 @@ class Inspected(Protocol):
     # Of any type; only an `InspectableFence` is read.
     fence: Any
     is_async: bool
-    workers: int
     databases: Databases
 
 
@@ -51,7 +50,7 @@ class FenceInspector:
     def __init__(self, participant: Inspected, thread: Executor | None = None) -> None:
         self._participant = participant
         self._thread = thread or ThreadPoolExecutor(
-            participant.workers, f"{participant.name}-inspect"
+            participant.databases.threads(1), f"{participant.name}-inspect"
         )
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._outage_log = OutageLog(logger)

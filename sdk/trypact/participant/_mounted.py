@@ -187,7 +187,9 @@ class MountedParticipant:
         if loop not in self._executors:
             name = self.participant.name
             executor = HandlerExecutor(self.participant, name, loop, context=self._context)
-            thread = _ThreadsWithContext(self.participant.workers, f"{name}-inspect", self._context)
+            thread = _ThreadsWithContext(
+                self.participant.databases.threads(1), f"{name}-inspect", self._context
+            )
             self._inspectors[loop] = FenceInspector(self.participant, thread)
             self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 

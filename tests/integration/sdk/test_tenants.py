@@ -166,6 +166,17 @@ async def test_second_name_of_a_database_is_rejected_until_it_is_accepted(bank: 
     assert bank.free("a") == [980]
 
 
+async def test_copy_of_a_database_gets_an_id_of_its_own(bank: Bank) -> None:
+    await bank.debit("a")
+    bank.execute("a", f"VACUUM INTO '{bank.folder}/c.db'")
+    bank.execute("c", "UPDATE trypact_fence SET reason = '' WHERE xid = ''")
+    bank.fences["c"] = bank.fence("c")
+
+    await bank.debit("c")
+
+    assert bank.free("a", "c") == [990, 980]
+
+
 async def test_databases_that_hang_do_not_stop_the_others(bank: Bank) -> None:
     bank.add("c")
     hung = asyncio.gather(*(bank.debit(name, "hang") for name in "aaabbb"))

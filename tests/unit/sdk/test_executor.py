@@ -35,7 +35,7 @@ class FakeParticipant:
         self.workers = 3
         self.batch_size = 4
         self.batch_delay = 0.0
-        self.databases = SimpleNamespace(are_named=False)
+        self.databases = SimpleNamespace(threads=int)
         self.ran: list[list[str]] = []
         # How often overdue handlers were reported.
         self.checks = 0

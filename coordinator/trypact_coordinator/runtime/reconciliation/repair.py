@@ -183,7 +183,10 @@ class Repairer:
                     if isinstance(answer, Ok):
                         results.append((branch.spec.id, answer.result))
         fences = tuple((branch.spec.id, fence) for branch, fence in rows)
-        event = Inspected(fences, tuple(results), tuple(lost), refused, audit=audit)
+        databases = tuple((b.spec.id, b.database) for b, _ in rows if b.database)
+        event = Inspected(
+            fences, tuple(results), tuple(lost), refused, databases=databases, audit=audit
+        )
         return await self._driver.request(tx.xid, event)
 
     async def inspect_if_in_doubt(self, xid: str) -> None:

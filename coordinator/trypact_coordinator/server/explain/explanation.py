@@ -383,9 +383,10 @@ def _advice(tx: Transaction, repair: str) -> str:
 def _skip(tx: Transaction, branch: Branch) -> str:
     """Describe a skip. With the final status, the fence ignores a call after a lost skip."""
     status = final_status(branch.spec.kind, tx.decision).name
+    where = branch.database and f" in the database {branch.database}"
     return (
-        f"set the status of the fence row to {status}, and run `trypact tx skip-branch {tx.xid} "
-        f"{branch.spec.id} --reason ...`"
+        f"set the status of the fence row{where} to {status}, and run `trypact tx skip-branch "
+        f"{tx.xid} {branch.spec.id} --reason ...`"
     )
 
 
