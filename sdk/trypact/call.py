@@ -26,12 +26,7 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[RequestT]):
-    """The argument of a handler. All calls of a branch have the same request.
-
-    >>> call = Call("xid", "stock", "inventory.reserve", Kind.TCC, Operation.TRY, {"pieces": 2})
-    >>> call.request["pieces"], str(call.operation), call.attempt
-    (2, 'try', 1)
-    """
+    """The argument of a handler. All calls of a branch have the same request."""
 
     xid: str
     branch_id: str

@@ -27,11 +27,7 @@ class WireEnum(StrEnum):
 
 
 class Kind(WireEnum):
-    """The kind of a branch.
-
-    >>> [str(kind) for kind in Kind]
-    ['tcc', 'saga', 'message', 'notice']
-    """
+    """The kind of a branch."""
 
     TCC = "tcc", 1
     SAGA = "saga", 2
@@ -40,11 +36,7 @@ class Kind(WireEnum):
 
 
 class DeliverOn(WireEnum):
-    """The decision after which a message or notice is delivered.
-
-    >>> message("member.add_points", on="any").on is DeliverOn.ANY
-    True
-    """
+    """The decision after which a message or notice is delivered."""
 
     CONFIRM = "confirm", 1
     CANCEL = "cancel", 2
@@ -52,11 +44,7 @@ class DeliverOn(WireEnum):
 
 
 class Operation(WireEnum):
-    """An operation that the coordinator calls at a participant.
-
-    >>> [str(operation) for operation in Operation]
-    ['try', 'confirm', 'cancel', 'deliver']
-    """
+    """An operation that the coordinator calls at a participant."""
 
     TRY = "try", 1
     CONFIRM = "confirm", 2
@@ -65,11 +53,7 @@ class Operation(WireEnum):
 
 
 class Decision(WireEnum):
-    """The decision about a transaction. CONFIRM and CANCEL are immutable.
-
-    >>> (await client.decision("order-0")).decision is Decision.UNKNOWN
-    True
-    """
+    """The decision about a transaction. CONFIRM and CANCEL are immutable."""
 
     CONFIRM = "confirm", 1
     CANCEL = "cancel", 2
@@ -81,12 +65,7 @@ class Decision(WireEnum):
 
 
 class State(WireEnum):
-    """The state of a transaction.
-
-    >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
-    >>> outcome.state is State.CONFIRMED
-    True
-    """
+    """The state of a transaction."""
 
     TRYING = "trying", 1
     CONFIRMING = "confirming", 2
@@ -96,12 +75,7 @@ class State(WireEnum):
 
 
 class BranchState(WireEnum):
-    """The state of a branch.
-
-    >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
-    >>> outcome.branch("reserve").state is BranchState.CONFIRMED
-    True
-    """
+    """The state of a branch."""
 
     REGISTERED = "registered", 1
     TRYING = "trying", 2

@@ -210,9 +210,6 @@ class Overloaded(TrypactError):
 
     Attributes:
         retry_after: the seconds after which to retry.
-
-        >>> Overloaded(retry_after=0.5).retry_after
-        0.5
     """
 
     code = "OVERLOADED"
@@ -228,13 +225,6 @@ class CoordinatorUnavailable(TrypactError):
     Attributes:
         sent: False if the request certainly never left this process.
         code: why a coordinator rejected it, such as STARTING, SHUTTING_DOWN or NOT_READY.
-
-    >>> async with Client("127.0.0.1:1", request_timeout=0.1) as disconnected:
-    ...     try:
-    ...         await disconnected.ping()
-    ...     except CoordinatorUnavailable as error:
-    ...         print(error)
-    the coordinator at 127.0.0.1:1 does not answer (...)
     """
 
     sent = True
@@ -262,20 +252,11 @@ class HeldElsewhere(JournalUnavailable):
 
 
 class RequestRefused(TrypactError):
-    """The request was rejected and changed nothing; the caller must correct it.
-
-    >>> await client.execute("order", [tcc("stock.reserve")])
-    Traceback (most recent call last):
-    trypact.errors.UnknownParticipant: ...
-    """
+    """The request was rejected and changed nothing; the caller must correct it."""
 
 
 class FieldViolation(NamedTuple):
-    """An invalid field of a request, with the reason.
-
-    >>> errors.FieldViolation("branches[0].after", "names 'pay', which is no branch").field
-    'branches[0].after'
-    """
+    """An invalid field of a request, with the reason."""
 
     field: str
     description: str
@@ -302,12 +283,7 @@ class InvalidRequest(RequestRefused):
 
 
 class LimitExceeded(InvalidRequest):
-    """A field of the request is larger than its limit.
-
-    >>> tcc("inventory.reserve", {"remark": "x" * 300_000})
-    Traceback (most recent call last):
-    trypact.errors.LimitExceeded: payload of inventory.reserve: is 300013 bytes long; ...
-    """
+    """A field of the request is larger than its limit."""
 
     code = "LIMIT_EXCEEDED"
 
@@ -328,45 +304,25 @@ class NotAllowed(RequestRefused):
 
 
 class UnknownParticipant(RequestRefused):
-    """No participant with this name is registered.
-
-    >>> await client.execute("order", [tcc("inventry.reserve")])
-    Traceback (most recent call last):
-    trypact.errors.UnknownParticipant: ...
-    """
+    """No participant with this name is registered."""
 
     code = "UNKNOWN_PARTICIPANT"
 
 
 class UnknownAction(RequestRefused):
-    """The participant has not registered this action.
-
-    >>> await client.execute("order", [tcc("inventory.reserv")])
-    Traceback (most recent call last):
-    trypact.errors.UnknownAction: branch 'reserv': participant 'inventory' has no action ...
-    """
+    """The participant has not registered this action."""
 
     code = "UNKNOWN_ACTION"
 
 
 class KindNotServed(RequestRefused):
-    """The action does not serve branches of this kind.
-
-    >>> await client.execute("order", [message("inventory.reserve")])
-    Traceback (most recent call last):
-    trypact.errors.KindNotServed: ... inventory.reserve serves no message branches; ...
-    """
+    """The action does not serve branches of this kind."""
 
     code = "KIND_NOT_SERVED"
 
 
 class UnknownTopic(RequestRefused):
-    """No participant is subscribed to the topic.
-
-    >>> await client.execute("order", [message(topic="order.payed")])
-    Traceback (most recent call last):
-    trypact.errors.UnknownTopic: branch 'payed': topic 'order.payed' has no subscriber
-    """
+    """No participant is subscribed to the topic."""
 
     code = "UNKNOWN_TOPIC"
 
@@ -378,33 +334,17 @@ class ParticipantUnavailable(RequestRefused):
 
 
 class NoTransaction(RequestRefused):
-    """The call has no transaction, and this operation needs one.
-
-    >>> client.joined()
-    Traceback (most recent call last):
-    trypact.errors.NoTransaction: The call has no transaction, ...
-    """
+    """The call has no transaction, and this operation needs one."""
 
 
 class UnknownTransaction(RequestRefused):
-    """The coordinator has no transaction with this xid, or has removed it after its retention.
-
-    >>> await client.get("order-0")
-    Traceback (most recent call last):
-    trypact.errors.UnknownTransaction: transaction order-0 does not exist
-    """
+    """The coordinator has no transaction with this xid, or has removed it after its retention."""
 
     code = "UNKNOWN_TRANSACTION"
 
 
 class UnknownBranch(RequestRefused):
-    """The transaction has no branch with this id.
-
-    >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
-    >>> outcome.branch("ship")
-    Traceback (most recent call last):
-    trypact.errors.UnknownBranch: transaction ... has no branch 'ship'; it has: 'reserve'
-    """
+    """The transaction has no branch with this id."""
 
     code = "UNKNOWN_BRANCH"
 
@@ -440,9 +380,6 @@ class AlreadyConfirmed(RequestRefused):
 
     A repeated run of an interactive transaction gets it after the retention, when the coordinator
     has only the outcome, and no results of Tries.
-
-    >>> trypact.contrib.http.status_of(errors.AlreadyConfirmed()).status
-    410
     """
 
     code = "ALREADY_CONFIRMED"
@@ -482,16 +419,7 @@ class PivotSent(RequestRefused):
 
 
 class CoordinatorFault(TrypactError):
-    """The coordinator failed to process the request; its operator must fix it.
-
-    >>> try:
-    ...     outcome = await client.get("order-25")
-    ... except errors.CoordinatorFault as fault:
-    ...     print("report this to the coordinator's operator:", fault.code)
-    ... except errors.UnknownTransaction:
-    ...     print("not found")
-    not found
-    """
+    """The coordinator failed to process the request; its operator must fix it."""
 
     code = "INTERNAL"
 
@@ -528,15 +456,7 @@ class ParticipantError(TrypactError):
 
 
 class EndpointTaken(ParticipantError):
-    """The participant cannot listen on its address.
-
-    >>> try:
-    ...     async with inventory.serve("127.0.0.1:7000"):
-    ...         pass
-    ... except errors.EndpointTaken as taken:
-    ...     print(taken)
-    inventory cannot listen on 127.0.0.1:7000: Address already in use; allowed: ...
-    """
+    """The participant cannot listen on its address."""
 
 
 class ResultTooLarge(ParticipantError):
@@ -553,14 +473,6 @@ class WrongTable(ParticipantError):
     Attributes:
         table: the table's name.
         column: a missing column.
-
-        >>> with engine.begin() as connection:
-        ...     _ = connection.exec_driver_sql("CREATE TABLE trypact_fence (height INTEGER)")
-        >>> try:
-        ...     fence.SqlAlchemyFence(engine).create_tables()
-        ... except errors.WrongTable as wrong:
-        ...     print(wrong)
-        the existing table trypact_fence has no column xid; rename it, or ...
     """
 
     def __init__(self, table: str, column: str) -> None:
@@ -576,30 +488,11 @@ class WrongTable(ParticipantError):
 
 
 class FenceUnavailable(ParticipantError):
-    """The participant's database does not answer, or the result of its COMMIT is unknown.
-
-    >>> import psycopg
-    >>> rows = fence.PsycopgFence(lambda: psycopg.connect("postgresql://127.0.0.1:1/shop"))
-    >>> try:
-    ...     rows.run_and_complete("order-17", "approve", "try", lambda connection: b"")
-    ... except errors.FenceUnavailable as error:
-    ...     print(error)
-    OperationalError: connection failed: ...
-    """
+    """The participant's database does not answer, or the result of its COMMIT is unknown."""
 
 
 class NotPending(ParticipantError):
-    """The branch has no PENDING operation to complete.
-
-    >>> rows = fence.SqlAlchemyFence(engine)
-    >>> rows.create_tables()
-    >>> with engine.begin() as connection:
-    ...     try:
-    ...         rows.complete(connection, "order-17", "approve", "try", ok={"by": "Grace"})
-    ...     except errors.NotPending as error:
-    ...         print(error)
-    the try of branch 'approve' of transaction order-17 is not pending; ...
-    """
+    """The branch has no PENDING operation to complete."""
 
 
 class CancelledBeforeCompletion(NotPending):
@@ -610,9 +503,6 @@ class CancelledBeforeCompletion(NotPending):
         branch_id: the branch.
         completed: True if the effect is committed; the branch's Cancel undoes it. False if it is
             not; the service must not apply it.
-
-        >>> str(errors.CancelledBeforeCompletion("order-17", "approve", completed=False))
-        "transaction order-17 was cancelled before branch 'approve' was completed; ..."
     """
 
     def __init__(self, xid: str, branch_id: str, *, completed: bool) -> None:
@@ -696,11 +586,7 @@ class RetryLater(HandlerAnswer):
 
 
 def by_code(code: str) -> type[TrypactError] | None:
-    """Return the class that is raised for a code; None for the code of a newer coordinator.
-
-    >>> errors.by_code("XID_CONFLICT")
-    <class 'trypact.errors.XidConflict'>
-    """
+    """Return the class that is raised for a code; None for the code of a newer coordinator."""
     return _BY_CODE.get(code)
 
 

@@ -43,12 +43,7 @@ __all__ = [
 
 
 class Context(NamedTuple):
-    """A transaction, and in participants also the branch and operation of the current call.
-
-    >>> reserving = Context("order-17", "reserve", "inventory.reserve", Operation.TRY)
-    >>> f"{reserving.action} {reserving.operation} of {reserving.xid}"
-    'inventory.reserve try of order-17'
-    """
+    """A transaction, and in participants also the branch and operation of the current call."""
 
     # Empty in a batch handler, which has calls of many transactions.
     xid: str
@@ -64,14 +59,7 @@ _current: ContextVar[Context | None] = ContextVar("trypact.context", default=Non
 
 
 def current() -> Context | None:
-    """Return the current context; None outside of handlers and transactions.
-
-    >>> print(current())
-    None
-    >>> with bound(Context("order-17")):
-    ...     current().xid
-    'order-17'
-    """
+    """Return the current context; None outside of handlers and transactions."""
     return _current.get()
 
 
@@ -98,14 +86,6 @@ class LogFilter(logging.Filter):
 
     Add it to a `logging` handler, not to a logger, so that it sees the records of all loggers. It
     drops no records and keeps existing attributes.
-
-    >>> import logging
-    >>> record = logging.makeLogRecord({"msg": "looking"})
-    >>> with bound(Context("order-17")):
-    ...     LogFilter().filter(record)
-    True
-    >>> logging.Formatter("%(xid)s: %(message)s").format(record)
-    'order-17: looking'
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -119,12 +99,7 @@ class LogFilter(logging.Filter):
 def add_context(
     logger: Any, method: str, event: MutableMapping[str, Any]
 ) -> MutableMapping[str, Any]:
-    """Add the non-empty fields of the context to an event; a structlog processor.
-
-    >>> with bound(Context("order-17")):
-    ...     add_context(None, "info", {"event": "looking"})
-    {'event': 'looking', 'xid': 'order-17'}
-    """
+    """Add the non-empty fields of the context to an event; a structlog processor."""
     for name, value in _fields().items():
         if value:
             event.setdefault(name, value)
@@ -172,19 +147,7 @@ class HandlerObserver(Protocol):
 
 @runtime_checkable
 class OverdueObserver(HandlerObserver, Protocol):
-    """A `HandlerObserver` that is also notified of handlers that do not return in time.
-
-    >>> from contextlib import contextmanager
-    >>> class Counting:
-    ...     overdue = 0
-    ...     @contextmanager
-    ...     def handler_span(self, call):
-    ...         yield
-    ...     def handler_overdue(self, call):
-    ...         self.overdue += 1
-    >>> isinstance(Counting(), OverdueObserver)
-    True
-    """
+    """A `HandlerObserver` that is also notified of handlers that do not return in time."""
 
     def handler_overdue(self, call: Call[Any], /) -> None:
         """Receive a call whose handler still runs after the call's timeout.

@@ -33,12 +33,7 @@ RequestT = TypeVar("RequestT")
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`.
-
-    >>> branch = tcc("inventory.reserve", {"pieces": 2}, id="stock")
-    >>> branch.id, branch.payload
-    ('stock', b'{"pieces":2}')
-    """
+    """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`."""
 
     kind: Kind
     # "participant.verb".

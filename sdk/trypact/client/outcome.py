@@ -93,12 +93,7 @@ class Outcome:
 
 
 class DecisionStatus(NamedTuple):
-    """The decision for an xid.
-
-    >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
-    >>> str((await client.decision(outcome.xid)).decision)
-    'confirm'
-    """
+    """The decision for an xid."""
 
     decision: Decision
     # All tcc and saga branches are done.

@@ -28,11 +28,7 @@ _RETRY_AFTER_S = 1
 
 
 class HttpAnswer(NamedTuple):
-    """An HTTP status with its text and headers.
-
-    >>> HttpAnswer(503, "outcome unknown; retry with the same id", {"Retry-After": "1"}).status
-    503
-    """
+    """An HTTP status with its text and headers."""
 
     status: int
     detail: str

@@ -51,11 +51,7 @@ _LISTED_ROWS_MAX = 500
 
 
 class CleanupResult(NamedTuple):
-    """The result of one cleanup run.
-
-    >>> CleanupResult(removed=17, kept=2, unknown=0).removed
-    17
-    """
+    """The result of one cleanup run."""
 
     # Deleted rows.
     removed: int

@@ -50,10 +50,6 @@ def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
         arguments: passed to SQLAlchemy's `create_engine`.
 
     Raises ValueError for a database in memory, which connections do not share.
-
-    >>> with sqlite_engine("inventory.db").connect() as connection:
-    ...     connection.exec_driver_sql("PRAGMA journal_mode").scalar()
-    'wal'
     """
     # Parameters in error messages would write business data to logs.
     engine = create_engine(_file(database), **{"hide_parameters": True, **arguments})
@@ -69,12 +65,6 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
         arguments: passed to SQLAlchemy's `create_async_engine`.
 
     Raises ValueError for a database in memory, which connections do not share.
-
-    >>> engine = async_sqlite_engine("purse.db")
-    >>> async with engine.connect() as connection:
-    ...     (await connection.exec_driver_sql("PRAGMA journal_mode")).scalar()
-    'wal'
-    >>> await engine.dispose()
     """
     # Imported here, because synchronous participants start faster without it.
     from sqlalchemy.ext.asyncio import create_async_engine

@@ -40,11 +40,7 @@ class EffectState(StrEnum):
 
 
 class Effect(NamedTuple):
-    """The second argument of an `ExternalFence`'s handlers, in place of a connection.
-
-    >>> Effect(EffectState.NOTHING, key="order-17/ship/deliver", branch="order-17/ship").state
-    <EffectState.NOTHING: 'nothing'>
-    """
+    """The second argument of an `ExternalFence`'s handlers, in place of a connection."""
 
     state: EffectState
     # Idempotency key of this operation of this branch: the same for all its attempts.

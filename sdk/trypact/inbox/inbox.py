@@ -31,16 +31,7 @@ _EXPIRED = (
 
 
 class Count(NamedTuple):
-    """The number of messages in a state.
-
-    >>> from trypact.outbox import Message
-    >>> inbox = Inbox("warehouse")
-    >>> with engine.begin() as connection:
-    ...     inbox.create_tables(connection)
-    ...     _ = inbox.take(connection, Message("order.paid"))
-    ...     [(count.state, count.messages) for count in inbox.counts(connection)]
-    [(<State.DONE: 'DONE'>, 1)]
-    """
+    """The number of messages in a state."""
 
     state: State
     messages: int
@@ -49,16 +40,7 @@ class Count(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The status of a message, for operators.
-
-    >>> from trypact.outbox import Message
-    >>> inbox, paid = Inbox("warehouse"), Message("order.paid", id="order-17-paid")
-    >>> with engine.begin() as connection:
-    ...     inbox.create_tables(connection)
-    ...     _ = inbox.fail(connection, paid, "KeyError: 'order'")
-    ...     [(entry.id, entry.state, entry.last_error) for entry in inbox.entries(connection)]
-    [('order-17-paid', <State.FAILED: 'FAILED'>, "KeyError: 'order'")]
-    """
+    """The status of a message, for operators."""
 
     id: str
     topic: str

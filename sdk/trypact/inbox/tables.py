@@ -41,16 +41,7 @@ _NOT_STORED = dict.fromkeys(
 
 
 class State(StrEnum):
-    """The state of a message in the inbox of a consumer group.
-
-    >>> from trypact.outbox import Message
-    >>> inbox = Inbox("warehouse")
-    >>> with engine.begin() as connection:
-    ...     inbox.create_tables(connection)
-    ...     _ = inbox.take(connection, Message("order.paid"))
-    ...     [count.state for count in inbox.counts(connection)]
-    [<State.DONE: 'DONE'>]
-    """
+    """The state of a message in the inbox of a consumer group."""
 
     # A redelivered message is being handled, or its consumer has crashed.
     PROCESSING = "PROCESSING"

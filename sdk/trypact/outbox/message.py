@@ -29,15 +29,7 @@ _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
 
 class State(StrEnum):
-    """The state of a message in an outbox.
-
-    >>> outbox = Outbox()
-    >>> with engine.begin() as connection:
-    ...     outbox.create_tables(connection)
-    ...     _ = outbox.add(connection, Message("order.paid"))
-    ...     [entry.state for entry in outbox.entries(connection)]
-    [<State.NEW: 'NEW'>]
-    """
+    """The state of a message in an outbox."""
 
     # Written, and not published yet.
     NEW = "NEW"

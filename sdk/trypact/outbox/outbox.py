@@ -29,15 +29,7 @@ PAGE_MAX = 1_000
 
 
 class Count(NamedTuple):
-    """The number of messages in a state.
-
-    >>> outbox = Outbox()
-    >>> with engine.begin() as connection:
-    ...     outbox.create_tables(connection)
-    ...     _ = outbox.add(connection, Message("order.paid"))
-    ...     [(count.state, count.messages) for count in outbox.counts(connection)]
-    [(<State.NEW: 'NEW'>, 1)]
-    """
+    """The number of messages in a state."""
 
     state: State
     # Failed too often to be retried; `resend` publishes them again.
@@ -48,15 +40,7 @@ class Count(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The status of a message, for operators.
-
-    >>> outbox = Outbox()
-    >>> with engine.begin() as connection:
-    ...     outbox.create_tables(connection)
-    ...     _ = outbox.add(connection, Message("order.paid", key="17"))
-    ...     [(entry.topic, entry.key, entry.attempts) for entry in outbox.entries(connection)]
-    [('order.paid', '17', 0)]
-    """
+    """The status of a message, for operators."""
 
     id: str
     topic: str

@@ -9,11 +9,7 @@ from trypact.outbox.message import Message
 
 @dataclass(frozen=True, slots=True)
 class Delivered:
-    """The destination has stored the message.
-
-    >>> [Delivered()]  # the results for a batch of one message
-    [Delivered()]
-    """
+    """The destination has stored the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,9 +18,6 @@ class Sent:
 
     Attributes:
         reason: what the delivery waits for, for operators.
-
-        >>> Sent("its branch is delivering").reason
-        'its branch is delivering'
     """
 
     reason: str = ""
@@ -36,9 +29,6 @@ class Failed:
 
     Attributes:
         reason: the error of the destination.
-
-        >>> Failed("no stream takes the subject 'order.paid'").reason
-        "no stream takes the subject 'order.paid'"
     """
 
     reason: str
@@ -52,9 +42,6 @@ class Unknown:
 
     Attributes:
         reason: why the result is unknown.
-
-        >>> Unknown("the broker does not answer").reason
-        'the broker does not answer'
     """
 
     reason: str

@@ -57,12 +57,6 @@ class RelayConfig:
     """Intervals, timeouts and limits of a relay. All times are in seconds.
 
     Raises InvalidRequest for a value out of bounds.
-
-    >>> RelayConfig(poll_interval=0.2, retry_initial=0.5).failures_max
-    20
-    >>> RelayConfig(batch_size=0)
-    Traceback (most recent call last):
-    trypact.errors.InvalidRequest: batch_size: is 0; allowed: 1 to 1000
     """
 
     # Time between polls of the table; a notification starts one earlier.
