@@ -31,9 +31,6 @@ ResultT = TypeVar("ResultT")
 class Client:
     """A client of one or several coordinators, for asyncio.
 
-        async with trypact.Client("127.0.0.1:7000") as client:
-            outcome = await client.execute("order.submit", [trypact.tcc("inventory.reserve", ...)])
-
     Args:
         endpoint: the coordinator's address, HOST:PORT, or another gRPC target
             ("unix:/run/trypact.sock", "dns:///coordinator:7000"). For several coordinators of one

@@ -55,9 +55,6 @@ stand_ins: list[StandIn] = []
 class SyncClient:
     """A client of one or several coordinators, for code without an event loop.
 
-        with trypact.SyncClient("127.0.0.1:7000") as client:
-            outcome = client.execute("order.submit", [trypact.tcc("inventory.reserve", ...)])
-
     It has the same methods, arguments and errors as `Client`, without `await`. Any number of
     threads can share a client. In a thread with a running event loop it raises InvalidRequest. With
     gevent, call `grpc.experimental.gevent.init_gevent()` after `gevent.monkey.patch_all()`.

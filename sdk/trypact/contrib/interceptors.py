@@ -12,12 +12,6 @@ lets the called service join. To make a call repeatable, pass your own id:
 `stub.Reserve(request, metadata=[("trypact-call", "first")])`. After UNAVAILABLE, DEADLINE_EXCEEDED
 and other ambiguous statuses the block does not commit unless the call is repeated successfully.
 Calls outside of a block are not changed.
-
-    >>> import grpc
-    >>> channel = grpc.aio.insecure_channel("127.0.0.1:1", interceptors=[
-    ...     ClientInterceptor()
-    ... ])
-    >>> await channel.close()
 """
 
 import asyncio
@@ -43,13 +37,7 @@ _Handler = Any
 
 
 class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
-    """Adds the current transaction to calls; for channels of `grpc.aio`.
-
-    >>> import grpc
-    >>> propagate = [ClientInterceptor()]
-    >>> async with grpc.aio.insecure_channel("127.0.0.1:50051", interceptors=propagate) as channel:
-    ...     reserve = channel.unary_unary("/shop.Inventory/Reserve")
-    """
+    """Adds the current transaction to calls; for channels of `grpc.aio`."""
 
     async def intercept_unary_unary(
         self,
@@ -80,13 +68,7 @@ class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[t
 
 
 class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
-    """Adds the current transaction to calls; for `grpc.intercept_channel`.
-
-    >>> import grpc
-    >>> plain = grpc.insecure_channel("127.0.0.1:50051")
-    >>> with grpc.intercept_channel(plain, SyncClientInterceptor()) as channel:
-    ...     reserve = channel.unary_unary("/shop.Inventory/Reserve")
-    """
+    """Adds the current transaction to calls; for `grpc.intercept_channel`."""
 
     def intercept_unary_unary(
         self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
@@ -104,16 +86,7 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
 
 
 class ServerInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
-    """Runs handlers in the transaction of their caller; for `grpc.aio.server`.
-
-    >>> import grpc
-    >>> async def serve():
-    ...     server = grpc.aio.server(interceptors=[ServerInterceptor()])
-    ...     server.add_insecure_port("127.0.0.1:0")
-    ...     await server.start()
-    ...     await server.stop(grace=None)
-    >>> await serve()
-    """
+    """Runs handlers in the transaction of their caller; for `grpc.aio.server`."""
 
     async def intercept_service(
         self,
@@ -125,12 +98,7 @@ class ServerInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
 
 
 class SyncServerInterceptor(grpc.ServerInterceptor):  # type: ignore[type-arg]
-    """Runs handlers in the transaction of their caller; for `grpc.server`.
-
-    >>> import grpc
-    >>> from concurrent.futures import ThreadPoolExecutor
-    >>> server = grpc.server(ThreadPoolExecutor(), interceptors=[SyncServerInterceptor()])
-    """
+    """Runs handlers in the transaction of their caller; for `grpc.server`."""
 
     def intercept_service(
         self,

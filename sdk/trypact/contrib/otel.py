@@ -5,8 +5,6 @@
 
 A handler's span is a child of the span in which the transaction was opened. The coordinator stores
 the W3C traceparent and sends it with every call, even after a restart.
-
-    >>> observed = Client("127.0.0.1:7000", observer=ClientSpans())
 """
 
 from collections.abc import Iterator, Mapping

@@ -198,13 +198,6 @@ class AsyncFenceCleaner:
 
     Raises ValueError for an `older_than` below 60 s, and TypeError for a fence or client that is
     not async.
-
-    >>> engine = async_sqlite_engine("purse.db")
-    >>> fence = AsyncSqlAlchemyFence(engine)
-    >>> await fence.create_tables()
-    >>> await AsyncFenceCleaner(client, fence).run()
-    CleanupResult(removed=0, kept=0, unknown=0, orphaned=(), more_orphaned=0)
-    >>> await engine.dispose()
     """
 
     def __init__(

@@ -91,17 +91,7 @@ class Fence(Protocol):
 
 
 class AsyncFence(Protocol):
-    """A fence for a participant with `async def` handlers.
-
-    >>> class CountingFence:
-    ...     def __init__(self, fence):
-    ...         self.fence, self.calls = fence, 0
-    ...     async def run(self, call, handler):
-    ...         self.calls += 1
-    ...         return await self.fence.run(call, handler)
-    >>> inner = AsyncSqlAlchemyFence(async_sqlite_engine("purse.db"))
-    >>> purse = Participant("purse", fence=CountingFence(inner))
-    """
+    """A fence for a participant with `async def` handlers."""
 
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
         """Answer a call, running the handler only if it has not run before.

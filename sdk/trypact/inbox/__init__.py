@@ -5,11 +5,6 @@ new message. Participants do not need an inbox: their fence detects duplicates.
 
 Needs the extra `trypact[sqlalchemy]`. Modules are imported on first use, which keeps
 `import trypact` fast.
-
-    >>> from trypact.inbox import Inbox
-    >>> inbox = Inbox("warehouse")
-    >>> with engine.begin() as connection:
-    ...     inbox.create_tables(connection)
 """
 
 from typing import TYPE_CHECKING

@@ -6,12 +6,6 @@ RocketMQ, or your own class. Consumers use `trypact.inbox` to detect duplicates.
 
 Needs the extra `trypact[sqlalchemy]`; some publishers need a further extra. Modules are imported on
 first use, which keeps `import trypact` fast.
-
-    >>> from trypact.outbox import Message, Outbox
-    >>> outbox = Outbox()
-    >>> with engine.begin() as connection:
-    ...     outbox.create_tables(connection)
-    ...     paid = outbox.add(connection, Message("order.paid", {"order": 17}))
 """
 
 from typing import TYPE_CHECKING

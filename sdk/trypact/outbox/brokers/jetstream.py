@@ -49,11 +49,6 @@ async def connect_nats(
         tls: returns an `ssl.SSLContext`. It is called again after each failed attempt to connect,
             so that new certificate files take effect.
         options: passed to `nats.connect`; they replace those of this function.
-
-        >>> from trypact.outbox import connect_nats
-        >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
-        ...     connection.is_connected
-        True
     """
     for url in [servers] if isinstance(servers, str) else servers:
         require_url("servers", url)

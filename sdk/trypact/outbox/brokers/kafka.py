@@ -316,14 +316,6 @@ class KafkaDelivery:
         message: the published message.
         redelivered: whether it may have been delivered before. Kafka does not record that, so it
             is true for all messages that were published before this consumer got their partition.
-
-        >>> settings = {"bootstrap.servers": "127.0.0.1:9092"}
-        >>> _ = await KafkaPublisher(settings).publish([Message("order.sent", {"order": 17})])
-        >>> async for delivery in KafkaSubscription(settings, "order.sent", "mail"):
-        ...     print(delivery.message.read(), delivery.redelivered)
-        ...     await delivery.ack()
-        ...     break
-        {'order': 17} True
     """
 
     def __init__(self, message: Message, *, redelivered: bool, on_ack: Callable[[], None]) -> None:
@@ -496,10 +488,6 @@ def _text(headers: Mapping[str, Any], name: str) -> str:
 
 class KafkaSubscription:
     """An endless iterator over the messages of a topic, for one consumer of a group.
-
-        async for delivery in KafkaSubscription(settings, "order.paid", "members"):
-            ...
-            await delivery.ack()
 
     A group has one offset for each partition, so the later messages of a partition wait for an
     unacknowledged one. A new group starts at the beginning of the topic. Records that no

@@ -49,11 +49,6 @@ async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnectio
         url: such as "amqps://HOST/?cafile=ca.pem". Its files are read again for each attempt.
         options: passed to `aio_pika.connect_robust`. They and the parameters of the URL replace
             those of this function. With `fail_fast=0`, the first attempt is retried too.
-
-        >>> from trypact.outbox import connect_rabbitmq
-        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
-        ...     connection.is_closed
-        False
     """
     require_url("url", url)
     given = parse_qs(urlsplit(url).query)
@@ -184,18 +179,6 @@ class RabbitDelivery:
         redelivered: whether it may have been delivered before.
 
     Raises InvalidRequest for a message from a different publisher, such as a message without an id.
-
-    >>> from trypact.outbox import connect_rabbitmq
-    >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
-    ...     channel = await connection.channel()
-    ...     exchange = await channel.declare_exchange("parcels", "topic", durable=True)
-    ...     queue = await channel.declare_queue("mail", durable=True)
-    ...     _ = await queue.bind(exchange, "order.sent")
-    ...     _ = await RabbitPublisher(exchange).publish([Message("order.sent", {"order": 17})])
-    ...     delivery = RabbitDelivery(await queue.get())
-    ...     print(delivery.message.read(), delivery.redelivered)
-    ...     await delivery.ack()
-    {'order': 17} False
     """
 
     def __init__(self, received: "AbstractIncomingMessage") -> None:
@@ -217,10 +200,6 @@ class RabbitDelivery:
 
 class RabbitSubscription:
     """An endless iterator over the messages of a queue.
-
-        async for delivery in RabbitSubscription(queue):
-            ...
-            await delivery.ack()
 
     Messages that no `RabbitPublisher` has published are logged and rejected. RabbitMQ moves them to
     the queue's dead letter exchange, if it has one.

@@ -194,15 +194,6 @@ class RedisDelivery:
     Attributes:
         message: the published message.
         redelivered: whether a consumer of the group has received it before.
-
-        >>> from redis.asyncio import Redis
-        >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
-        ...     _ = await RedisPublisher(redis).publish([Message("order.sent", {"order": 17})])
-        ...     async for delivery in RedisSubscription(redis, "order.sent", "mail", "mail-1"):
-        ...         print(delivery.message.read(), delivery.redelivered)
-        ...         await delivery.ack()
-        ...         break
-        {'order': 17} False
     """
 
     def __init__(
@@ -220,10 +211,6 @@ class RedisDelivery:
 
 class RedisSubscription:
     """An endless iterator over the messages of a topic, for one consumer of a group.
-
-        async for delivery in RedisSubscription(redis, "order.paid", "members", "members-1"):
-            ...
-            await delivery.ack()
 
     An entry that is not acknowledged within `idle` seconds is delivered again, to any consumer of
     the group. The group is created if necessary, and starts at the beginning of the stream.

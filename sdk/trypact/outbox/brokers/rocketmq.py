@@ -128,10 +128,6 @@ class RocketMqConnection:
             error, or "system".
 
     Raises InvalidRequest for an invalid address.
-
-    >>> async with RocketMqConnection("127.0.0.1:8081") as connection:
-    ...     await RocketMqPublisher(connection).publish([Message("no.topic")])
-    [Failed(reason="RocketMQ has no topic 'no-topic', or its brokers are down; create it as FIFO")]
     """
 
     def __init__(
@@ -357,14 +353,6 @@ class RocketMqDelivery:
     Attributes:
         message: the published message.
         redelivered: whether it may have been delivered before.
-
-        >>> async with RocketMqConnection("127.0.0.1:8081") as connection:
-        ...     _ = await RocketMqPublisher(connection).publish([Message("order.sent", 17)])
-        ...     async for delivery in RocketMqSubscription(connection, "order.sent", "mail"):
-        ...         print(delivery.message.read(), delivery.redelivered)
-        ...         await delivery.ack()
-        ...         break
-        17 False
     """
 
     def __init__(
@@ -527,10 +515,6 @@ def _all_tags() -> Any:
 
 class RocketMqSubscription:
     """An endless iterator over the messages of a topic, for one consumer of a group.
-
-        async for delivery in RocketMqSubscription(connection, "order.paid", "members"):
-            ...
-            await delivery.ack()
 
     In a FIFO topic, the later messages of a queue wait for an unacknowledged one. After the group's
     `retryMaxTimes` repetitions, RocketMQ moves a message to its dead letter queue. A new group may
