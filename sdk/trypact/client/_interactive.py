@@ -8,7 +8,7 @@ and all runs with the same xid share one transaction.
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from google.protobuf.message import Message
 
@@ -26,7 +26,7 @@ from trypact.client._rpc import Rpc, RpcClient, RpcSteps
 from trypact.client.branches import Branch, branch_of, message, notice, to_wire
 from trypact.client.outcome import BranchOutcome, Outcome, branch_outcome_of, outcome_of
 from trypact.client.outgoing_call import OutgoingCall
-from trypact.enums import BranchState, DeliverOn, WaitUntil
+from trypact.enums import BranchState, DeliverOn, Kind, WaitUntil
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.payload import decode
 from trypact.protocol.text import shorten
@@ -45,6 +45,16 @@ _NOT_ABOUT_DELIVERIES = (
     errors.AlreadyConfirmed,
     errors.AlreadyCancelled,
 )
+
+
+class TryOptions(TypedDict, total=False):
+    """The keyword arguments that all overloads of `try_` share."""
+
+    kind: Kind | str
+    id: str
+    after: Sequence[str]
+    attempts: int
+    retry_for: float
 
 
 class BranchRegistrar:

@@ -2,10 +2,15 @@
 
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
 from trypact.action import Action
-from trypact.client._interactive import BranchRegistrar, InitiatedTransaction, JoinedTransactionBase
+from trypact.client._interactive import (
+    BranchRegistrar,
+    InitiatedTransaction,
+    JoinedTransactionBase,
+    TryOptions,
+)
 from trypact.client._rpc import RpcSteps
 from trypact.client.outgoing_call import OutgoingCall
 from trypact.enums import Kind
@@ -46,15 +51,7 @@ class _Block(BranchRegistrar):
 
     @overload
     def try_(
-        self,
-        action: Action[RequestT, ResultT],
-        payload: RequestT,
-        *,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        self, action: Action[RequestT, ResultT], payload: RequestT, **options: Unpack[TryOptions]
     ) -> ResultT: ...
     @overload
     def try_(
@@ -63,24 +60,11 @@ class _Block(BranchRegistrar):
         payload: Any = None,
         *,
         returns: type[ResultT],
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        **options: Unpack[TryOptions],
     ) -> ResultT: ...
     @overload
     def try_(
-        self,
-        action: str,
-        payload: Any = None,
-        *,
-        returns: Any = Any,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        self, action: str, payload: Any = None, *, returns: Any = Any, **options: Unpack[TryOptions]
     ) -> Any: ...
     def try_(
         self,

@@ -2,10 +2,15 @@
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
 from trypact.action import Action
-from trypact.client._interactive import BranchRegistrar, InitiatedTransaction, JoinedTransactionBase
+from trypact.client._interactive import (
+    BranchRegistrar,
+    InitiatedTransaction,
+    JoinedTransactionBase,
+    TryOptions,
+)
 from trypact.client._rpc import RpcSteps
 from trypact.client.outgoing_call import OutgoingCall
 from trypact.enums import Kind
@@ -20,7 +25,7 @@ class _Block(BranchRegistrar):
     def __init__(
         self,
         *arguments: Any,
-        run: Callable[[RpcSteps[Any]], Awaitable[Any]],
+        run: Callable[[RpcSteps[Any]], Coroutine[Any, Any, Any]],
         run_shielded: Callable[[RpcSteps[None]], Awaitable[None]],
     ) -> None:
         super().__init__(*arguments)
@@ -48,15 +53,7 @@ class _Block(BranchRegistrar):
 
     @overload
     def try_(
-        self,
-        action: Action[RequestT, ResultT],
-        payload: RequestT,
-        *,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        self, action: Action[RequestT, ResultT], payload: RequestT, **options: Unpack[TryOptions]
     ) -> Coroutine[Any, Any, ResultT]: ...
     @overload
     def try_(
@@ -65,24 +62,11 @@ class _Block(BranchRegistrar):
         payload: Any = None,
         *,
         returns: type[ResultT],
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        **options: Unpack[TryOptions],
     ) -> Coroutine[Any, Any, ResultT]: ...
     @overload
     def try_(
-        self,
-        action: str,
-        payload: Any = None,
-        *,
-        returns: Any = Any,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
+        self, action: str, payload: Any = None, *, returns: Any = Any, **options: Unpack[TryOptions]
     ) -> Coroutine[Any, Any, Any]: ...
     def try_(
         self,
@@ -125,10 +109,7 @@ class _Block(BranchRegistrar):
             attempts=attempts,
             retry_for=retry_for,
         )
-        return self._run_try(tried)
-
-    async def _run_try(self, tried: RpcSteps[Any]) -> Any:
-        return await self._run(tried)
+        return self._run(tried)
 
     async def outgoing(self, name: str) -> OutgoingCall:
         """Return the headers that let a service called over HTTP join the transaction.
