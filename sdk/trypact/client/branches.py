@@ -17,13 +17,12 @@ from trypact._validation import require_number, require_text
 from trypact.action import Action
 from trypact.enums import DeliverOn, Kind
 from trypact.enums import from_wire as enum_from_wire
-from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
-from trypact.payload import encode
+from trypact.errors import InvalidRequest
+from trypact.payload import encode_payload
 from trypact.protocol.ids import default_branch_id
 from trypact.protocol.limits import (
     ATTEMPTS_MAX,
     DELAY_MS_MAX,
-    PAYLOAD_BYTES_MAX,
     TIMEOUT_MS_MAX,
 )
 from trypact.v1 import transaction_pb2
@@ -224,16 +223,7 @@ def branch_of(
         require_text(field, text)
     if (delay, retry_for, attempts) != _NO_DELAY_NO_BUDGET:
         _check_numbers(delay, retry_for, attempts)
-    try:
-        data = encode(payload)
-    except PayloadError as error:
-        field = f"payload.{error.field}" if error.field else "payload"
-        raise PayloadError(field, f"{error.why} (of {name})") from None
-    if len(data) > PAYLOAD_BYTES_MAX:
-        raise LimitExceeded(
-            f"payload of {name or 'a message'}: is {len(data)} bytes long; allowed: at most "
-            f"{PAYLOAD_BYTES_MAX}"
-        )
+    data = encode_payload(payload, name or "a message")
     return Branch(
         kind=kind if type(kind) is Kind else parse_enum(Kind, "kind", kind),
         action=name,

@@ -6,9 +6,8 @@ from enum import StrEnum
 from typing import Any, TypeVar, overload
 
 from trypact.clock import now_us
-from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
-from trypact.payload import decode, encode
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX
+from trypact.errors import InvalidRequest, LimitExceeded
+from trypact.payload import decode, encode_payload
 from trypact.replays import message_id
 
 ValueT = TypeVar("ValueT")
@@ -93,7 +92,7 @@ class Message:
     ) -> None:
         values = {
             "topic": validate_text("topic", topic, TOPIC_BYTES_MAX, required=True),
-            "payload": _data(topic, payload),
+            "payload": encode_payload(payload, topic),
             "key": validate_text("key", key, KEY_BYTES_MAX),
             "tag": validate_text("tag", tag, TAG_BYTES_MAX),
             "group": validate_text("group", group, GROUP_BYTES_MAX),
@@ -155,16 +154,3 @@ def validate_text(field: str, value: Any, bytes_max: int, *, required: bool = Fa
             f"{field}: is {size_bytes} bytes long; allowed: at most {bytes_max} ({value[:20]!r}...)"
         )
     return value
-
-
-def _data(topic: str, payload: Any) -> bytes:
-    try:
-        data = encode(payload)
-    except PayloadError as error:
-        field = f"payload.{error.field}" if error.field else "payload"
-        raise PayloadError(field, f"{error.why} (of {topic})") from None
-    if len(data) > PAYLOAD_BYTES_MAX:
-        raise LimitExceeded(
-            f"payload of {topic}: is {len(data)} bytes long; allowed: at most {PAYLOAD_BYTES_MAX}"
-        )
-    return data
