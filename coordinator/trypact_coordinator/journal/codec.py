@@ -13,6 +13,7 @@ not know, because it would drop them from the next record.
 """
 
 import msgspec
+from msgspec.structs import asdict, astuple
 
 from trypact_coordinator.core.dependencies import roles_of
 from trypact_coordinator.core.errors import UnreadableRow
@@ -151,49 +152,11 @@ def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
 
 
 def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
-    branches = tuple(
-        Branch(
-            spec,
-            role,
-            b.state,
-            b.attempt,
-            b.in_flight,
-            b.due_at,
-            b.try_may_run_until,
-            b.result,
-            b.reason,
-            b.stuck,
-            b.retry_until,
-            b.failures,
-            b.last_answer,
-            b.failure,
-            b.tried,
-            b.retry_after_at,
-            b.fence,
-            b.database,
-        )
-        for spec, role, b in zip(
+    fields = asdict(request) | asdict(progress)
+    fields["branches"] = tuple(
+        Branch(spec, role, *astuple(branch))
+        for spec, role, branch in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True
         )
     )
-    return Transaction(
-        spec=request.spec,
-        branches=branches,
-        created_at=request.created_at,
-        deadline_at=progress.deadline_at,
-        state=progress.state,
-        version=progress.version,
-        epoch=progress.epoch,
-        auto_commit=progress.auto_commit,
-        recovered=progress.recovered,
-        paused=progress.paused,
-        frozen=progress.frozen,
-        due_at=progress.due_at,
-        decided_at=progress.decided_at,
-        settled_at=progress.settled_at,
-        cancellation=progress.cancellation,
-        ended_calls=progress.ended_calls,
-        timeline=progress.timeline,
-        former_participants=request.former_participants,
-        doubt=progress.doubt,
-    )
+    return Transaction(**fields)
