@@ -4,7 +4,7 @@ import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.cli.connection import call, connected, remote_options
+from trypact_coordinator.cli.connection import call_once, remote_options
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.text import one_line
@@ -27,8 +27,8 @@ def send_test(server: str, timeout: int) -> None:
     the Unix socket on the coordinator's host.
     """
     request = admin_pb2.SendTestAlertRequest(actor=user_name())
-    with connected(local_socket(server), max(timeout, _TIMEOUT_MS_MIN)) as client:
-        sent = call(client, request, "the test alert was not sent")
+    error_message = "the test alert was not sent"
+    sent = call_once(local_socket(server), max(timeout, _TIMEOUT_MS_MIN), request, error_message)
     if not sent.accepted:
         raise CommandError(
             "the test alert was not accepted",

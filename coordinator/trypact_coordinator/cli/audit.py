@@ -10,7 +10,7 @@ import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.v1 import access_pb2
 
-from trypact_coordinator.cli.connection import call, connected, remote_options
+from trypact_coordinator.cli.connection import call, call_once, connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.output import (
     Column,
@@ -101,12 +101,9 @@ def list_(
 @remote_options
 def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
     """Check that no row was changed, moved or deleted. Exits with 1 otherwise."""
-    with connected(local_socket(server), timeout) as client:
-        response = call(
-            client,
-            access_pb2.VerifyAuditRequest(heads=heads),
-            "the audit log could not be verified",
-        )
+    request = access_pb2.VerifyAuditRequest(heads=heads)
+    error_message = "the audit log could not be verified"
+    response = call_once(local_socket(server), timeout, request, error_message)
     if response.problems:
         found = [f"row {audit_row_name(each)} {each.why}" for each in response.problems]
         if further := response.problems_total - len(found):

@@ -5,7 +5,7 @@ from typing import Any
 import click
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.cli.connection import call, connected, remote_options
+from trypact_coordinator.cli.connection import call_once, remote_options
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
 from trypact_coordinator.text import one_line
 
@@ -22,12 +22,8 @@ def cluster(output: Format, server: str, timeout: int) -> None:
 
     The problems that the console shows on its first page are printed to stderr.
     """
-    with connected(server, timeout) as client:
-        response = call(
-            client,
-            admin_pb2.ListCoordinatorsRequest(count_open=True),
-            "the coordinators could not be listed",
-        )
+    request = admin_pb2.ListCoordinatorsRequest(count_open=True)
+    response = call_once(server, timeout, request, "the coordinators could not be listed")
     columns: list[Column] = [
         ("NAME", lambda row: row.name or "(failed)"),
         ("ADDRESS", lambda row: row.address or "-"),

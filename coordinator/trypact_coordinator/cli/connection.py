@@ -56,6 +56,12 @@ def call(client: AdminClient, request: Any, error_message: str) -> Any:
         raise from_rpc_error(error.__cause__, error_message, client.server) from error
 
 
+def call_once(server: str, timeout: int, request: Any, error_message: str) -> Any:
+    """Connect for the only request of a command, and send it like `call`."""
+    with connected(server, timeout) as client:
+        return call(client, request, error_message)
+
+
 def call_with_retries(
     client: AdminClient,
     request: Any,

@@ -8,7 +8,11 @@ from trypact.protocol.admin_socket import local_socket
 from trypact.protocol.durations import write_ms
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
-from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
+from trypact_coordinator.cli.connection import (
+    call_once,
+    duration_ms,
+    remote_options,
+)
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
 from trypact_coordinator.cli.tx.actions import user_name
@@ -80,9 +84,8 @@ def add(
             topics=[topic for topic, by in instance.topics if by == verb],
             call_timeout_ms=dict(instance.call_timeouts_ms).get(verb, 0),
         )
-    with connected(local_socket(server), timeout) as client:
-        error_message = f"participant {name} was not added"
-        response = call(client, request, error_message)
+    error_message = f"participant {name} was not added"
+    response = call_once(local_socket(server), timeout, request, error_message)
     kept = "" if response.secret or secret_file else "; its signing secret is unchanged"
     click.echo(f"{name}: registered at {url}{kept}", err=True)
     _print_secret(response.secret)
@@ -111,9 +114,8 @@ def rotate_secret(
     request = registry_pb2.RotateSecretRequest(
         participant=name, overlap_ms=overlap, secret=_read_secret(secret_file)
     )
-    with connected(local_socket(server), timeout) as client:
-        error_message = f"the signing secret of {name} was not replaced"
-        response = call(client, request, error_message)
+    error_message = f"the signing secret of {name} was not replaced"
+    response = call_once(local_socket(server), timeout, request, error_message)
     click.echo(f"{name}: the signing secret was replaced", err=True)
     _print_secret(response.secret)
 
@@ -136,10 +138,8 @@ def _print_secret(secret: str) -> None:
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List participants with their live instances, circuit breaker, calls and actions."""
-    with connected(server, timeout) as client:
-        response = call(
-            client, registry_pb2.ListParticipantsRequest(), "the participants could not be listed"
-        )
+    request = registry_pb2.ListParticipantsRequest()
+    response = call_once(server, timeout, request, "the participants could not be listed")
     now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
@@ -203,12 +203,8 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
 
     A URL gets a request without a signature instead, to which it must respond with 401.
     """
-    with connected(server, timeout) as client:
-        response = call(
-            client,
-            admin_pb2.PingParticipantRequest(participant=name),
-            f"participant {name} could not be pinged",
-        )
+    request = admin_pb2.PingParticipantRequest(participant=name)
+    response = call_once(server, timeout, request, f"participant {name} could not be pinged")
     columns: list[Column] = [
         ("INSTANCE", lambda row: row.instance),
         ("ENDPOINT", lambda row: row.endpoint),
@@ -237,10 +233,8 @@ def orphans(name: str, server: str, timeout: int) -> None:
     among reservations that are older than the fence's retention. At most 100 are listed,
     and the others are counted.
     """
-    with connected(server, timeout) as client:
-        response = call(
-            client, registry_pb2.ListParticipantsRequest(), "the participants could not be listed"
-        )
+    request = registry_pb2.ListParticipantsRequest()
+    response = call_once(server, timeout, request, "the participants could not be listed")
     found = [row for row in response.participants if row.name == name]
     if not found:
         raise CommandError(
@@ -274,12 +268,8 @@ def remove(name: str, instance: str, server: str, timeout: int) -> None:
     shows the instances.
     """
     removed = f"{name}, instance {instance}" if instance else name
-    with connected(server, timeout) as client:
-        call(
-            client,
-            admin_pb2.RemoveParticipantRequest(participant=name, instance=instance),
-            f"participant {removed} was not removed",
-        )
+    request = admin_pb2.RemoveParticipantRequest(participant=name, instance=instance)
+    call_once(server, timeout, request, f"participant {removed} was not removed")
     click.echo(f"{removed}: removed")
 
 
@@ -307,8 +297,7 @@ def accept_fence(
     request = admin_pb2.AcceptFenceRequest(
         participant=name, fence_id=fence_id, reason=reason, actor=user_name(), restored=restored
     )
-    with connected(server, timeout) as client:
-        call(client, request, f"the fence of {name} was not replaced")
+    call_once(server, timeout, request, f"the fence of {name} was not replaced")
     click.echo(f"{name}: fence {fence_id} accepted; check `trypact tx stuck` for its open branches")
 
 
@@ -321,10 +310,6 @@ def rotate_key(name: str, server: str, timeout: int) -> None:
     Needed if a copy of the journal was stolen, which contains the key. The participant receives the
     new key with its first heartbeat after 5 s, and no call fails.
     """
-    with connected(local_socket(server), timeout) as client:
-        call(
-            client,
-            access_pb2.RotateCallKeyRequest(participant=name),
-            f"the call key of {name} was not replaced",
-        )
+    request = access_pb2.RotateCallKeyRequest(participant=name)
+    call_once(local_socket(server), timeout, request, f"the call key of {name} was not replaced")
     click.echo(f"{name}: the call key was replaced")

@@ -10,7 +10,11 @@ import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.v1 import access_pb2
 
-from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
+from trypact_coordinator.cli.connection import (
+    call_once,
+    duration_ms,
+    remote_options,
+)
 from trypact_coordinator.cli.output import Column, Format, ago, ahead, output_option, print_rows
 from trypact_coordinator.core.scopes import SCOPES
 from trypact_coordinator.message_fields import micros
@@ -58,8 +62,7 @@ def create(
     request = access_pb2.CreateTokenRequest(
         name=name, scopes=scopes, lifetime_ms=lifetime, secret=_read(secret_file)
     )
-    with connected(local_socket(server), timeout) as client:
-        response = call(client, request, f"no token for {name} was made")
+    response = call_once(local_socket(server), timeout, request, f"no token for {name} was made")
     _print_secret(response.secret, secret_file)
     if not response.required:
         click.echo(
@@ -74,8 +77,8 @@ def create(
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List tokens with their scopes and last use, including revoked and expired ones."""
-    with connected(local_socket(server), timeout) as client:
-        response = call(client, access_pb2.ListTokensRequest(), "the tokens could not be listed")
+    request = access_pb2.ListTokensRequest()
+    response = call_once(local_socket(server), timeout, request, "the tokens could not be listed")
     now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
@@ -110,9 +113,8 @@ def update(
     if not add and not remove:
         raise click.UsageError("give --add-scope or --remove-scope")
     request = access_pb2.UpdateTokenRequest(name=name, add_scopes=add, remove_scopes=remove)
-    with connected(local_socket(server), timeout) as client:
-        error_message = f"the token of {name} was not updated"
-        response = call(client, request, error_message)
+    error_message = f"the token of {name} was not updated"
+    response = call_once(local_socket(server), timeout, request, error_message)
     click.echo(f"{name}: {', '.join(response.token.scopes)}")
 
 
@@ -141,9 +143,8 @@ def rotate(
     request = access_pb2.RotateTokenRequest(
         name=name, overlap_ms=overlap, lifetime_ms=lifetime, secret=_read(secret_file)
     )
-    with connected(local_socket(server), timeout) as client:
-        error_message = f"the token of {name} was not rotated"
-        response = call(client, request, error_message)
+    error_message = f"the token of {name} was not rotated"
+    response = call_once(local_socket(server), timeout, request, error_message)
     _print_secret(response.secret, secret_file)
     for participant in response.ending_participants:
         click.echo(
@@ -165,10 +166,8 @@ def revoke(name: str, server: str, timeout: int) -> None:
     The instances that they have registered are removed, and so are their subscriptions. To keep
     the messages of a service that stays, use `trypact token rotate NAME --overlap 0s` instead.
     """
-    with connected(local_socket(server), timeout) as client:
-        call(
-            client, access_pb2.RevokeTokenRequest(name=name), f"the token of {name} was not revoked"
-        )
+    request = access_pb2.RevokeTokenRequest(name=name)
+    call_once(local_socket(server), timeout, request, f"the token of {name} was not revoked")
     click.echo(f"{name}: revoked")
 
 

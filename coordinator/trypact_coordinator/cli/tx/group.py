@@ -13,6 +13,7 @@ from trypact.v1 import admin_pb2, transaction_pb2
 from trypact_coordinator.admin_client import AdminClient
 from trypact_coordinator.cli.connection import (
     call,
+    call_once,
     connected,
     duration_ms,
     poll,
@@ -271,8 +272,7 @@ def _urgency(row: Any) -> tuple[bool, int]:
 def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     """Count all stuck transactions by the call that fails and its error."""
     request = admin_pb2.ListCausesRequest(page_size=limit)
-    with connected(server, timeout) as client:
-        found = call(client, request, "the causes could not be listed")
+    found = call_once(server, timeout, request, "the causes could not be listed")
     columns: list[Column] = [
         ("CAUSE", lambda row: row.id),
         ("TRANSACTIONS", lambda row: str(row.transactions)),
