@@ -4,7 +4,8 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
-from importlib.metadata import EntryPoint, entry_points, version
+from contextlib import suppress
+from importlib.metadata import EntryPoint, entry_points
 
 import click
 
@@ -106,20 +107,9 @@ class LazyCommands(click.Group):
             formatter.write_dl(rows)
 
 
-def _version(ctx: click.Context, _: click.Parameter, requested: bool) -> None:
-    if requested and not ctx.resilient_parsing:
-        click.echo(f"trypact {version('trypact')}")
-        ctx.exit()
-
-
 @click.group(cls=LazyCommands, epilog=_EPILOG, context_settings={"max_content_width": 100})
-@click.option(
-    "--version",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_version,
-    help="Print the version and exit.",
+@click.version_option(
+    package_name="trypact", message="trypact %(version)s", help="Print the version and exit."
 )
 def cli() -> None:
     """Coordinate transactions across services (TCC, sagas and messages)."""
@@ -151,17 +141,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         command_error = _command_error(error)
         if os.environ.get("TRYPACT_TRACEBACK"):
             raise
-        _print_error(command_error)
+        # If stderr is closed, the exit code still reports the failure.
+        with suppress(OSError):
+            click.echo(command_error.lines(), err=True)
         return command_error.exit_code
     return code if isinstance(code, int) else 0
-
-
-def _print_error(error: CommandError) -> None:
-    try:
-        click.echo(error.lines(), err=True)
-    except OSError:
-        # stderr is closed; the exit code still reports the failure.
-        return
 
 
 def _command_error(error: Exception) -> CommandError:
