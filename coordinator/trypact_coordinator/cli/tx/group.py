@@ -82,7 +82,7 @@ for _command in (*COMMANDS, bulk):
 @click.option("--stuck", is_flag=True, help="Stuck: an operator is needed.")
 @click.option("--cause", metavar="ID", help="Stuck with this cause; see `tx causes`.")
 @click.option("--paused", is_flag=True, help="Paused by an operator, or after lost history.")
-@click.option("--open", "open_", is_flag=True, help="Open: neither closed nor scheduled.")
+@click.option("--open", is_flag=True, help="Open: neither closed nor scheduled.")
 @click.option("--scheduled", is_flag=True, help="Scheduled: only delayed deliveries are left.")
 @click.option("--since", type=duration_ms, metavar="DURATION", help="Started within, such as 1h.")
 @click.option(
@@ -106,23 +106,9 @@ def list_(
 
 
 def _filter(
-    filter_: str | None,
-    *,
-    state: str | None,
-    name: str | None,
-    label: str | None,
-    text: str | None,
-    participant: str | None,
-    initiator: str | None,
-    stuck: bool,
-    cause: str | None,
-    paused: bool,
-    open_: bool,
-    scheduled: bool,
-    since: int | None,
-    older_than: int | None,
+    filter_: str | None, label: str | None, since: int | None, older_than: int | None, **others: Any
 ) -> str:
-    """Convert the options of `tx list` to a filter."""
+    """Convert the options of `tx list` to a filter. The `others` are named after their keys."""
     terms = [filter_] if filter_ and filter_.strip() else []
     if label is not None:
         key, equals, value = label.partition("=")
@@ -134,17 +120,8 @@ def _filter(
                 USAGE,
             )
         terms.append(f"label.{quoted(key)}={quoted(value)}")
-    texts = {
-        "state": state,
-        "name": name,
-        "participant": participant,
-        "initiator": initiator,
-        "text": text,
-        "cause": cause,
-    }
-    terms += [f"{key}={quoted(value)}" for key, value in texts.items() if value is not None]
-    flags = {"stuck": stuck, "paused": paused, "open": open_, "scheduled": scheduled}
-    terms += [f"{key}=true" for key, given in flags.items() if given]
+    terms += [f"{key}={quoted(value)}" for key, value in others.items() if isinstance(value, str)]
+    terms += [f"{key}=true" for key, value in others.items() if value is True]
     ages = {"newer_than": since, "older_than": older_than}
     terms += [f"{key}={write_ms(age)}" for key, age in ages.items() if age is not None]
     return " AND ".join(terms)
