@@ -16,9 +16,13 @@ from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminA
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
 
 DEFAULT_SERVER = "127.0.0.1:7000"
-SERVER_HELP = (
-    "Address of the coordinator, or of several with commas between them. "
-    f"[TRYPACT_SERVER; default {DEFAULT_SERVER}]"
+server_option = click.option(
+    "--server",
+    envvar="TRYPACT_SERVER",
+    default=DEFAULT_SERVER,
+    metavar="HOST:PORT",
+    help="Address of the coordinator, or of several with commas between them. "
+    f"[TRYPACT_SERVER; default {DEFAULT_SERVER}]",
 )
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
@@ -96,14 +100,7 @@ def remote_options(command: _CommandT) -> _CommandT:
         metavar="DURATION",
         help="Timeout of each call to the coordinator. [default 10s]",
     )
-    server = click.option(
-        "--server",
-        envvar="TRYPACT_SERVER",
-        default=DEFAULT_SERVER,
-        metavar="HOST:PORT",
-        help=SERVER_HELP,
-    )
-    return server(timeout(command))
+    return server_option(timeout(command))
 
 
 def read_xids(xids: Iterable[str]) -> list[str]:

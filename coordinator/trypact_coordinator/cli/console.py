@@ -6,7 +6,10 @@ import socket
 
 import click
 
-from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, check_server
+from trypact_coordinator.cli.connection import (
+    check_server,
+    server_option,
+)
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.console.server import serve
 from trypact_coordinator.server.listen_address import bind_socket, bracketed
@@ -18,13 +21,7 @@ _NICENESS = 10
 
 
 @click.command()
-@click.option(
-    "--server",
-    envvar="TRYPACT_SERVER",
-    default=DEFAULT_SERVER,
-    metavar="HOST:PORT",
-    help=SERVER_HELP,
-)
+@server_option
 @click.option(
     "--listen",
     default=DEFAULT_LISTEN,
