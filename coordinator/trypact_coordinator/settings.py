@@ -355,25 +355,16 @@ class Settings:
     @property
     def policy(self) -> Policy:
         """The settings of the core."""
-        names = [name for name in Policy.__struct_fields__ if name in FIELDS]
-        return Policy(**{name: getattr(self, name) for name in names})
+        return Policy(**self._values_of(Policy))
 
     @property
     def runtime(self) -> RuntimeSettings:
         """The settings of the runtime."""
-        return RuntimeSettings(
-            max_active_transactions=self.max_active_transactions,
-            retention_ms=self.retention_ms,
-            outcome_retention_ms=self.outcome_retention_ms,
-            audit_retention_ms=self.audit_retention_ms,
-            fence_retention_ms=self.fence_retention_ms,
-            participant_concurrency=self.participant_concurrency,
-            participant_reserved=self.participant_concurrency // 4,
-            heartbeat_interval_ms=self.heartbeat_interval_ms,
-            heartbeat_timeout_ms=self.heartbeat_timeout_ms,
-            lease_ms=self.lease_ms,
-            any_fence=self.any_fence,
-        )
+        reserved = self.participant_concurrency // 4
+        return RuntimeSettings(**self._values_of(RuntimeSettings), participant_reserved=reserved)
+
+    def _values_of(self, struct: type[msgspec.Struct]) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in struct.__struct_fields__ if name in FIELDS}
 
 
 FIELDS = {setting.name: setting for setting in dataclasses.fields(Settings) if setting.metadata}
