@@ -60,20 +60,13 @@ _ResultT = TypeVar("_ResultT")
 log = structlog.get_logger(__name__)
 
 
-class RunningServer:
+class RunningServer(NamedTuple):
     """A coordinator with its gRPC server and, if enabled, its HTTP server and web console."""
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        server: Server,
-        http: "HttpServer | None",
-        console: ConsoleProcess | None,
-    ) -> None:
-        self.coordinator = coordinator
-        self.server = server
-        self.http = http
-        self.console = console
+    coordinator: Coordinator
+    server: Server
+    http: "HttpServer | None"
+    console: ConsoleProcess | None
 
     @property
     def address(self) -> str:
