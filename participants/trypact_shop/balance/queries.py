@@ -1,15 +1,13 @@
 """BalanceService: deposits and account queries."""
 
-from typing import Any
-
-from sqlalchemy import Engine, Row, func, select, update
+from sqlalchemy import Engine, func, select, update
 
 from trypact_shop.balance.tables import LogType, account, applied_request, money_log
 from trypact_shop.contracts import validation as checks
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
 
 
@@ -55,7 +53,8 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
             query = query.where(account.c.user_id.in_(request.user_ids))
         with self._reading.connect() as connection:
             rows = connection.execute(query).all()
-        return balance_pb2.ListAccountsResponse(accounts=[_account(row) for row in rows])
+        accounts = [from_row(balance_pb2.Account, row) for row in rows]
+        return balance_pb2.ListAccountsResponse(accounts=accounts)
 
     @threaded
     def GetBalanceTotals(  # noqa: N802
@@ -71,17 +70,3 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
             money_paid_cents=sums.get(LogType.ORDER_PAID, 0),
             money_refunded_cents=sums.get(LogType.ORDER_REFUNDED, 0),
         )
-
-
-def _account(row: Row[Any]) -> balance_pb2.Account:
-    return balance_pb2.Account(
-        user_id=row.user_id,
-        money_available_cents=row.money_available_cents,
-        money_frozen_cents=row.money_frozen_cents,
-        money_spent_cents=row.money_spent_cents,
-        money_deposited_cents=row.money_deposited_cents,
-        coins_available=row.coins_available,
-        coins_frozen=row.coins_frozen,
-        coins_spent=row.coins_spent,
-        coins_deposited=row.coins_deposited,
-    )

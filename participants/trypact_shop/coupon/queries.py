@@ -8,7 +8,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.coupon.tables import Use, coupon, has_expired
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc
 
 _STATES = {
@@ -82,13 +82,4 @@ def _coupon(row: Row[Any]) -> coupon_pb2.Coupon:
     state = _STATES[Use(row.is_used)]
     if row.is_used == Use.FREE and has_expired(row):
         state = coupon_pb2.COUPON_STATE_EXPIRED
-    return coupon_pb2.Coupon(
-        coupon_id=row.coupon_id,
-        user_id=row.user_id,
-        coupon_price_cents=row.coupon_price_cents,
-        least_cents=row.least_cents,
-        shop_id=row.shop_id,
-        state=state,
-        order_id=row.order_id or 0,
-        expire_time_s=row.expire_time,
-    )
+    return from_row(coupon_pb2.Coupon, row, state=state, expire_time_s=row.expire_time)

@@ -28,7 +28,7 @@ from trypact_shop.runtime import callers
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import reading, save
 from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 # The shop's columns are empty for a shop that is not saved.
@@ -137,16 +137,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             raise NotFound(f"there are no goods with sku {', '.join(missing)}")
         return inventory_pb2.GetGoodsResponse(
             goods=[
-                inventory_pb2.Goods(
-                    sku_id=sku_id,
-                    shop_id=found[sku_id].shop_id,
-                    goods_name=found[sku_id].goods_name,
-                    order_type=found[sku_id].order_type,
-                    list_price_cents=found[sku_id].list_price_cents,
-                    price_cents=found[sku_id].price_cents,
-                    goods_desc=found[sku_id].goods_desc,
-                    image=found[sku_id].image,
-                )
+                from_row(inventory_pb2.Goods, found[sku_id], packing=None)
                 for sku_id in request.sku_ids
             ],
             shops={row.shop_id: _shop(row) for row in found.values() if row.shop_name}.values(),
@@ -217,25 +208,8 @@ def _stock_query(sku_ids: Iterable[int]) -> Select[Any]:
 
 
 def _shop(row: Row[Any]) -> inventory_pb2.Shop:
-    return inventory_pb2.Shop(
-        shop_id=row.shop_id,
-        shop_name=row.shop_name,
-        ship_expense_cents=row.ship_expense_cents,
-        free_from_cents=row.free_from_cents,
-        commission_bp=row.commission_bp,
-    )
+    return from_row(inventory_pb2.Shop, row)
 
 
 def _stock(row: Row[Any]) -> inventory_pb2.Stock:
-    return inventory_pb2.Stock(
-        sku_id=row.sku_id,
-        goods_name=row.goods_name,
-        warehouse_id=row.warehouse_id,
-        available=row.available,
-        reserved=row.reserved,
-        sold=row.sold,
-        total=row.total,
-        price_cents=row.price_cents,
-        undecided=int(row.undecided),
-        written_off=row.written_off,
-    )
+    return from_row(inventory_pb2.Stock, row, undecided=int(row.undecided))

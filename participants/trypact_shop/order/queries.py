@@ -52,6 +52,7 @@ from trypact_shop.order.tables import (
 )
 from trypact_shop.runtime.callers import Caller
 from trypact_shop.runtime.database import save, time_s
+from trypact_shop.runtime.rpc import from_row
 from trypact_shop.v1 import order_pb2, return_pb2
 
 PAGE_SIZE_MAX = 200
@@ -189,22 +190,17 @@ def _return(row: Row[Any]) -> return_pb2.Return:
     document = return_pb2.ReturnStockDocument(
         document_id=row.document_id, is_unsellable=row.is_unsellable
     )
-    return return_pb2.Return(
-        return_id=row.return_id,
-        order_id=row.order_id,
-        shop_order_id=row.shop_order_id,
+    return from_row(
+        return_pb2.Return,
+        row,
         shop_id=row.seller_shop_id,
-        buyer_user_id=row.buyer_user_id,
         items=[
             order_pb2.ItemPieces(order_id=order_id, quantity=quantity)
             for order_id, quantity in pieces_of(row).items()
         ],
-        reason=row.reason,
-        note=row.note,
-        keeps_goods=row.keeps_goods,
-        state=row.state,
         parcel=_parcel(row),
         stock_document=document if row.document_id else None,
+        changes=None,
     )
 
 
@@ -413,7 +409,7 @@ def as_placed(create: CreateRequest, rows: Rows) -> order_pb2.Order:
         extra=create.extra,
         buyer_comment=create.buyer_comment,
         invoice_title=create.invoice_title,
-        client_type=_client_type(create),
+        client_type=order_pb2.ClientType.ValueType(create.client_type),
         source=create.source,
         marketplace=create.marketplace,
         recipient=order_pb2.Recipient(**asdict(create.recipient)) if create.recipient else None,
@@ -550,28 +546,18 @@ def _orders(connection: Connection, rows: Sequence[Row[Any]]) -> list[order_pb2.
 
 
 def _shop_order(row: Row[Any]) -> order_pb2.ShopOrder:
-    return order_pb2.ShopOrder(
-        order_id=row.order_id,
+    return from_row(
+        order_pb2.ShopOrder,
+        row,
         shop_id=row.seller_shop_id,
         status=_status(row),
-        promotion_amount_cents=row.promotion_amount_cents,
-        price_cents=row.price_cents,
-        ship_expense_cents=row.ship_expense_cents,
-        coupon_id=row.coupon_id or 0,
         parcel=_parcel(row),
-        code=row.code or "",
-        refunded_cents=row.refunded_cents,
         has_open_return=row.reverse_status in (Reverse.OPEN, Reverse.REFUNDING),
         seller_notes=notes_of(row),
         expire_time_s=row.expire_time,
         settle_time_s=time_s(row.settle_time) if row.settle_time else 0,
+        items=None,
     )
-
-
-def _client_type(order: Any) -> order_pb2.ClientType.ValueType:
-    """Return the wire's value, which is the number of the table's enum."""
-    client_type: order_pb2.ClientType.ValueType = int(order.client_type)  # type: ignore[assignment]
-    return client_type
 
 
 def _parcel(row: Row[Any]) -> order_pb2.Parcel | None:
@@ -581,21 +567,8 @@ def _parcel(row: Row[Any]) -> order_pb2.Parcel | None:
 
 
 def _item(row: Row[Any]) -> order_pb2.OrderItem:
-    # Its numbers are those of the table's enum.
-    rated: Any = rate_status(row)
-    return order_pb2.OrderItem(
-        order_id=row.order_id,
-        sku_id=row.sku_id,
-        title=row.title,
-        quantity=row.quantity,
-        list_price_cents=row.list_price_cents,
-        promotion_amount_cents=row.promotion_amount_cents,
-        price_cents=row.price_cents,
-        cost_cents=row.cost_cents,
-        refunded_quantity=row.refunded_quantity,
-        refunded_cents=row.refunded_cents,
-        rate_status=rated,
-    )
+    # The wire has the numbers of the table's enum.
+    return from_row(order_pb2.OrderItem, row, rate_status=rate_status(row))
 
 
 def rate_status(row: Row[Any]) -> RateStatus:
@@ -605,43 +578,23 @@ def rate_status(row: Row[Any]) -> RateStatus:
 
 
 def _order(row: Row[Any], shops: list[order_pb2.ShopOrder]) -> order_pb2.Order:
-    order = order_pb2.Order(
+    """Return the order of a submission. Before its Try, the columns of `orders` are NULL."""
+    status = _submission_status(row)
+    refused = Refused.of(row.refused_by, Refuse(row.refused_reason)) if row.refused_by else None
+    return from_row(
+        order_pb2.Order,
+        row,
         order_id=row.number,
         buyer_user_id=row.buyer,
-        status=_submission_status(row),
+        status=status,
         shops=shops,
         xid=xid_of(row.number),
-        version=row.version or 0,
         create_time_s=time_s(row.submit_time),
+        expire_time_s=row.expire_time if status == order_pb2.ORDER_STATUS_CREATED else 0,
+        business=payload.decode(row.business.encode(), Business).message if row.business else None,
+        recipient=json.loads(row.recipient) if row.recipient else None,
+        refusal=as_refusal(refused) if refused else None,
     )
-    if order.status == order_pb2.ORDER_STATUS_CREATED:
-        order.expire_time_s = row.expire_time
-    if row.order_id is not None:
-        order.price_cents = row.price_cents
-        order.promotion_amount_cents = row.promotion_amount_cents
-        order.ship_expense_cents = row.ship_expense_cents
-        order.coins_paid = row.coins_paid
-        order.money_paid_cents = row.money_paid_cents
-        order.pay_amount_cents = row.pay_amount_cents
-        order.coupon_id = row.coupon_id or 0
-        order.extra = row.extra
-        if row.business:
-            business = payload.decode(row.business.encode(), Business)
-            order.business.CopyFrom(business.message)
-        if row.recipient:
-            order.recipient.CopyFrom(order_pb2.Recipient(**json.loads(row.recipient)))
-        order.buyer_comment = row.buyer_comment
-        order.invoice_title = row.invoice_title
-        order.client_type = _client_type(row)
-        order.source, order.marketplace = row.source, row.marketplace
-        order.cancel_reason = row.cancel_reason
-        order.refunded_cents = row.refunded_cents
-        order.refunded_coins = row.refunded_coins
-        order.refunded_money_cents = row.refunded_money_cents
-    if row.refused_by:
-        refused = Refused.of(row.refused_by, Refuse(row.refused_reason))
-        order.refusal.CopyFrom(as_refusal(refused))
-    return order
 
 
 def as_refusal(refused: Refused) -> order_pb2.Refusal:

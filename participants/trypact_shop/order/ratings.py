@@ -12,6 +12,7 @@ from trypact_shop.order.tables import RateStatus, Status, item_order_ex, orders,
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.callers import Caller
 from trypact_shop.runtime.database import time_s
+from trypact_shop.runtime.rpc import from_row
 from trypact_shop.v1 import rating_pb2
 
 STARS_MAX = 5
@@ -92,14 +93,4 @@ def list_ratings(
 
 
 def _rating(row: Row[Any]) -> rating_pb2.Rating:
-    return rating_pb2.Rating(
-        order_id=row.order_id,
-        sku_id=row.sku_id,
-        shop_id=row.shop_id,
-        title=row.title,
-        stars=row.stars,
-        text=row.text,
-        addition=row.addition,
-        answer=row.answer,
-        time_s=time_s(row.create_time),
-    )
+    return from_row(rating_pb2.Rating, row, time_s=time_s(row.create_time))

@@ -13,7 +13,7 @@ from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Party, Status, ledger, pay_flow, pay_order
 from trypact_shop.runtime.database import reading, time_s
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import payment_pb2, payment_pb2_grpc
 
 _NEWEST_MAX = 1_000
@@ -93,15 +93,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         with self._reading.connect() as connection:
             rows = connection.execute(query.limit(request.newest or None)).all()
         flows = (
-            payment_pb2.Flow(
-                pay_id=row.pay_id,
-                out_trade_no=row.out_trade_no,
-                amount_cents=row.amount_cents,
-                out_request_no=row.out_request_no,
-                order_id=row.order_id,
-                gateway=row.gateway,
-                time_s=time_s(row.create_time),
-            )
+            from_row(payment_pb2.Flow, row, time_s=time_s(row.create_time))
             for row in reversed(rows)
         )
         return payment_pb2.ListFlowsResponse(flows=flows)
@@ -141,14 +133,4 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
 
 def _payment(row: Row[Any]) -> payment_pb2.Payment:
-    return payment_pb2.Payment(
-        pay_id=row.pay_id,
-        order_id=row.order_id,
-        gateway=row.gateway,
-        out_trade_no=row.out_trade_no,
-        amount_cents=row.amount_cents,
-        paid_cents=row.paid_cents,
-        discount_cents=row.discount_cents,
-        status=_STATUSES[Status(row.status)],
-        reason=row.reason,
-    )
+    return from_row(payment_pb2.Payment, row, status=_STATUSES[Status(row.status)])

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 import grpc.aio
+from google.protobuf.message import Message
 from trypact.protocol.channels import AsyncChannel, Connector
 from trypact.protocol.connection_faults import Fault, Peer
 
@@ -19,6 +20,7 @@ from trypact_shop.runtime.endpoints import endpoint_of, environment_variable
 
 logger = logging.getLogger("trypact_shop")
 
+MessageT = TypeVar("MessageT", bound=Message)
 ServiceT = TypeVar("ServiceT")
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -50,3 +52,12 @@ def threaded(
         return await asyncio.to_thread(method, service, request)
 
     return served
+
+
+def from_row(kind: type[MessageT], row: Any, **others: Any) -> MessageT:
+    """Return a message whose fields are the columns of the same names, except the `others`.
+
+    NULL and None leave a field unset. Raises AttributeError for a field without a column.
+    """
+    names = (name for name in kind.DESCRIPTOR.fields_by_name if name not in others)
+    return kind(**{name: getattr(row, name) for name in names}, **others)

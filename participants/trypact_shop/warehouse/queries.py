@@ -7,7 +7,7 @@ from sqlalchemy import Connection, Engine, Row, or_, select
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.runtime.database import in_thread, reading
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import warehouse_pb2, warehouse_pb2_grpc
 from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
@@ -86,20 +86,11 @@ def _shipments(connection: Connection, rows: Sequence[Row[Any]]) -> list[warehou
     items: dict[int, list[warehouse_pb2.ShipmentItem]] = {row.shipment_id: [] for row in rows}
     query = select(shipment_item).where(shipment_item.c.shipment_id.in_(items))
     for item in connection.execute(query.order_by(shipment_item.c.sku_id)):
-        items[item.shipment_id].append(
-            warehouse_pb2.ShipmentItem(
-                sku_id=item.sku_id, quantity=item.quantity, put_back=item.put_back
-            )
-        )
+        items[item.shipment_id].append(from_row(warehouse_pb2.ShipmentItem, item))
     return [
-        warehouse_pb2.Shipment(
-            shipment_id=row.shipment_id,
-            order_id=row.order_id,
-            shop_order_id=row.shop_order_id,
-            warehouse_id=row.warehouse_id,
-            packing=row.packing,
-            express_company=row.express_company,
-            parcel_number=row.parcel_number,
+        from_row(
+            warehouse_pb2.Shipment,
+            row,
             state=_STATES[State(row.state)],
             items=items[row.shipment_id],
         )
