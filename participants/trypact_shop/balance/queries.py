@@ -19,9 +19,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def Deposit(  # noqa: N802 (the wire's name)
-        self, request: balance_pb2.DepositRequest
-    ) -> balance_pb2.DepositResponse:
+    def Deposit(self, request: balance_pb2.DepositRequest) -> balance_pb2.DepositResponse:
         """Add a deposit, once for each request id; the first one opens the account."""
         checks.identity("user_id", request.user_id)
         checks.cents("money_cents", request.money_cents, least=0)
@@ -44,7 +42,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         return balance_pb2.DepositResponse()
 
     @threaded
-    def ListAccounts(  # noqa: N802
+    def ListAccounts(
         self, request: balance_pb2.ListAccountsRequest
     ) -> balance_pb2.ListAccountsResponse:
         """Return accounts by user."""
@@ -57,7 +55,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         return balance_pb2.ListAccountsResponse(accounts=accounts)
 
     @threaded
-    def GetBalanceTotals(  # noqa: N802
+    def GetBalanceTotals(
         self, request: balance_pb2.GetBalanceTotalsRequest
     ) -> balance_pb2.GetBalanceTotalsResponse:
         """Return the sums of the log."""

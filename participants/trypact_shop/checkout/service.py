@@ -57,14 +57,14 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self._member = member_pb2_grpc.MemberServiceStub(member)
         self._inventory = inventory_pb2_grpc.InventoryServiceStub(inventory)
 
-    async def GetCart(  # noqa: N802 (the wire's name)
+    async def GetCart(
         self, request: checkout_pb2.GetCartRequest, context: Any
     ) -> checkout_pb2.GetCartResponse:
         """Return the items of a buyer's cart."""
         items = await self._cart(request.buyer_user_id)
         return checkout_pb2.GetCartResponse(items=map(_item, items))
 
-    async def SetCartItem(  # noqa: N802
+    async def SetCartItem(
         self, request: checkout_pb2.SetCartItemRequest, context: Any
     ) -> checkout_pb2.SetCartItemResponse:
         """Add, change or remove an item."""
@@ -72,7 +72,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         items = await self._change(request.buyer_user_id, lambda items: item)
         return checkout_pb2.SetCartItemResponse(items=map(_item, items))
 
-    async def ChangeCartItem(  # noqa: N802
+    async def ChangeCartItem(
         self, request: checkout_pb2.ChangeCartItemRequest, context: Any
     ) -> checkout_pb2.ChangeCartItemResponse:
         """Add or remove pieces of an item, and change its selection."""
@@ -83,13 +83,13 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         )
         return checkout_pb2.ChangeCartItemResponse(items=map(_item, items))
 
-    async def Preview(  # noqa: N802
+    async def Preview(
         self, request: checkout_pb2.PreviewRequest, context: Any
     ) -> checkout_pb2.PreviewResponse:
         """Price the selected items, and store the order under a new token."""
         return await self._preview(request)
 
-    async def Submit(  # noqa: N802
+    async def Submit(
         self, request: checkout_pb2.SubmitRequest, context: Any
     ) -> checkout_pb2.SubmitResponse:
         """Submit the order that was stored under the token.

@@ -27,9 +27,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def IssueCoupon(  # noqa: N802 (the wire's name)
-        self, request: coupon_pb2.IssueCouponRequest
-    ) -> coupon_pb2.IssueCouponResponse:
+    def IssueCoupon(self, request: coupon_pb2.IssueCouponRequest) -> coupon_pb2.IssueCouponResponse:
         """Issue a coupon. A repeated request changes nothing."""
         checks.identity("coupon_id", request.coupon_id)
         checks.identity("user_id", request.user_id)
@@ -54,9 +52,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
         return coupon_pb2.IssueCouponResponse()
 
     @threaded
-    def GetCoupon(  # noqa: N802
-        self, request: coupon_pb2.GetCouponRequest
-    ) -> coupon_pb2.GetCouponResponse:
+    def GetCoupon(self, request: coupon_pb2.GetCouponRequest) -> coupon_pb2.GetCouponResponse:
         """Return one coupon."""
         with self._reading.connect() as connection:
             query = select(coupon).where(coupon.c.coupon_id == request.coupon_id)
@@ -66,9 +62,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
         return coupon_pb2.GetCouponResponse(coupon=_coupon(row))
 
     @threaded
-    def ListCoupons(  # noqa: N802
-        self, request: coupon_pb2.ListCouponsRequest
-    ) -> coupon_pb2.ListCouponsResponse:
+    def ListCoupons(self, request: coupon_pb2.ListCouponsRequest) -> coupon_pb2.ListCouponsResponse:
         """Return the coupons of one user or of all users."""
         query = select(coupon).order_by(coupon.c.coupon_id)
         if request.user_id:

@@ -48,9 +48,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def SaveShop(  # noqa: N802 (the wire's name)
-        self, request: inventory_pb2.SaveShopRequest
-    ) -> inventory_pb2.SaveShopResponse:
+    def SaveShop(self, request: inventory_pb2.SaveShopRequest) -> inventory_pb2.SaveShopResponse:
         """Create or change a shop."""
         new = request.shop
         checks.identity("shop.shop_id", new.shop_id)
@@ -69,9 +67,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.SaveShopResponse()
 
     @threaded
-    def GetShops(  # noqa: N802
-        self, request: inventory_pb2.GetShopsRequest
-    ) -> inventory_pb2.GetShopsResponse:
+    def GetShops(self, request: inventory_pb2.GetShopsRequest) -> inventory_pb2.GetShopsResponse:
         """Return shops with their terms."""
         query = select(shop).order_by(shop.c.shop_id)
         if request.shop_ids:
@@ -81,9 +77,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.GetShopsResponse(shops=map(_shop, rows))
 
     @threaded
-    def AddStock(  # noqa: N802
-        self, request: inventory_pb2.AddStockRequest
-    ) -> inventory_pb2.AddStockResponse:
+    def AddStock(self, request: inventory_pb2.AddStockRequest) -> inventory_pb2.AddStockResponse:
         """Add pieces to a warehouse, and create the goods or update their prices."""
         new = request.goods
         checks.identity("goods.sku_id", new.sku_id)
@@ -125,9 +119,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.AddStockResponse()
 
     @threaded
-    def GetGoods(  # noqa: N802
-        self, request: inventory_pb2.GetGoodsRequest
-    ) -> inventory_pb2.GetGoodsResponse:
+    def GetGoods(self, request: inventory_pb2.GetGoodsRequest) -> inventory_pb2.GetGoodsResponse:
         """Return goods and prices in the requested order, and their shops."""
         with self._reading.connect() as connection:
             rows = connection.execute(_GOODS, {"sku_ids": list(request.sku_ids)})
@@ -144,9 +136,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         )
 
     @threaded
-    def GetStock(  # noqa: N802
-        self, request: inventory_pb2.GetStockRequest
-    ) -> inventory_pb2.GetStockResponse:
+    def GetStock(self, request: inventory_pb2.GetStockRequest) -> inventory_pb2.GetStockResponse:
         """Return the stock by sku and warehouse; a seller gets only that of its shops."""
         query, caller = _stock_query(request.sku_ids), callers.current()
         if caller.is_seller:
@@ -156,7 +146,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.GetStockResponse(stocks=[_stock(row) for row in rows])
 
     @threaded
-    def GetOrderStock(  # noqa: N802
+    def GetOrderStock(
         self, request: inventory_pb2.GetOrderStockRequest
     ) -> inventory_pb2.GetOrderStockResponse:
         """Return the stock of orders, with released and refunded pieces."""

@@ -26,9 +26,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def Register(  # noqa: N802 (the wire's name)
-        self, request: member_pb2.RegisterRequest
-    ) -> member_pb2.RegisterResponse:
+    def Register(self, request: member_pb2.RegisterRequest) -> member_pb2.RegisterResponse:
         """Create an account. Only the operator may choose its role and its id."""
         role = next((own for own, wire in _ROLES.items() if wire == request.role), Role.BUYER)
         if (role is not Role.BUYER or request.user_id) and current().sender != OPERATOR:
@@ -43,9 +41,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         )
 
     @threaded
-    def SignIn(  # noqa: N802
-        self, request: member_pb2.SignInRequest
-    ) -> member_pb2.SignInResponse:
+    def SignIn(self, request: member_pb2.SignInRequest) -> member_pb2.SignInResponse:
         """Check a password."""
         account = accounts.sign_in(self._reading, request.name, request.password)
         return member_pb2.SignInResponse(
@@ -53,9 +49,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         )
 
     @threaded
-    def GetUser(  # noqa: N802
-        self, request: member_pb2.GetUserRequest
-    ) -> member_pb2.GetUserResponse:
+    def GetUser(self, request: member_pb2.GetUserRequest) -> member_pb2.GetUserResponse:
         """Return the name of a user."""
         with self._reading.connect() as connection:
             name = connection.scalar(select(users.c.name).where(users.c.user_id == request.user_id))
@@ -64,16 +58,14 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         return member_pb2.GetUserResponse(name=name)
 
     @threaded
-    def SaveAddress(  # noqa: N802
-        self, request: member_pb2.SaveAddressRequest
-    ) -> member_pb2.SaveAddressResponse:
+    def SaveAddress(self, request: member_pb2.SaveAddressRequest) -> member_pb2.SaveAddressResponse:
         """Create or change an address."""
         with self._engine.begin() as connection:
             address_id = addresses.save(connection, request.address)
         return member_pb2.SaveAddressResponse(address_id=address_id)
 
     @threaded
-    def DeleteAddress(  # noqa: N802
+    def DeleteAddress(
         self, request: member_pb2.DeleteAddressRequest
     ) -> member_pb2.DeleteAddressResponse:
         """Delete an address."""
@@ -82,7 +74,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         return member_pb2.DeleteAddressResponse()
 
     @threaded
-    def ListAddresses(  # noqa: N802
+    def ListAddresses(
         self, request: member_pb2.ListAddressesRequest
     ) -> member_pb2.ListAddressesResponse:
         """Return the addresses of a user."""
@@ -91,15 +83,13 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         return member_pb2.ListAddressesResponse(addresses=found)
 
     @threaded
-    def GetSpending(  # noqa: N802
-        self, request: member_pb2.GetSpendingRequest
-    ) -> member_pb2.GetSpendingResponse:
+    def GetSpending(self, request: member_pb2.GetSpendingRequest) -> member_pb2.GetSpendingResponse:
         """Return the number and the amount of paid orders."""
         with self._reading.connect() as connection:
             return spending.of_user(connection, request.user_id)
 
     @threaded
-    def GetPointsTotals(  # noqa: N802
+    def GetPointsTotals(
         self, request: member_pb2.GetPointsTotalsRequest
     ) -> member_pb2.GetPointsTotalsResponse:
         """Return the points according to the log and to the members' rows."""

@@ -15,7 +15,7 @@ class NotificationService(notification_pb2_grpc.NotificationServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def GetSentTotals(  # noqa: N802 (the wire's name)
+    def GetSentTotals(
         self, request: notification_pb2.GetSentTotalsRequest
     ) -> notification_pb2.GetSentTotalsResponse:
         """Return how many messages were sent."""

@@ -17,16 +17,14 @@ class RatingService(rating_pb2_grpc.RatingServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def RateGoods(  # noqa: N802 (the wire's name)
-        self, request: rating_pb2.RateGoodsRequest
-    ) -> rating_pb2.RateGoodsResponse:
+    def RateGoods(self, request: rating_pb2.RateGoodsRequest) -> rating_pb2.RateGoodsResponse:
         """Rate an item of an order, or add a text to its rating."""
         with self._engine.begin() as connection:
             ratings.rate(connection, request.order_id, request.stars, request.text)
         return rating_pb2.RateGoodsResponse()
 
     @threaded
-    def AnswerRating(  # noqa: N802
+    def AnswerRating(
         self, request: rating_pb2.AnswerRatingRequest
     ) -> rating_pb2.AnswerRatingResponse:
         """Write the answer of the seller."""
@@ -35,9 +33,7 @@ class RatingService(rating_pb2_grpc.RatingServiceServicer):
         return rating_pb2.AnswerRatingResponse()
 
     @threaded
-    def ListRatings(  # noqa: N802
-        self, request: rating_pb2.ListRatingsRequest
-    ) -> rating_pb2.ListRatingsResponse:
+    def ListRatings(self, request: rating_pb2.ListRatingsRequest) -> rating_pb2.ListRatingsResponse:
         """Return the newest ratings."""
         with self._reading.connect() as connection:
             return ratings.list_ratings(connection, request.sku_id, callers.current())

@@ -26,7 +26,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         self._reading = reading(engine)
         self._changes = changes
 
-    async def ApplyForReturn(  # noqa: N802 (the wire's name)
+    async def ApplyForReturn(
         self, request: return_pb2.ApplyForReturnRequest, context: Any
     ) -> return_pb2.ApplyForReturnResponse:
         """Create a return of a shipped order."""
@@ -41,7 +41,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         created = await asyncio.to_thread(self._get, return_id)
         return return_pb2.ApplyForReturnResponse(return_request=created)
 
-    async def ChangeReturn(  # noqa: N802
+    async def ChangeReturn(
         self, request: return_pb2.ChangeReturnRequest, context: Any
     ) -> return_pb2.ChangeReturnResponse:
         """Continue a return with an answer of the buyer, the seller or the platform."""
@@ -60,9 +60,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         return return_pb2.ChangeReturnResponse(return_request=changed)
 
     @threaded
-    def ListReturns(  # noqa: N802
-        self, request: return_pb2.ListReturnsRequest
-    ) -> return_pb2.ListReturnsResponse:
+    def ListReturns(self, request: return_pb2.ListReturnsRequest) -> return_pb2.ListReturnsResponse:
         """Return the returns of a buyer or an order, or those in some states."""
         checks.whole("buyer_user_id", request.buyer_user_id, 0, checks.ID_MAX)
         checks.whole("order_id", request.order_id, 0, checks.ID_MAX)

@@ -64,13 +64,13 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         self._get = Grouped[int, order_pb2.Order](self._get_many)
         self.changes = OrderChanges(engine, client, self._get, prices.commission_bp, terms)
 
-    async def SubmitOrder(  # noqa: N802 (the wire's name)
+    async def SubmitOrder(
         self, request: order_pb2.SubmitOrderRequest, context: Any
     ) -> order_pb2.SubmitOrderResponse:
         """Submit an order, or return the one of this request id."""
         return order_pb2.SubmitOrderResponse(order=await self._submit(_order_request(request)))
 
-    async def PriceOrder(  # noqa: N802
+    async def PriceOrder(
         self, request: order_pb2.PriceOrderRequest, context: Any
     ) -> order_pb2.PriceOrderResponse:
         """Return the prices of an order that is not submitted."""
@@ -78,7 +78,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         priced = await self._price(order)
         return order_pb2.PriceOrderResponse(order=queries.preview(priced.preview(order)))
 
-    async def PayOrder(  # noqa: N802
+    async def PayOrder(
         self, request: order_pb2.PayOrderRequest, context: Any
     ) -> order_pb2.PayOrderResponse:
         """Record a payment; refuse it if the order is not open, or has another amount."""
@@ -87,14 +87,14 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         )
         return order_pb2.PayOrderResponse(refusal=_refusal(refused))
 
-    async def ReleaseStock(  # noqa: N802
+    async def ReleaseStock(
         self, request: order_pb2.ReleaseStockRequest, context: Any
     ) -> order_pb2.ReleaseStockResponse:
         """Release the stock of a cancelled or missing order."""
         released = await self.changes.release_stock(request.order_id)
         return order_pb2.ReleaseStockResponse(released=released)
 
-    async def CancelOrder(  # noqa: N802
+    async def CancelOrder(
         self, request: order_pb2.CancelOrderRequest, context: Any
     ) -> order_pb2.CancelOrderResponse:
         """Cancel an unpaid order; one that is cancelled already stays so."""
@@ -102,7 +102,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order, refused = _answer(changed)
         return order_pb2.CancelOrderResponse(order=order, refusal=refused)
 
-    async def RepriceOrder(  # noqa: N802
+    async def RepriceOrder(
         self, request: order_pb2.RepriceOrderRequest, context: Any
     ) -> order_pb2.RepriceOrderResponse:
         """Change the price of an unpaid order of a shop."""
@@ -115,7 +115,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order, refused = _answer(changed)
         return order_pb2.RepriceOrderResponse(order=order, refusal=refused)
 
-    async def RefundOrder(  # noqa: N802
+    async def RefundOrder(
         self, request: order_pb2.RefundOrderRequest, context: Any
     ) -> order_pb2.RefundOrderResponse:
         """Refund pieces of a paid order that is not shipped."""
@@ -129,7 +129,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order, refused = _answer(changed)
         return order_pb2.RefundOrderResponse(order=order, refusal=refused)
 
-    async def ShipOrder(  # noqa: N802
+    async def ShipOrder(
         self, request: order_pb2.ShipOrderRequest, context: Any
     ) -> order_pb2.ShipOrderResponse:
         """Ship a paid order of a shop; repeating it with the same parcel changes nothing."""
@@ -142,14 +142,14 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order, refused = _answer(changed)
         return order_pb2.ShipOrderResponse(order=order, refusal=refused)
 
-    async def ReceiveOrder(  # noqa: N802
+    async def ReceiveOrder(
         self, request: order_pb2.ReceiveOrderRequest, context: Any
     ) -> order_pb2.ReceiveOrderResponse:
         """Record the receipt of a shipped order of a shop; a received one stays so."""
         order, refused = _answer(await self.changes.receive(request.shop_order_id))
         return order_pb2.ReceiveOrderResponse(order=order, refusal=refused)
 
-    async def RedeemCode(  # noqa: N802
+    async def RedeemCode(
         self, request: order_pb2.RedeemCodeRequest, context: Any
     ) -> order_pb2.RedeemCodeResponse:
         """Record the receipt of a voucher or a booking; refuse a redeemed code."""
@@ -224,7 +224,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             return queries.get_orders(connection, order_ids)
 
     @threaded
-    def GetShopOrders(  # noqa: N802
+    def GetShopOrders(
         self, request: order_pb2.GetShopOrdersRequest
     ) -> order_pb2.GetShopOrdersResponse:
         """Return the numbers of the shops' orders of some payment orders."""
@@ -232,7 +232,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             found = queries.shop_order_ids(connection, request.order_ids)
         return order_pb2.GetShopOrdersResponse(shop_orders=found)
 
-    async def GetOrder(  # noqa: N802
+    async def GetOrder(
         self, request: order_pb2.GetOrderRequest, context: Any
     ) -> order_pb2.GetOrderResponse:
         """Return a payment order, by its number or that of a shop's order."""
@@ -240,15 +240,13 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.GetOrderResponse(order=_visible(order))
 
     @threaded
-    def ListOrders(  # noqa: N802
-        self, request: order_pb2.ListOrdersRequest
-    ) -> order_pb2.ListOrdersResponse:
+    def ListOrders(self, request: order_pb2.ListOrdersRequest) -> order_pb2.ListOrdersResponse:
         """Return a page of orders."""
         with self._reading.connect() as connection:
             return queries.list_orders(connection, request, callers.current())
 
     @threaded
-    def ListOrderEvents(  # noqa: N802
+    def ListOrderEvents(
         self, request: order_pb2.ListOrderEventsRequest
     ) -> order_pb2.ListOrderEventsResponse:
         """Return the changes of an order, oldest first."""
@@ -257,7 +255,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.ListOrderEventsResponse(events=events)
 
     @threaded
-    def ListOrderSnapshots(  # noqa: N802
+    def ListOrderSnapshots(
         self, request: order_pb2.ListOrderSnapshotsRequest
     ) -> order_pb2.ListOrderSnapshotsResponse:
         """Return an order as its buyer saw it, oldest first."""
@@ -268,7 +266,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.ListOrderSnapshotsResponse(snapshots=found)
 
     @threaded
-    def SetSellerNotes(  # noqa: N802
+    def SetSellerNotes(
         self, request: order_pb2.SetSellerNotesRequest
     ) -> order_pb2.SetSellerNotesResponse:
         """Replace the notes of a seller about an order of its shop."""
@@ -277,15 +275,13 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.SetSellerNotesResponse()
 
     @threaded
-    def DeleteOrder(  # noqa: N802
-        self, request: order_pb2.DeleteOrderRequest
-    ) -> order_pb2.DeleteOrderResponse:
+    def DeleteOrder(self, request: order_pb2.DeleteOrderRequest) -> order_pb2.DeleteOrderResponse:
         """Hide an ended order from its buyer's list, or show it again."""
         with self._engine.begin() as connection:
             queries.delete_order(connection, request)
         return order_pb2.DeleteOrderResponse()
 
-    async def RegisterOrderBusiness(  # noqa: N802
+    async def RegisterOrderBusiness(
         self, request: order_pb2.RegisterOrderBusinessRequest, context: Any
     ) -> order_pb2.RegisterOrderBusinessResponse:
         """Create or change an order type."""
@@ -295,7 +291,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.RegisterOrderBusinessResponse()
 
     @threaded
-    def ListOrderBusinesses(  # noqa: N802
+    def ListOrderBusinesses(
         self, request: order_pb2.ListOrderBusinessesRequest
     ) -> order_pb2.ListOrderBusinessesResponse:
         """Return all order types."""
@@ -304,16 +300,14 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return order_pb2.ListOrderBusinessesResponse(businesses=[each.message for each in found])
 
     @threaded
-    def BlockBuyer(  # noqa: N802
-        self, request: order_pb2.BlockBuyerRequest
-    ) -> order_pb2.BlockBuyerResponse:
+    def BlockBuyer(self, request: order_pb2.BlockBuyerRequest) -> order_pb2.BlockBuyerResponse:
         """Refuse a buyer's orders from now on."""
         with self._engine.begin() as connection:
             queries.block_buyer(connection, request.user_id, request.reason)
         return order_pb2.BlockBuyerResponse()
 
     @threaded
-    def GetOrderTotals(  # noqa: N802
+    def GetOrderTotals(
         self, request: order_pb2.GetOrderTotalsRequest
     ) -> order_pb2.GetOrderTotalsResponse:
         """Return counts and sums over all orders."""

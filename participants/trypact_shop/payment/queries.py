@@ -46,7 +46,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self._links = links
         self._trades = trades
 
-    async def OpenPayment(  # noqa: N802 (the wire's name)
+    async def OpenPayment(
         self, request: payment_pb2.OpenPaymentRequest, context: Any
     ) -> payment_pb2.OpenPaymentResponse:
         """Open a payment of an order's open amount."""
@@ -54,14 +54,14 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return payment_pb2.OpenPaymentResponse(payment=_payment(row), url=page.address)
 
     @threaded
-    def GetPaymentLink(  # noqa: N802
+    def GetPaymentLink(
         self, request: payment_pb2.GetPaymentLinkRequest
     ) -> payment_pb2.GetPaymentLinkResponse:
         """Return the link to the payment page of an order."""
         checks.identity("order_id", request.order_id)
         return payment_pb2.GetPaymentLinkResponse(path=self._links.path(request.order_id))
 
-    async def QueryTrades(  # noqa: N802
+    async def QueryTrades(
         self, request: payment_pb2.QueryTradesRequest, context: Any
     ) -> payment_pb2.QueryTradesResponse:
         """Schedule a query of the orders' trades at the gateways."""
@@ -69,7 +69,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return payment_pb2.QueryTradesResponse()
 
     @threaded
-    def ListPayments(  # noqa: N802
+    def ListPayments(
         self, request: payment_pb2.ListPaymentsRequest
     ) -> payment_pb2.ListPaymentsResponse:
         """Return the payments of an order or of all orders."""
@@ -81,9 +81,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return payment_pb2.ListPaymentsResponse(payments=map(_payment, rows))
 
     @threaded
-    def ListFlows(  # noqa: N802
-        self, request: payment_pb2.ListFlowsRequest
-    ) -> payment_pb2.ListFlowsResponse:
+    def ListFlows(self, request: payment_pb2.ListFlowsRequest) -> payment_pb2.ListFlowsResponse:
         """Return the movements of money."""
         columns = (pay_order.c.out_trade_no, pay_order.c.order_id, pay_order.c.gateway)
         query = select(pay_flow, *columns).join(pay_order).order_by(pay_flow.c.id.desc())
@@ -99,7 +97,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         return payment_pb2.ListFlowsResponse(flows=flows)
 
     @threaded
-    def ListSettlements(  # noqa: N802
+    def ListSettlements(
         self, request: payment_pb2.ListSettlementsRequest
     ) -> payment_pb2.ListSettlementsResponse:
         """Return the ledger's amounts of each settled order."""
@@ -122,7 +120,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
                     settlement.platform_cents = row.amount_cents
         return payment_pb2.ListSettlementsResponse(settlements=reversed(settled.values()))
 
-    async def Reconcile(  # noqa: N802
+    async def Reconcile(
         self, request: payment_pb2.ReconcileRequest, context: Any
     ) -> payment_pb2.ReconcileResponse:
         """Compare the recorded movements with the gateways' bills."""

@@ -33,7 +33,7 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
         self._reading = reading(engine)
 
     @threaded
-    def ListShipments(  # noqa: N802 (the wire's name)
+    def ListShipments(
         self, request: warehouse_pb2.ListShipmentsRequest
     ) -> warehouse_pb2.ListShipmentsResponse:
         """Return parcels, oldest first."""
@@ -50,7 +50,7 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
             found = _shipments(connection, rows)
         return warehouse_pb2.ListShipmentsResponse(shipments=found)
 
-    async def PackShipment(  # noqa: N802
+    async def PackShipment(
         self, request: warehouse_pb2.PackShipmentRequest, context: Any
     ) -> warehouse_pb2.PackShipmentResponse:
         """Pack a parcel."""
@@ -63,7 +63,7 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
         return warehouse_pb2.PackShipmentResponse(shipment=packed)
 
     @threaded
-    def GetLocalStock(  # noqa: N802
+    def GetLocalStock(
         self, request: warehouse_pb2.GetLocalStockRequest
     ) -> warehouse_pb2.GetLocalStockResponse:
         """Return the pieces of orders."""
