@@ -6,7 +6,6 @@ TRYPACT_SHOP_ORDER and TRYPACT_SHOP_INVENTORY override the addresses for look-up
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import grpc.aio
 import trypact
 from sqlalchemy import Engine
 from trypact.outbox import Outbox, Relay, RelayConfig
@@ -26,30 +25,18 @@ _REQUESTS = RelayConfig(batch_size=20, publish_timeout=15.0, retry_max=30.0)
 
 @asynccontextmanager
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
-    """Open the client of the coordinator and the channels for look-ups."""
+    """Run the background job. The participant has no services of its own."""
     async with (
         trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
         channel_to("order", caller=actions.NAME) as orders,
         channel_to("inventory", caller=actions.NAME) as inventory,
-        run_service(engine, client, orders, inventory) as add_services,
     ):
-        yield add_services
-
-
-@asynccontextmanager
-async def run_service(
-    engine: Engine,
-    client: trypact.Client,
-    orders: grpc.aio.Channel,
-    inventory: grpc.aio.Channel,
-) -> AsyncIterator[AddServices]:
-    """Run the background job. The participant has no services of its own."""
-    publisher = DispatchPublisher(engine, client, orders, inventory)
-    # An outbox of its own: the relay polls instead of being notified of each commit. An order costs
-    # 2 ms of CPU time in a batch of 24, and 0.7 ms in a batch of 100.
-    outbox = Outbox(table=tables.outbox.table)
-    async with Relay(engine, outbox, publisher, config=_REQUESTS):
-        yield lambda server: None
+        publisher = DispatchPublisher(engine, client, orders, inventory)
+        # An outbox of its own: the relay polls instead of being notified of each commit. An order
+        # costs 2 ms of CPU time in a batch of 24, and 0.7 ms in a batch of 100.
+        outbox = Outbox(table=tables.outbox.table)
+        async with Relay(engine, outbox, publisher, config=_REQUESTS):
+            yield lambda server: None
 
 
 def service() -> Service:

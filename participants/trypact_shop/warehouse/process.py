@@ -10,7 +10,6 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import grpc.aio
 from sqlalchemy import Engine
 from trypact.outbox import Relay, RelayConfig
 from trypact.participant.server import AddServices
@@ -36,17 +35,9 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     async with (
         channel_to("order", caller=actions.NAME) as orders,
         open_provider("the carrier", EXPRESS_VARIABLE) as express,
-        run_service(engine, orders, Packer(engine, express)) as add_services,
+        Relay(engine, tables.outbox, OrderPublisher(engine, orders), config=_REPORTS),
     ):
-        yield add_services
-
-
-@asynccontextmanager
-async def run_service(
-    engine: Engine, orders: grpc.aio.Channel, packer: Packer
-) -> AsyncIterator[AddServices]:
-    """Run the service and its background jobs."""
-    async with Relay(engine, tables.outbox, OrderPublisher(engine, orders), config=_REPORTS):
+        packer = Packer(engine, express)
         packing = None
         if os.environ.get(SHIP_AFTER_VARIABLE):
             packing = asyncio.create_task(pack_by_time(packer, seconds_of(SHIP_AFTER_VARIABLE, 1)))
