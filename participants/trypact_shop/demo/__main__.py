@@ -40,7 +40,7 @@ _SETTINGS = {
 @click.option("--keep", is_flag=True, help="Keep the databases and logs.")
 def demo(orders: int, buyers: int, keep: bool) -> None:
     """Place orders, crash four processes, recover, refund, and check the invariants."""
-    signal.signal(signal.SIGTERM, _interrupt)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(highlight=False)
     folder = Path(tempfile.mkdtemp(prefix="trypact-demo-"))
     console.print("[bold]trypact[/]: orders as distributed transactions of many services")
@@ -80,10 +80,6 @@ def _clean_up(console: Console, folder: Path, keep: bool) -> None:
         console.print(f"databases and logs are in {folder}")
     else:
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _interrupt(number: int, frame: object) -> None:
-    raise KeyboardInterrupt
 
 
 if __name__ == "__main__":

@@ -232,7 +232,9 @@ class ShopCluster(ShopClients):
         self.children.add("coordinator", command, self.server)
 
 
-def wait_for(what: str, find: Callable[[], ValueT], timeout: float, pause: float = 0.05) -> ValueT:
+def wait_for(
+    what: str, find: Callable[[], ValueT | None], timeout: float, pause: float = 0.05
+) -> ValueT:
     """Poll until `find` returns a true value; return it. Raises DemoFailed."""
     deadline = time.monotonic() + timeout
     rest = threading.Event()

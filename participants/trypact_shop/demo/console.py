@@ -80,24 +80,12 @@ class DemoConsole:
             console=self.console,
         )
 
-    def refusals(self, counts: Sequence[tuple[str, str, int]]) -> None:
-        """Print the refusals by participant and reason."""
-        table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-        table.add_column("refused by")
-        table.add_column("reason")
+    def counts(self, titles: Sequence[str], counts: Mapping[tuple[str, ...], int]) -> None:
+        """Print the number of orders for each combination of values."""
+        table = Table(*titles, box=box.SIMPLE_HEAD, pad_edge=False)
         table.add_column("orders", justify="right")
-        for participant, code, count in counts:
-            table.add_row(participant, code.replace("_", " "), str(count))
-        self.console.print(Padding(table, _INDENT))
-
-    def endings(self, counts: Mapping[tuple[str, str, str], int]) -> None:
-        """Print how orders ended that were not paid at once."""
-        table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-        for title in ("payment", "order", "money"):
-            table.add_column(title)
-        table.add_column("orders", justify="right")
-        for (ending, status, refund), count in counts.items():
-            table.add_row(ending, status, refund, str(count))
+        for values, count in counts.items():
+            table.add_row(*values, str(count))
         self.console.print(Padding(table, _INDENT))
 
     def invariants(self, sections: Sequence[Section]) -> None:

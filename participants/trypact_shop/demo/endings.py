@@ -78,6 +78,4 @@ def outcome(cluster: ShopCluster, order_id: int) -> tuple[order_pb2.Order, int]:
         refunded = payment_pb2.PAYMENT_STATUS_REFUNDED
         return order, sum(each.paid_cents for each in found if each.status == refunded)
 
-    found = wait_for(f"order {order_id} has ended", ended, _TIMEOUT_S)
-    assert found is not None  # noqa: S101 (`wait_for` returns true values only)
-    return found
+    return wait_for(f"order {order_id} has ended", ended, _TIMEOUT_S)

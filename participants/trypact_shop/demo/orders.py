@@ -1,12 +1,11 @@
 """The orders of the demo, the same in every run."""
 
-from collections import Counter
 from dataclasses import dataclass, field
 
 import grpc
 
 from trypact_shop import seed
-from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import order_pb2
 
 # A blocked buyer with money and coupons.
@@ -97,10 +96,7 @@ def place(cluster: ShopCluster, request: order_pb2.SubmitOrderRequest) -> order_
                 return None
             raise
 
-    order = wait_for(f"request {request.request_id} is answered", submit, ORDER_TIMEOUT_S)
-    if order is None:
-        raise DemoFailed(f"request {request.request_id} has no answer")
-    return order
+    return wait_for(f"request {request.request_id} is answered", submit, ORDER_TIMEOUT_S)
 
 
 @dataclass
@@ -123,11 +119,6 @@ class Answers:
     def refused(self) -> list[order_pb2.Order]:
         """Orders that were refused."""
         return [order for order in self.orders.values() if order.HasField("refusal")]
-
-    def refusals(self) -> list[tuple[str, str, int]]:
-        """Count refusals by (participant, code)."""
-        counts = Counter((o.refusal.participant, o.refusal.code) for o in self.refused)
-        return [(participant, code, n) for (participant, code), n in sorted(counts.items())]
 
 
 def buyers_of(count: int) -> tuple[seed.Buyer, ...]:

@@ -1,7 +1,7 @@
 """Payments of the demo at the sandbox of the payment gateway."""
 
 from trypact_shop.demo.clients import ShopClients
-from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.gateway import buyer
 from trypact_shop.payment.gateways import read_bill
 from trypact_shop.v1 import payment_pb2
@@ -37,10 +37,7 @@ def wait_for_status(
         return payment if payment.status == status else None
 
     name = payment_pb2.PaymentStatus.Name(status)
-    payment = wait_for(f"the payment of order {order_id} is {name}", found, _TIMEOUT_S)
-    if payment is None:
-        raise DemoFailed(f"order {order_id} has no payment")
-    return payment
+    return wait_for(f"the payment of order {order_id} is {name}", found, _TIMEOUT_S)
 
 
 def flows(cluster: ShopClients) -> list[Movement]:

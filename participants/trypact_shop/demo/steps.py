@@ -112,8 +112,12 @@ class Demo:
             f"{len(answers.confirmed)} confirmed, {len(answers.refused)} refused"
             f" in {seconds:.1f} s; the reservations of refused orders were released"
         )
-        self._show.refusals(answers.refusals())
-        missing = _REFUSING_PARTICIPANTS - {participant for participant, _, _ in answers.refusals()}
+        refusals = sorted(
+            (order.refusal.participant, order.refusal.code.replace("_", " "))
+            for order in answers.refused
+        )
+        self._show.counts(("refused by", "reason"), Counter(refusals))
+        missing = _REFUSING_PARTICIPANTS - {participant for participant, _ in refusals}
         if missing:
             raise DemoFailed(f"nothing was refused by {', '.join(sorted(missing))}")
         self._end_unpaid()
@@ -310,7 +314,7 @@ class Demo:
 
     def _show_endings(self) -> None:
         """Wait for the orders that were not paid at once, and show how they ended."""
-        counts: Counter[tuple[str, str, str]] = Counter()
+        counts: Counter[tuple[str, ...]] = Counter()
         for request_id, ending in self._endings.items():
             order_id = self._answers.orders[request_id].order_id
             order, refunded_cents = outcome(self._cluster, order_id)
@@ -318,7 +322,7 @@ class Demo:
             status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
             refund = f"{refunded_cents / 100:.2f} refunded" if refunded_cents else ""
             counts[ending.value, status.lower(), refund] += 1
-        self._show.endings(counts)
+        self._show.counts(("payment", "order", "money"), counts)
 
     def _check_settlement(self) -> None:
         """Wait until the first order is settled."""
@@ -328,8 +332,7 @@ class Demo:
             return order if order.status == order_pb2.ORDER_STATUS_COMPLETED else None
 
         order = wait_for("the first order is settled", settled, _SETTLE_TIMEOUT_S)
-        if order is not None:
-            self._answers.orders["first"] = order
+        self._answers.orders["first"] = order
         self._show.success("the order of step 2 is settled: its sellers have their money")
 
     def _get(self, order_id: int) -> order_pb2.Order:
