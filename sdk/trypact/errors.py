@@ -48,7 +48,6 @@ The first paragraph of a class's docstring is its default message. The `code` of
 google.rpc.ErrorInfo reason. Codes that callers handle in the same way share a class.
 """
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact.protocol.limits import RETRY_AFTER_MS_MAX
@@ -75,6 +74,10 @@ class TrypactError(Exception):
     def __init__(self, message: str = "") -> None:
         summary = (type(self).__doc__ or "").partition("\n\n")[0]
         super().__init__(message or " ".join(summary.split()))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, pickle passes `args` to the constructor, but subclasses have other parameters.
+        return Exception.__new__, (type(self), *self.args), vars(self)
 
 
 # ---------------------------------------------------------------- outcomes of transactions
@@ -103,9 +106,6 @@ class TransactionCancelled(TrypactError):
         self.reason = outcome.reason
         by = f" by branch {outcome.refused_branch_id!r}" if outcome.refused_branch_id else ""
         super().__init__(f"transaction {outcome.xid} was cancelled{by}: {outcome.reason}")
-
-    def __reduce__(self) -> tuple[type, tuple["Outcome"]]:
-        return type(self), (self.outcome,)
 
     @property
     def xid(self) -> str:
@@ -164,9 +164,6 @@ class BranchRefused(TrypactError):
         by = action or "a participant"
         super().__init__(f"{by} refused branch {branch_id!r} of transaction {xid}: {reason}")
 
-    def __reduce__(self) -> tuple[type, tuple[str, str, str, str]]:
-        return type(self), (self.xid, self.branch_id, self.action, self.reason)
-
     @property
     def refusal(self) -> "Refuse":
         """The participant's refusal, with its `code` and `text`."""
@@ -197,9 +194,6 @@ class OutcomeUnknown(TrypactError):
         self.outcome = outcome
         unknown = f"the outcome of transaction {xid} is unknown: " if outcome is None else ""
         super().__init__(f"{unknown}{reason}; retry with the same xid")
-
-    def __reduce__(self) -> tuple[type, tuple[str, str, "Outcome | None"]]:
-        return type(self), (self.xid, self.reason, self.outcome)
 
 
 # ---------------------------------------------------------------- availability of the coordinator
@@ -444,9 +438,6 @@ class PayloadError(TrypactError):
         self.why = why
         super().__init__(f"{field}: {why}" if field else why)
 
-    def __reduce__(self) -> tuple[type, tuple[str, str]]:
-        return type(self), (self.field, self.why)
-
 
 # ---------------------------------------------------------------- participants
 
@@ -483,9 +474,6 @@ class WrongTable(ParticipantError):
             "name for trypact's table"
         )
 
-    def __reduce__(self) -> Any:
-        return type(self), (self.table, self.column)
-
 
 class FenceUnavailable(ParticipantError):
     """The participant's database does not answer, or the result of its COMMIT is unknown."""
@@ -513,9 +501,6 @@ class CancelledBeforeCompletion(NotPending):
         super().__init__(
             f"transaction {xid} was cancelled before branch {branch_id!r} was completed; {remedy}"
         )
-
-    def __reduce__(self) -> Any:
-        return partial(type(self), completed=self.completed), (self.xid, self.branch_id)
 
 
 # ---------------------------------------------------------------- answers of handlers
@@ -577,9 +562,6 @@ class RetryLater(HandlerAnswer):
         self.after = after
         self.reason = shorten(reason)
         super().__init__(self.reason or f"retry after {after} s")
-
-    def __reduce__(self) -> tuple[type, tuple[float, str]]:
-        return type(self), (self.after, self.reason)
 
 
 # ---------------------------------------------------------------- codes
