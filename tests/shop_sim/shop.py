@@ -75,7 +75,6 @@ class Shop(ShopClients):
         settings: Mapping[str, str],
         speed: float = 1,
     ) -> None:
-        super().__init__()
         self.env = env
         self.databases = databases
         # Sockets do not work on virtual time.
@@ -85,7 +84,7 @@ class Shop(ShopClients):
         # The garbage collector would close their tasks, outside of the event loop.
         self._crashed: list[ShopProcess] = []
         self.network = Network(env, self.processes)
-        self.channels = {name: BlockingChannel(self.network.channel(name)) for name in databases}
+        self.connect({name: BlockingChannel(self.network.channel(name)) for name in databases})
         callbacks = ProcessTransport(lambda: (self.processes["payment"], self._payment_web))
         self.sandbox = PaymentSandbox(callbacks, FastClock(speed))
         self.http = httpx.AsyncClient(transport=callbacks)

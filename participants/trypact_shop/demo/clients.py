@@ -1,6 +1,7 @@
 """The gRPC stubs of all services."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -37,60 +38,24 @@ def with_any_key(channel: Any, credentials: Path) -> Any:
 class ShopClients(ABC):
     """Stubs for the services, and the bill of the payment gateway."""
 
-    def __init__(self) -> None:
-        # A channel for each participant.
-        self.channels: dict[str, grpc.Channel] = {}
+    def connect(self, channels: Mapping[str, grpc.Channel]) -> None:
+        """Create the stubs, given a channel for each participant."""
+        self.channels = channels
+        self.order = order_pb2_grpc.OrderServiceStub(channels["order"])
+        self.returns = return_pb2_grpc.ReturnServiceStub(channels["order"])
+        self.ratings = rating_pb2_grpc.RatingServiceStub(channels["order"])
+        self.inventory = inventory_pb2_grpc.InventoryServiceStub(channels["inventory"])
+        self.coupon = coupon_pb2_grpc.CouponServiceStub(channels["coupon"])
+        self.balance = balance_pb2_grpc.BalanceServiceStub(channels["balance"])
+        self.member = member_pb2_grpc.MemberServiceStub(channels["member"])
+        self.payment = payment_pb2_grpc.PaymentServiceStub(channels["payment"])
+        self.warehouse = warehouse_pb2_grpc.WarehouseServiceStub(channels["warehouse"])
+
+    @property
+    def checkout(self) -> checkout_pb2_grpc.CheckoutServiceStub:
+        """The stub of the checkout, which a shop without Redis lacks."""
+        return checkout_pb2_grpc.CheckoutServiceStub(self.channels["checkout"])
 
     @abstractmethod
     def gateway_bill(self) -> str:
         """Return the gateway's bill as CSV."""
-
-    @property
-    def order(self) -> order_pb2_grpc.OrderServiceStub:
-        """OrderService."""
-        return order_pb2_grpc.OrderServiceStub(self.channels["order"])
-
-    @property
-    def returns(self) -> return_pb2_grpc.ReturnServiceStub:
-        """ReturnService."""
-        return return_pb2_grpc.ReturnServiceStub(self.channels["order"])
-
-    @property
-    def ratings(self) -> rating_pb2_grpc.RatingServiceStub:
-        """RatingService."""
-        return rating_pb2_grpc.RatingServiceStub(self.channels["order"])
-
-    @property
-    def inventory(self) -> inventory_pb2_grpc.InventoryServiceStub:
-        """InventoryService."""
-        return inventory_pb2_grpc.InventoryServiceStub(self.channels["inventory"])
-
-    @property
-    def coupon(self) -> coupon_pb2_grpc.CouponServiceStub:
-        """CouponService."""
-        return coupon_pb2_grpc.CouponServiceStub(self.channels["coupon"])
-
-    @property
-    def balance(self) -> balance_pb2_grpc.BalanceServiceStub:
-        """BalanceService."""
-        return balance_pb2_grpc.BalanceServiceStub(self.channels["balance"])
-
-    @property
-    def member(self) -> member_pb2_grpc.MemberServiceStub:
-        """MemberService."""
-        return member_pb2_grpc.MemberServiceStub(self.channels["member"])
-
-    @property
-    def payment(self) -> payment_pb2_grpc.PaymentServiceStub:
-        """PaymentService."""
-        return payment_pb2_grpc.PaymentServiceStub(self.channels["payment"])
-
-    @property
-    def checkout(self) -> checkout_pb2_grpc.CheckoutServiceStub:
-        """CheckoutService."""
-        return checkout_pb2_grpc.CheckoutServiceStub(self.channels["checkout"])
-
-    @property
-    def warehouse(self) -> warehouse_pb2_grpc.WarehouseServiceStub:
-        """WarehouseService."""
-        return warehouse_pb2_grpc.WarehouseServiceStub(self.channels["warehouse"])

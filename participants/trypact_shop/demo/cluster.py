@@ -83,7 +83,6 @@ class ShopCluster(ShopClients):
         with_events: bool = False,
         with_providers: bool = False,
     ) -> None:
-        super().__init__()
         self.children = children
         self._connections: list[grpc.Channel] = []
         # It is in no file, and no service receives it.
@@ -142,12 +141,14 @@ class ShopCluster(ShopClients):
         self.gateway.wait_ready()
         for child in processes:
             child.wait_ready()
+        channels = {}
         for name, endpoint in self.endpoints.items():
             channel = grpc.insecure_channel(
                 endpoint, options=[("grpc.max_reconnect_backoff_ms", 500)]
             )
             self._connections.append(channel)
-            self.channels[name] = with_any_key(channel, self.children.credentials)
+            channels[name] = with_any_key(channel, self.children.credentials)
+        self.connect(channels)
 
     def close(self) -> None:
         """Disconnect."""
