@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,12 +9,12 @@ import click
 import httpx
 from trypact.clock import now_us
 
-from trypact_shop.contracts.errors import Invalid
 from trypact_shop.gateway.app import Gateway
 from trypact_shop.gateway.trade_store import open_trades
 from trypact_shop.runtime.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
 from trypact_shop.runtime.gateway_keys import load_gateway_keys
 from trypact_shop.runtime.http_server import bind, serve_until_signal
+from trypact_shop.runtime.options import data_option, listen_option, run_program
 
 
 class FastClock:
@@ -38,13 +37,7 @@ class FastClock:
 
 
 @click.command()
-@click.option(
-    "--listen",
-    envvar="TRYPACT_SHOP_LISTEN",
-    default=GATEWAY,
-    show_default=True,
-    help="Address to serve on, HOST:PORT; port 0 takes a free one.",
-)
+@listen_option(GATEWAY)
 @click.option(
     "--keys",
     envvar=KEYS_VARIABLE,
@@ -53,13 +46,7 @@ class FastClock:
     show_default=True,
     help="Folder with the keys of the gateways and the shop; missing ones are created.",
 )
-@click.option(
-    "--data",
-    type=click.Path(file_okay=False, path_type=Path),
-    default="shop-data",
-    show_default=True,
-    help="Folder for the database of trades.",
-)
+@data_option
 @click.option(
     "--speed",
     type=click.FloatRange(min=1),
@@ -77,14 +64,8 @@ class FastClock:
 )
 def gateway(listen: str, keys: Path, data: Path, speed: float, users: Sequence[str]) -> None:
     """Run a sandbox of the payment gateways Alipay and WeChat Pay."""
-    logging.basicConfig(
-        stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
-    )
     logging.getLogger("httpx").setLevel(logging.WARNING)
-    try:
-        asyncio.run(_serve(listen, keys, data, FastClock(speed), users))
-    except Invalid as error:
-        raise click.UsageError(str(error)) from None
+    run_program(_serve(listen, keys, data, FastClock(speed), users))
 
 
 async def _serve(

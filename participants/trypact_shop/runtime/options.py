@@ -1,10 +1,15 @@
-"""Command-line options of the programs that run participants."""
+"""The command-line options and the start that the programs of the shop share."""
 
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
 import click
 from trypact.protocol.urls import hide_secrets
 
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.endpoints import COORDINATOR, COORDINATOR_VARIABLE, ENDPOINTS
 
 
@@ -40,3 +45,24 @@ coordinator_option = click.option(
     show_default=True,
     help="Address of the coordinator.",
 )
+
+
+def listen_option(default: str | None = None) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the option `--listen`."""
+    return click.option(
+        "--listen",
+        envvar="TRYPACT_SHOP_LISTEN",
+        default=default,
+        show_default=True,
+        help="Address to serve on, HOST:PORT; port 0 takes a free one.",
+    )
+
+
+def run_program(main: Coroutine[Any, Any, None], loop_factory: Any = None) -> None:
+    """Run a server with its log on stderr. Raises UsageError for an invalid setting."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    try:
+        with asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(main)
+    except Invalid as error:
+        raise click.UsageError(str(error)) from None

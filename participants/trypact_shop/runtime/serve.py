@@ -9,7 +9,6 @@ import asyncio
 import logging
 import os
 import signal
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
@@ -22,7 +21,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact.participant.server import ParticipantServer
 from trypact.protocol.metadata import using_token_file
 
-from trypact_shop.contracts.errors import Invalid
 from trypact_shop.credentials import configured_folder, token_path
 from trypact_shop.credentials.keys import load_keys
 from trypact_shop.runtime.endpoints import (
@@ -33,7 +31,7 @@ from trypact_shop.runtime.endpoints import (
 )
 from trypact_shop.runtime.failpoint import armed_by_environment
 from trypact_shop.runtime.interceptor import intercepted
-from trypact_shop.runtime.options import coordinator_option, data_option
+from trypact_shop.runtime.options import coordinator_option, data_option, listen_option, run_program
 from trypact_shop.runtime.service import Service
 
 logger = logging.getLogger("trypact_shop")
@@ -41,11 +39,7 @@ logger = logging.getLogger("trypact_shop")
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, type=click.Choice(list(ENDPOINTS)))
-@click.option(
-    "--listen",
-    envvar="TRYPACT_SHOP_LISTEN",
-    help="Address to serve on, HOST:PORT; port 0 takes a free one.",
-)
+@listen_option()
 @click.option(
     "--advertise",
     envvar="TRYPACT_SHOP_ADVERTISE",
@@ -78,14 +72,8 @@ def serve(names: Sequence[str], **options: Any) -> None:
                 " for several, set TRYPACT_SHOP_ORDER, TRYPACT_SHOP_DATABASE_ORDER and so on"
             )
     services = [import_module(f"trypact_shop.{name}.process").service() for name in names]
-    logging.basicConfig(
-        stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
-    )
     try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            runner.run(_serve(services, options))
-    except Invalid as error:
-        raise click.UsageError(str(error)) from None
+        run_program(_serve(services, options), _loop_factory())
     except SQLAlchemyError as error:
         raise click.ClickException(f"the database cannot be used: {error}") from None
     except trypact.errors.EndpointTaken as error:

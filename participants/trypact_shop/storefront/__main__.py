@@ -1,14 +1,10 @@
 """`python -m trypact_shop.storefront`: the web pages as a process."""
 
-import asyncio
-import logging
 import os
 import socket
-import sys
 
 import click
 
-from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.endpoints import (
     CONSOLE_VARIABLE,
     HTTPS_VARIABLE,
@@ -17,19 +13,14 @@ from trypact_shop.runtime.endpoints import (
     without_secret,
 )
 from trypact_shop.runtime.http_server import bind, serve_until_signal
+from trypact_shop.runtime.options import listen_option, run_program
 from trypact_shop.storefront.app import storefront
 from trypact_shop.storefront.control import CONTROL_VARIABLE, Control
 from trypact_shop.storefront.services import Services
 
 
 @click.command()
-@click.option(
-    "--listen",
-    envvar="TRYPACT_SHOP_LISTEN",
-    default=STOREFRONT,
-    show_default=True,
-    help="Address to serve on, HOST:PORT; port 0 takes a free one.",
-)
+@listen_option(STOREFRONT)
 @click.option(
     "--payment-url",
     envvar="TRYPACT_SHOP_PAYMENT_URL",
@@ -58,13 +49,7 @@ def main(
     listen: str, payment_url: str, console_url: str, https: bool, sample_accounts: bool
 ) -> None:
     """Serve the shop's web pages."""
-    logging.basicConfig(
-        stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
-    )
-    try:
-        asyncio.run(_serve(listen, payment_url, console_url, https, sample_accounts))
-    except Invalid as error:
-        raise click.UsageError(str(error)) from None
+    run_program(_serve(listen, payment_url, console_url, https, sample_accounts))
 
 
 async def _serve(
