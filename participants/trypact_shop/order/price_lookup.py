@@ -6,16 +6,16 @@ and `Coupon` raise Invalid for an amount that is out of range.
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import grpc
 from grpc.aio import AioRpcError, Channel
 
 from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import STOCK
 from trypact_shop.contracts.errors import Invalid, NotAnswering, NotFound, ShopError
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Coupon, Item, ShippingFee
-from trypact_shop.order.submit import Offer
 from trypact_shop.runtime.grouping import Grouped
 from trypact_shop.v1 import (
     coupon_pb2,
@@ -40,8 +40,17 @@ class _Goods:
     shops: Sequence[inventory_pb2.Shop]
 
 
-class GrpcPrices:
-    """`Prices` over gRPC."""
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """Goods with their prices and order type, and the shipping fees of their shops."""
+
+    items: list[Item]
+    shipping: list[ShippingFee] = field(default_factory=list)
+    order_type: int = STOCK.type
+
+
+class Prices:
+    """Looks up buyers, goods and coupons."""
 
     def __init__(self, inventory: Channel, coupon: Channel, member: Channel) -> None:
         self._member = member_pb2_grpc.MemberServiceStub(member)

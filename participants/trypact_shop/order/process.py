@@ -26,7 +26,7 @@ from trypact_shop.flows.ship import RECEIVED_AFTER_S
 from trypact_shop.order import actions, tables
 from trypact_shop.order.changes import Terms
 from trypact_shop.order.jobs import delete_old_logs, end_pending_orders
-from trypact_shop.order.price_lookup import GrpcPrices
+from trypact_shop.order.price_lookup import Prices
 from trypact_shop.order.rating_service import RatingService
 from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.return_service import ReturnService
@@ -75,7 +75,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
         channel_to("member", caller=actions.NAME) as member,
         publishing(os.environ.get(EVENTS_VARIABLE, ""), engine, events),
     ):
-        prices = GrpcPrices(inventory, coupon, member)
+        prices = Prices(inventory, coupon, member)
         redis_url = os.environ.get(REDIS_VARIABLE, REDIS)
         servicer = OrderService(engine, client, prices, terms(), redis_url)
         returns = ReturnService(engine, servicer.changes)

@@ -25,7 +25,8 @@ from trypact_shop.order import businesses, queries, seller_notes, snapshots
 from trypact_shop.order import submit as submission
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.order_numbers import OrderNumbers
-from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
+from trypact_shop.order.price_lookup import Prices
+from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import in_thread, reading
 from trypact_shop.runtime.grouping import Grouped

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Any, Protocol
+from typing import Any
 
 import trypact
 from sqlalchemy import Connection, Engine, Row, bindparam, literal, select, update
@@ -36,6 +36,7 @@ from trypact_shop.flows.submit import Submit, xid_of
 from trypact_shop.order import events
 from trypact_shop.order.levels import shop_order_ids
 from trypact_shop.order.order_numbers import OrderNumbers
+from trypact_shop.order.price_lookup import Prices
 from trypact_shop.order.tables import order_submission
 from trypact_shop.runtime.bulk_insert import insert_all
 
@@ -89,15 +90,6 @@ class OrderRequest:
         checks.text("invoice_title", self.invoice_title, least=0)
         checks.text("source", self.source, least=0)
         checks.whole("marketplace", self.marketplace, 0, _MARKETPLACE_MAX)
-
-
-@dataclass(frozen=True, slots=True)
-class Offer:
-    """Goods with their prices and order type, and the shipping fees of their shops."""
-
-    items: list[Item]
-    shipping: list[ShippingFee] = field(default_factory=list)
-    order_type: int = STOCK.type
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,32 +158,6 @@ class Submission:
         """Return the global transaction that creates the order."""
         create = self.create(self.priced.coupons)
         return Submit(create, self.request.lines, self.request.from_cart, shop_order_ids(create))
-
-
-class Prices(Protocol):
-    """Looks up buyers, goods and coupons."""
-
-    async def check_buyer(self, user_id: int) -> None:
-        """Raise NotFound unless the buyer has an account, or NotAnswering."""
-        ...
-
-    async def offer(self, lines: Sequence[Line]) -> Offer:
-        """Return the prices, shipping fees and order type of goods.
-
-        Raises NotFound, NotAnswering, and Invalid for goods of several types.
-        """
-        ...
-
-    async def coupon(self, coupon_id: int) -> Coupon:
-        """Return a coupon. Raises NotFound, or NotAnswering."""
-        ...
-
-    async def commission_bp(self, shop_id: int) -> int:
-        """Return the platform's commission on a shop's goods in basis points.
-
-        It is 0 for a shop without terms. Raises NotAnswering.
-        """
-        ...
 
 
 async def price(

@@ -19,15 +19,8 @@ from trypact_shop.demo.clients import with_any_key
 from trypact_shop.inventory.queries import InventoryService
 from trypact_shop.inventory.tables import metadata as inventory_tables
 from trypact_shop.order.order_numbers import OrderNumbers
-from trypact_shop.order.price_lookup import GrpcPrices
-from trypact_shop.order.submit import (
-    Offer,
-    OrderRequest,
-    PricedOrder,
-    Submission,
-    find_many,
-    record_many,
-)
+from trypact_shop.order.price_lookup import Offer, Prices
+from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission, find_many, record_many
 from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
@@ -93,7 +86,7 @@ async def test_unknown_goods_fail_only_their_own_order(tmp_path: Path) -> None:
         channel = with_any_key(connection, credentials())
         stub: Any = inventory_pb2_grpc.InventoryServiceStub(channel)
         await stub.AddStock(inventory_pb2.AddStockRequest(goods=tea, warehouse_id=1, quantity=1))
-        prices = GrpcPrices(channel, channel, channel)
+        prices = Prices(channel, channel, channel)
         found, unknown = await asyncio.gather(
             prices.offer([Line(1, 3)]),
             prices.offer([Line(1, 1), Line(2, 1)]),

@@ -20,14 +20,9 @@ from trypact_shop.contracts.order import Item
 from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.order.price_lookup import GrpcPrices
+from trypact_shop.order.price_lookup import Prices
 from trypact_shop.order.service import OrderService
-from trypact_shop.order.submit import (
-    OrderRequest,
-    PricedOrder,
-    Submission,
-    execute,
-)
+from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission, execute
 from trypact_shop.order.tables import metadata
 from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.interceptor import intercepted
@@ -108,7 +103,7 @@ async def test_cancellation_of_a_pending_order_can_be_repeated(serve: Any) -> No
 
 async def test_order_gets_no_number_when_its_lookups_are_unavailable(serve: Any) -> None:
     async with grpc.aio.insecure_channel(NOWHERE) as nowhere:
-        orders = await serve(GrpcPrices(nowhere, nowhere, nowhere))
+        orders = await serve(Prices(nowhere, nowhere, nowhere))
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await orders.SubmitOrder(_request(), timeout=TIMEOUT)
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE

@@ -23,7 +23,7 @@ from trypact_shop.notification import actions as notification_actions
 from trypact_shop.notification import tables as notification_tables
 from trypact_shop.order import actions as order_actions
 from trypact_shop.order import tables as order_tables
-from trypact_shop.order.submit import Offer
+from trypact_shop.order.price_lookup import Offer
 from trypact_shop.payment import actions as payment_actions
 from trypact_shop.payment import tables as payment_tables
 from trypact_shop.supplier import actions as supplier_actions
