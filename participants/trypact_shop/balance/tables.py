@@ -115,7 +115,6 @@ class Wallet:
     available: Column[int]
     frozen: Column[int]
     spent: Column[int]
-    deposited: Column[int]
     log: Table
     used: Column[int]
 
@@ -129,7 +128,6 @@ MONEY = Wallet(
     account.c.money_available_cents,
     account.c.money_frozen_cents,
     account.c.money_spent_cents,
-    account.c.money_deposited_cents,
     money_log,
     money_log.c.use_money_cents,
 )
@@ -138,7 +136,6 @@ COINS = Wallet(
     account.c.coins_available,
     account.c.coins_frozen,
     account.c.coins_spent,
-    account.c.coins_deposited,
     coin_log,
     coin_log.c.use_coins,
 )

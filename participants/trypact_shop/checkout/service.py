@@ -87,7 +87,36 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self, request: checkout_pb2.PreviewRequest, context: Any
     ) -> checkout_pb2.PreviewResponse:
         """Price the selected items, and store the order under a new token."""
-        return await self._preview(request)
+        selected = [item for item in await self._cart(request.buyer_user_id) if item.selected]
+        if not selected:
+            raise PreconditionFailed("no item of the cart is selected")
+        order = order_pb2.SubmitOrderRequest(
+            request_id=new_xid(),
+            buyer_user_id=request.buyer_user_id,
+            coupon_ids=request.coupon_ids,
+            coins_paid=request.coins_paid,
+            from_cart=True,
+        )
+        if request.HasField("money_paid_cents"):
+            order.money_paid_cents = request.money_paid_cents
+        for item in selected:
+            order.lines.add(sku_id=item.sku_id, quantity=item.quantity)
+        priced = await self._order.PriceOrder(
+            order_pb2.PriceOrderRequest(order=order), timeout=TIMEOUT_S
+        )
+        # Both amounts are fixed, so the balance cannot pay for a later increase of the price.
+        order.money_paid_cents = priced.order.money_paid_cents
+        order.pay_amount_cents = priced.order.pay_amount_cents
+        key = _preview_key(request.buyer_user_id)
+        is_parcel = (
+            not priced.order.HasField("business")
+            or priced.order.business.delivery == order_pb2.DELIVERY_PARCEL
+        )
+        if is_parcel:
+            # An empty recipient marks the order as one that needs an address.
+            order.recipient.SetInParent()
+        await self._redis.set(key, order.SerializeToString(), ex=PREVIEW_TTL_S)
+        return checkout_pb2.PreviewResponse(order=priced.order, token=order.request_id)
 
     async def Submit(
         self, request: checkout_pb2.SubmitRequest, context: Any
@@ -130,38 +159,6 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
         await self._redis.transaction(write, key)
         return await self._cart(buyer_user_id)
-
-    async def _preview(self, request: checkout_pb2.PreviewRequest) -> checkout_pb2.PreviewResponse:
-        selected = [item for item in await self._cart(request.buyer_user_id) if item.selected]
-        if not selected:
-            raise PreconditionFailed("no item of the cart is selected")
-        order = order_pb2.SubmitOrderRequest(
-            request_id=new_xid(),
-            buyer_user_id=request.buyer_user_id,
-            coupon_ids=request.coupon_ids,
-            coins_paid=request.coins_paid,
-            from_cart=True,
-        )
-        if request.HasField("money_paid_cents"):
-            order.money_paid_cents = request.money_paid_cents
-        for item in selected:
-            order.lines.add(sku_id=item.sku_id, quantity=item.quantity)
-        priced = await self._order.PriceOrder(
-            order_pb2.PriceOrderRequest(order=order), timeout=TIMEOUT_S
-        )
-        # Both amounts are fixed, so the balance cannot pay for a later increase of the price.
-        order.money_paid_cents = priced.order.money_paid_cents
-        order.pay_amount_cents = priced.order.pay_amount_cents
-        key = _preview_key(request.buyer_user_id)
-        is_parcel = (
-            not priced.order.HasField("business")
-            or priced.order.business.delivery == order_pb2.DELIVERY_PARCEL
-        )
-        if is_parcel:
-            # An empty recipient marks the order as one that needs an address.
-            order.recipient.SetInParent()
-        await self._redis.set(key, order.SerializeToString(), ex=PREVIEW_TTL_S)
-        return checkout_pb2.PreviewResponse(order=priced.order, token=order.request_id)
 
     async def _submit(self, request: checkout_pb2.SubmitRequest) -> order_pb2.Order:
         """Store the first submission of a token, and send it for each request with the token.

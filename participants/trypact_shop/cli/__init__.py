@@ -4,7 +4,7 @@ import importlib
 
 import click
 
-from trypact_shop.cli.errors import GuardedGroup
+from trypact_shop.cli.errors import Failure
 
 # Name -> (module, attribute, one line for the listing).
 _COMMANDS = {
@@ -23,7 +23,15 @@ _EPILOG = (
 )
 
 
-class _LazyGroup(GuardedGroup):
+class _LazyGroup(click.Group):
+    def invoke(self, ctx: click.Context) -> object:
+        """Run a command; a Failure becomes its lines and its exit code."""
+        try:
+            return super().invoke(ctx)
+        except Failure as failure:
+            click.echo(failure.lines(), err=True)
+            ctx.exit(failure.exit_code)
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 

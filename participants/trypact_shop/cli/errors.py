@@ -5,8 +5,6 @@
 
 from typing import TYPE_CHECKING, Any
 
-import click
-
 if TYPE_CHECKING:
     import grpc
 
@@ -36,18 +34,6 @@ class Failure(Exception):
     def lines(self) -> str:
         """Return the three lines."""
         return f"error: {self.what}\ncause: {self.why}\n  fix: {self.todo}"
-
-
-class GuardedGroup(click.Group):
-    """A command group that prints a Failure as three lines instead of a traceback."""
-
-    def invoke(self, ctx: click.Context) -> Any:
-        """Run a command; a Failure becomes its lines and its exit code."""
-        try:
-            return super().invoke(ctx)
-        except Failure as failure:
-            click.echo(failure.lines(), err=True)
-            ctx.exit(failure.exit_code)
 
 
 _REFUSALS = {

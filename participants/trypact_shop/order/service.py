@@ -1,7 +1,7 @@
 """OrderService: the shop's gRPC API."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -30,7 +30,7 @@ from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import in_thread, reading
 from trypact_shop.runtime.grouping import Grouped
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.rpc import ResponseT, threaded
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 
@@ -100,8 +100,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
     ) -> order_pb2.CancelOrderResponse:
         """Cancel an unpaid order; one that is cancelled already stays so."""
         changed = await self.changes.cancel(request.order_id, request.reason)
-        order, refused = _answer(changed)
-        return order_pb2.CancelOrderResponse(order=order, refusal=refused)
+        return _answer(order_pb2.CancelOrderResponse, changed)
 
     async def RepriceOrder(
         self, request: order_pb2.RepriceOrderRequest, context: Any
@@ -113,8 +112,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             request.ship_expense_cents if request.HasField("ship_expense_cents") else None,
             request.version,
         )
-        order, refused = _answer(changed)
-        return order_pb2.RepriceOrderResponse(order=order, refusal=refused)
+        return _answer(order_pb2.RepriceOrderResponse, changed)
 
     async def RefundOrder(
         self, request: order_pb2.RefundOrderRequest, context: Any
@@ -127,8 +125,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             request.version,
             shortage=request.shortage,
         )
-        order, refused = _answer(changed)
-        return order_pb2.RefundOrderResponse(order=order, refusal=refused)
+        return _answer(order_pb2.RefundOrderResponse, changed)
 
     async def ShipOrder(
         self, request: order_pb2.ShipOrderRequest, context: Any
@@ -140,22 +137,21 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         changed = await self.changes.ship(
             request.shop_order_id, parcel, from_warehouse=callers.current().sender == WAREHOUSE
         )
-        order, refused = _answer(changed)
-        return order_pb2.ShipOrderResponse(order=order, refusal=refused)
+        return _answer(order_pb2.ShipOrderResponse, changed)
 
     async def ReceiveOrder(
         self, request: order_pb2.ReceiveOrderRequest, context: Any
     ) -> order_pb2.ReceiveOrderResponse:
         """Record the receipt of a shipped order of a shop; a received one stays so."""
-        order, refused = _answer(await self.changes.receive(request.shop_order_id))
-        return order_pb2.ReceiveOrderResponse(order=order, refusal=refused)
+        return _answer(
+            order_pb2.ReceiveOrderResponse, await self.changes.receive(request.shop_order_id)
+        )
 
     async def RedeemCode(
         self, request: order_pb2.RedeemCodeRequest, context: Any
     ) -> order_pb2.RedeemCodeResponse:
         """Record the receipt of a voucher or a booking; refuse a redeemed code."""
-        order, refused = _answer(await self.changes.redeem(request.code))
-        return order_pb2.RedeemCodeResponse(order=order, refusal=refused)
+        return _answer(order_pb2.RedeemCodeResponse, await self.changes.redeem(request.code))
 
     async def _submit(self, request: OrderRequest) -> order_pb2.Order:
         known = await self._find(request)
@@ -367,10 +363,10 @@ def _visible(order: order_pb2.Order) -> order_pb2.Order:
     raise Forbidden(f"order {order.order_id} has no goods of the seller's shops")
 
 
-def _answer(changed: Changed) -> tuple[order_pb2.Order, order_pb2.Refusal | None]:
-    """Return the order after a change, and the refusal."""
+def _answer(response: Callable[..., ResponseT], changed: Changed) -> ResponseT:
+    """Return the response with the order after a change, and the refusal."""
     order, refused = changed
-    return _visible(order), _refusal(refused)
+    return response(order=_visible(order), refusal=_refusal(refused))
 
 
 def _refusal(refused: Refused | None) -> order_pb2.Refusal | None:

@@ -1,7 +1,8 @@
 """The pages of a buyer's orders."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 from starlette.responses import Response
@@ -40,10 +41,10 @@ class Orders:
         self._site = site
         self._services = site.services
         self._payment_url = payment_url
-        self._changes = {
+        self._changes: dict[str, Callable[[Visit, order_pb2.Order], Awaitable[None]]] = {
             "cancel": self._cancel,
-            "delete": self._delete,
-            "restore": self._restore,
+            "delete": partial(self._set_deletion, order_pb2.DELETION_RESTORABLE),
+            "restore": partial(self._set_deletion, order_pb2.DELETION_NONE),
             "refund": self._refund,
             "refund_pieces": self._refund_pieces,
             "receive": self._receive,
@@ -147,16 +148,10 @@ class Orders:
         request = order_pb2.CancelOrderRequest(order_id=order.order_id, reason=reason)
         check_accepted(await self._services.order.CancelOrder(request))
 
-    async def _delete(self, visit: Visit, order: order_pb2.Order) -> None:
-        request = order_pb2.DeleteOrderRequest(
-            order_id=order.order_id, deletion=order_pb2.DELETION_RESTORABLE
-        )
-        await self._services.order.DeleteOrder(request)
-
-    async def _restore(self, visit: Visit, order: order_pb2.Order) -> None:
-        request = order_pb2.DeleteOrderRequest(
-            order_id=order.order_id, deletion=order_pb2.DELETION_NONE
-        )
+    async def _set_deletion(
+        self, deletion: order_pb2.Deletion.ValueType, visit: Visit, order: order_pb2.Order
+    ) -> None:
+        request = order_pb2.DeleteOrderRequest(order_id=order.order_id, deletion=deletion)
         await self._services.order.DeleteOrder(request)
 
     async def _refund(self, visit: Visit, order: order_pb2.Order) -> None:

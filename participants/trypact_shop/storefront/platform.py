@@ -39,16 +39,13 @@ class Platform:
     async def _show_services(self, visit: Visit) -> Response:
         return await self._site.render(visit, "platform_services.html")
 
-    async def _show_payments(self, visit: Visit) -> Response:
-        """List the recorded movements of money at the gateways."""
-        return await self._render_payments(visit)
-
     async def _compare(self, visit: Visit) -> Response:
         """Compare the recorded movements with the gateways' bills."""
         compared = await self._services.payment.Reconcile(payment_pb2.ReconcileRequest())
-        return await self._render_payments(visit, differences=compared.differences)
+        return await self._show_payments(visit, differences=compared.differences)
 
-    async def _render_payments(self, visit: Visit, **context: Any) -> Response:
+    async def _show_payments(self, visit: Visit, **context: Any) -> Response:
+        """List the recorded movements of money at the gateways."""
         movements = await self._services.movements()
         return await self._site.render(
             visit, "platform_payments.html", movements=movements, **context
