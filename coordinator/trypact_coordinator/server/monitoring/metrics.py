@@ -7,6 +7,7 @@ while transactions are processed. Labels must have few values, so an xid must no
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
+from typing import Any
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client import Metric as Family
@@ -84,10 +85,10 @@ class _RuntimeCollector(Collector):
         yield _family("trypact_journal_lost_history", {(): int(bool(coordinator.history.loss))})
         differing = Counter({view.name: 0 for view in coordinator.registry.overview()})
         differing.update(d.branch.participant for d in coordinator.reconciler.comparer.sampled)
-        yield _family("trypact_fence_differences", {(name,): n for name, n in differing.items()})
+        yield _family("trypact_fence_differences", differing)
         yield _family(
             "trypact_journal_pruning_lag_seconds",
-            {(table,): us / SECOND for table, us in coordinator.pruner.lag_us().items()},
+            {table: us / SECOND for table, us in coordinator.pruner.lag_us().items()},
         )
         if self._certificate is not None:
             remaining_s = self._certificate.expires_at - coordinator.clock.now() / SECOND
@@ -110,20 +111,11 @@ class _RuntimeCollector(Collector):
         yield _family("trypact_transactions_started_total", {(): stats.started})
         yield _family(
             "trypact_transactions_settled_total",
-            {(state.name.lower(),): count for state, count in stats.settled.items()},
+            {state.name.lower(): count for state, count in stats.settled.items()},
         )
-        yield _family(
-            "trypact_transactions_failed_total",
-            {(participant,): count for participant, count in stats.failures.items()},
-        )
-        yield _family(
-            "trypact_branches_stuck_total",
-            {(participant,): count for participant, count in stats.stuck_branches.items()},
-        )
-        yield _family(
-            "trypact_transactions_rejected_total",
-            {(reason,): count for reason, count in stats.rejections.items()},
-        )
+        yield _family("trypact_transactions_failed_total", stats.failures)
+        yield _family("trypact_branches_stuck_total", stats.stuck_branches)
+        yield _family("trypact_transactions_rejected_total", stats.rejections)
         yield _family(
             "trypact_branch_attempts_total",
             {
@@ -143,9 +135,7 @@ class _RuntimeCollector(Collector):
 
     def _participants(self) -> Iterator[Family]:
         views = self._coordinator.registry.overview()
-        queues = {
-            (view.name,): self._coordinator.operators.queue_status(view.name) for view in views
-        }
+        queues = {view.name: self._coordinator.operators.queue_status(view.name) for view in views}
         yield _family(
             "trypact_participant_queue_length",
             {name: queue.queued for name, queue in queues.items()},
@@ -158,15 +148,15 @@ class _RuntimeCollector(Collector):
         measured = [view for view in views if not all(one.is_http for one in view.instances)]
         yield _family(
             "trypact_participant_clock_offset_seconds",
-            {(view.name,): view.clock_ahead_us / SECOND for view in measured},
+            {view.name: view.clock_ahead_us / SECOND for view in measured},
         )
         yield _family(
             "trypact_participant_orphaned_transactions",
-            {(view.name,): view.orphaned for view in views},
+            {view.name: view.orphaned for view in views},
         )
         yield _family(
             "trypact_fence_cleanup_lag_seconds",
-            {(view.name,): view.cleanup_lag_ms / 1000 for view in views},
+            {view.name: view.cleanup_lag_ms / 1000 for view in views},
         )
 
     def _backlog(self) -> Iterator[Family]:
@@ -174,10 +164,10 @@ class _RuntimeCollector(Collector):
             return
         now = self._coordinator.clock.now()
         # Export zeros too, because a missing series looks like a failed scrape.
-        counts: dict[tuple[str, ...], float] = {(state.name.lower(),): 0 for state in State}
+        counts = {state.name.lower(): 0 for state in State}
         ages = dict.fromkeys(counts, 0.0)
         for group in self.backlog.open:
-            state = (group.state.name.lower(),)
+            state = group.state.name.lower()
             counts[state] = group.count
             ages[state] = max(0, now - group.oldest_at) / SECOND
         yield _family("trypact_open_transactions", counts)
@@ -191,12 +181,13 @@ def _outcome(result: CallResult) -> str:
     return result if isinstance(result, str) else result.__name__.lower()
 
 
-def _family(name: str, values: Mapping[tuple[str, ...], float]) -> Family:
+def _family(name: str, values: Mapping[Any, float]) -> Family:
+    """Return a metric. Each key is the value of its only label, or a tuple for all labels."""
     metric = METRICS[name]
     family_type = CounterMetricFamily if metric.kind is MetricType.COUNTER else GaugeMetricFamily
     family = family_type(name, metric.help, labels=metric.labels)
     for labels, value in values.items():
-        family.add_metric(labels, value)
+        family.add_metric([labels] if isinstance(labels, str) else labels, value)
     return family
 
 
