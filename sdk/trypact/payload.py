@@ -373,14 +373,8 @@ def _literal_reader(options: tuple[Any, ...]) -> _Reader:
 
 
 def _enum_reader(wanted: type[Enum]) -> _Reader:
-    def read(value: Any, path: str) -> Any:
-        value = _plain(value, path)
-        for member in wanted:
-            if type(member.value) is type(value) and member.value == value:
-                return member
-        raise PayloadError(path, f"is none of {', '.join(repr(m.value) for m in wanted)}")
-
-    return read
+    read_value = _literal_reader(tuple(member.value for member in wanted))
+    return lambda value, path: wanted(read_value(value, path))
 
 
 def _list_reader(make: Callable[[list[Any]], Any], item_type: Any, strict: bool) -> _Reader:
