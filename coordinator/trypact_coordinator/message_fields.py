@@ -1,6 +1,7 @@
 """Reads the fields of protobuf messages, for the command line and the console."""
 
 from collections.abc import Mapping, MutableSequence
+from functools import partial
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -33,12 +34,8 @@ def _json_value(field: Any, value: Any) -> Any:
         return value.ToDatetime().isoformat(timespec="microseconds") + "Z"
     if field.message_type:
         return as_json(value)
-    if enum := field.enum_type:
-        # The value 0 of each enum is PREFIX_UNSPECIFIED.
-        prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
-        known = enum.values_by_number.get(value)
-        name = known.name.removeprefix(prefix) if known else str(value)
-        return name if value else None
+    if field.enum_type:
+        return enum_name(field.enum_type, value) if value else None
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
 
 
@@ -50,52 +47,26 @@ def micros(message: Any, field: str) -> int:
     return int(at.seconds) * 1_000_000 + int(at.nanos) // 1_000
 
 
-def enum_name(enum: Any, number: int, prefix: str) -> str:
-    """Return the short name of an enum's value, or its number if the enum lacks it."""
-    try:
-        return str(enum.Name(number)).removeprefix(prefix)
-    except ValueError:
-        return str(number)
+def enum_name(enum: Any, number: int) -> str:
+    """Return the short name of a value, given its enum's descriptor; its number if it is newer."""
+    # The value 0 of each enum is PREFIX_UNSPECIFIED.
+    prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
+    known = enum.values_by_number.get(number)
+    return str(known.name.removeprefix(prefix) if known else number)
 
 
-def state_name(number: int) -> str:
-    """Return the name of a transaction's state."""
-    return enum_name(transaction_pb2.TransactionState, number, "TRANSACTION_STATE_")
-
-
-def mark_name(number: int) -> str:
-    """Return the name of a transaction's mark."""
-    return enum_name(admin_pb2.TransactionMark, number, "TRANSACTION_MARK_")
-
-
-def branch_state_name(number: int) -> str:
-    """Return the name of a branch's state."""
-    return enum_name(transaction_pb2.BranchState, number, "BRANCH_STATE_")
-
-
-def fence_name(number: int) -> str:
-    """Return the name of a branch's state in its fence."""
-    return enum_name(participant_pb2.FenceStatus, number, "FENCE_STATUS_")
+answer_name = partial(enum_name, admin_pb2.AnswerKind.DESCRIPTOR)
+branch_state_name = partial(enum_name, transaction_pb2.BranchState.DESCRIPTOR)
+entry_kind_name = partial(enum_name, admin_pb2.EntryKind.DESCRIPTOR)
+fence_name = partial(enum_name, participant_pb2.FenceStatus.DESCRIPTOR)
+mark_name = partial(enum_name, admin_pb2.TransactionMark.DESCRIPTOR)
+operation_name = partial(enum_name, transaction_pb2.Operation.DESCRIPTOR)
+state_name = partial(enum_name, transaction_pb2.TransactionState.DESCRIPTOR)
 
 
 def kind_name(number: int) -> str:
     """Return the name of a branch kind, in lower case."""
-    return enum_name(transaction_pb2.BranchKind, number, "BRANCH_KIND_").lower()
-
-
-def operation_name(number: int) -> str:
-    """Return the name of an operation."""
-    return enum_name(transaction_pb2.Operation, number, "OPERATION_")
-
-
-def entry_kind_name(number: int) -> str:
-    """Return the name of a kind of timeline entry."""
-    return enum_name(admin_pb2.EntryKind, number, "ENTRY_KIND_")
-
-
-def answer_name(number: int) -> str:
-    """Return the name of a kind of answer."""
-    return enum_name(admin_pb2.AnswerKind, number, "ANSWER_KIND_")
+    return enum_name(transaction_pb2.BranchKind.DESCRIPTOR, number).lower()
 
 
 def audit_row_name(row: Any) -> str:

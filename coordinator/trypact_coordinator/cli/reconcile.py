@@ -333,7 +333,7 @@ class _Run:
 
     def _record(self, unit: str, xid: str, result: Any) -> str:
         """Count a repair, and print it unless it has succeeded; return its outcome."""
-        outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
+        outcome = enum_name(admin_pb2.RepairOutcome.DESCRIPTOR, result.outcome)
         self._outcomes[unit, outcome] += 1
         if outcome in _UNREPAIRED:
             why = f": {result.reason}" if result.reason else ""
@@ -389,7 +389,7 @@ def _views(page: Any) -> dict[tuple[str, str], dict[str, Any]]:
 
 def _view(difference: Any) -> dict[str, Any]:
     return {
-        "kind": enum_name(admin_pb2.DifferenceKind, difference.kind, "DIFFERENCE_KIND_"),
+        "kind": enum_name(admin_pb2.DifferenceKind.DESCRIPTOR, difference.kind),
         "xid": difference.xid,
         "branch_id": difference.branch_id,
         "branch_kind": kind_name(difference.branch_kind),
