@@ -9,6 +9,10 @@ import tarfile
 import tomllib
 from pathlib import Path
 
+from msgspec.structs import replace
+from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
+
 from tests.support.repository import ROOT
 
 RECORD = "last-release.toml"
@@ -16,6 +20,12 @@ RECORD = "last-release.toml"
 
 class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""
+
+
+def recorded_transaction() -> Transaction:
+    """Return the sample without the fields that were added since release 0.1.0."""
+    tx = full_transaction()
+    return replace(tx, branches=tuple(replace(each, database="") for each in tx.branches))
 
 
 def extract_release(folder: Path, repository: Path = ROOT) -> None:

@@ -48,12 +48,16 @@ def _compare(key: str, old: Any, new: Any, where: str, *, is_input: bool) -> Ite
         is_input = not is_input if key == "responses" else is_input
         yield from _compare_names(old or {}, new or {}, where, is_input=is_input)
     elif isinstance(old, dict) and isinstance(new, dict):
+        if "oneOf" in new and "oneOf" not in old:
+            old = {"oneOf": [old]}
         for each in sorted({*old, *new} - _PROSE):
             if each in old or each not in _METHODS:
                 at = f"{where} > {each}"
                 yield from _compare(each, old.get(each), new.get(each), at, is_input=is_input)
-    elif key == "oneOf" and old and new and len(old) == len(new):
-        for number, pair in enumerate(zip(old, new, strict=True)):
+    elif key == "oneOf" and old and new and len(old) <= len(new):
+        if len(old) < len(new) and not is_input:
+            yield f"{where}: has a new alternative"
+        for number, pair in enumerate(zip(old, new, strict=False)):
             yield from _compare("", *pair, f"{where} > {number}", is_input=is_input)
     elif not (_allows_all(key, new, old) if is_input else _allows_all(key, old, new)):
         yield f"{where}: was {old}, is {new}"

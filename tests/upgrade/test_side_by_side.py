@@ -28,8 +28,7 @@ from tests.support.repository import ROOT
 from tests.support.sandbox import SHOWN
 from tests.support.waiting import SECONDS_MAX
 from tests.upgrade.edits import JOURNAL, edit
-from tests.upgrade.last_release import environment_of
-from tests.upgrade.test_stored_format import recorded_transaction
+from tests.upgrade.last_release import environment_of, recorded_transaction
 
 pytestmark = pytest.mark.processes
 

@@ -11,7 +11,6 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 from msgspec import msgpack
-from msgspec.structs import replace
 from sqlalchemy.schema import CreateIndex, CreateTable
 from trypact.fence import fence_table, redis
 from trypact.fence.rules import FenceRow
@@ -19,23 +18,17 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 from trypact_coordinator.audit import AuditEntry, hash_of
 from trypact_coordinator.core.errors import UnreadableRow
-from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal import codec, sql_objects
-from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
+from tests.upgrade.last_release import recorded_transaction
+
 FORMATS = Path(__file__).with_name("formats")
 # The two blobs of `recorded_transaction`, in hexadecimal, with an empty line between them.
 SPEC, PROGRESS = map(bytes.fromhex, (FORMATS / "transaction_1.txt").read_text().split("\n\n"))
-
-
-def recorded_transaction() -> Transaction:
-    """Return the sample without the fields that were added since release 0.1.0."""
-    tx = full_transaction()
-    return replace(tx, branches=tuple(replace(each, database="") for each in tx.branches))
 
 
 def test_codec_reads_a_recorded_transaction() -> None:
