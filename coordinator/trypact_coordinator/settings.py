@@ -316,8 +316,7 @@ class Settings:
     participant_concurrency: int = _setting(
         _count,
         _RUNTIME.participant_concurrency,
-        "Maximum calls in flight to a participant, for each of its live instances; a quarter is "
-        "reserved for Confirm, Cancel and Deliver.",
+        "Maximum calls in flight to a participant, for each of its live instances.",
     )
     max_active_transactions: int = _setting(
         _count,
@@ -360,8 +359,7 @@ class Settings:
     @property
     def runtime(self) -> RuntimeSettings:
         """The settings of the runtime."""
-        reserved = self.participant_concurrency // 4
-        return RuntimeSettings(**self._values_of(RuntimeSettings), participant_reserved=reserved)
+        return RuntimeSettings(**self._values_of(RuntimeSettings))
 
     def _values_of(self, struct: type[msgspec.Struct]) -> dict[str, Any]:
         return {name: getattr(self, name) for name in struct.__struct_fields__ if name in FIELDS}

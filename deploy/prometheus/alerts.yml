@@ -132,11 +132,11 @@ groups:
             TLS, TRYPACT_CA.
 
       - alert: TrypactBreakerOpen
-        expr: trypact_circuit_breaker_state > 0
+        expr: trypact_participant_unresponsive > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.participant }} does not respond to calls; a circuit breaker is open."
+          summary: "{{ $labels.participant }} does not respond to calls."
           description: "Check it with `trypact participant ping {{ $labels.participant }}`."
 
       - alert: TrypactDeliveriesDelayed

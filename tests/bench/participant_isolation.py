@@ -33,7 +33,7 @@ RATE = 50.0
 ALONE, TWO_FAST, TWO_SLOW = "none", "two fast", "one hung, one slow"
 # Closed loop and open loop.
 LOADS = 2
-# The time until calls time out and circuit breakers open.
+# The time until calls time out and the limits of calls in flight fall.
 SETTLE_SECONDS = 8.0
 
 

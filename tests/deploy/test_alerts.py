@@ -51,7 +51,7 @@ HEALTHY: Series = {
     "trypact_journal_commit_seconds_bucket{le=0.005}": "0+30x90",
     "trypact_journal_commit_seconds_bucket{le=+Inf}": "0+30x90",
     # A fault of less than a minute.
-    "trypact_circuit_breaker_state{participant=inventory}": "0 0 2 1 0+0x86",
+    "trypact_participant_unresponsive{participant=inventory}": "0 0 1 1 0+0x86",
 }
 
 # Alert -> changed series, and the alert's summary after ten minutes.
@@ -116,8 +116,8 @@ FAULTS: dict[str, tuple[Series, str]] = {
         "c:7080 cannot reach another coordinator.",
     ),
     "TrypactBreakerOpen": (
-        {"trypact_circuit_breaker_state{participant=inventory}": "2 1 2 2 1 2 2 1 2 2+0x80"},
-        "inventory does not respond to calls; a circuit breaker is open.",
+        {"trypact_participant_unresponsive{participant=inventory}": "1+0x89"},
+        "inventory does not respond to calls.",
     ),
     "TrypactDeliveriesDelayed": (
         {"trypact_oldest_open_transaction_age_seconds{state=confirmed}": "3600+10x90"},

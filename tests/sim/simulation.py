@@ -466,8 +466,6 @@ class Simulation:
                 status = coordinator.operators.queue_status(site)
                 fits = status.in_flight <= SETTINGS.participant_concurrency
                 self.oracle.check(fits, "I8", f"{status.in_flight} calls in flight to {site}")
-                fits = status.queued <= SETTINGS.participant_queue_max
-                self.oracle.check(fits, "I8", f"{status.queued} calls queued for {site}")
 
 
 def _drop(logger: object, name: str, event: object) -> Any:

@@ -24,7 +24,6 @@ from trypact_coordinator.transport.loopback import EndpointHandler
 SETTINGS = RuntimeSettings(
     max_active_transactions=100,
     participant_concurrency=8,
-    participant_reserved=2,
     sweep_page_size=8,
 )
 # Before the restart of the coordinator, and again after it.

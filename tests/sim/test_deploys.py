@@ -27,7 +27,6 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.participants.registry_exchange import NOT_REGISTERED
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -254,7 +253,7 @@ def test_deploy_loses_no_transaction_and_no_message(
                 assert "no live instance serves bank." in text
                 waiting.append((xid, branch))
         for each in site.coordinators:
-            assert each.operators.queue_status("bank").breaker is CircuitState.CLOSED
+            assert not each.operators.queue_status("bank").is_unresponsive
 
         await site.start("new-9" if release == "old" else "old-9")
         await asyncio.sleep(3)

@@ -17,20 +17,16 @@ from trypact_coordinator.core.transaction import (
     AnswerKind,
     BranchSpec,
     BranchState,
-    Failure,
     Kind,
     Operation,
     Spec,
     State,
-    Transaction,
 )
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
-from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
@@ -60,9 +56,7 @@ class Setup:
             SequentialIds(),
             JournalClock(lambda: self.loop.now_us * 1000),
             replace(POLICY, pending_poll_interval_ms=5_000),
-            replace(
-                SETTINGS, breaker_open_ms=10_000, heartbeat_timeout_ms=self._heartbeat_timeout_ms
-            ),
+            replace(SETTINGS, heartbeat_timeout_ms=self._heartbeat_timeout_ms),
         )
 
     async def restart(self) -> None:
@@ -224,41 +218,6 @@ def test_delayed_delivery_is_not_kept_in_memory():
     run_scenario(scene)
 
 
-async def fail_confirms(setup: Setup) -> None:
-    """The Confirm of `bad` always fails; check that no Try of its action is deferred."""
-    setup.answers[Operation.CONFIRM, "bad"] = Unknown("KeyError", Failure.HANDLER_FAILED)
-
-    async def execute(xid: str, branch_id: str, until: WaitUntil) -> Transaction:
-        branches = (tcc(branch_id),)
-        spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, branches))
-        return await setup.coordinator.initiators.execute(spec, branches, until)
-
-    for number in range(5):
-        await execute(f"bad{number}", "bad", WaitUntil.DECIDED)
-    await asyncio.sleep(3)
-    for number in range(5):
-        tx = await execute(f"good{number}", "good", WaitUntil.SETTLED)
-        answers = [entry.answer for entry in tx.timeline]
-        assert AnswerKind.RETRY not in answers, "the Try was deferred"
-
-
-def test_errors_of_a_handler_defer_no_tries_of_its_action():
-    run_scenario(fail_confirms)
-
-
-def test_scenario_detects_circuit_breaker_fed_by_handler_errors(monkeypatch: pytest.MonkeyPatch):
-    on_answer = Dispatcher._on_sent_answer
-
-    def count_all(self: Dispatcher, instance: Any, at: int, call: Call, answer: Any) -> None:
-        if isinstance(answer, Unknown):
-            answer = Unknown(answer.error)
-        on_answer(self, instance, at, call, answer)
-
-    monkeypatch.setattr(Dispatcher, "_on_sent_answer", count_all)
-    with pytest.raises(AssertionError, match="the Try was deferred"):
-        run_scenario(fail_confirms)
-
-
 async def keep_confirm_pending(setup: Setup) -> None:
     """A Confirm is PENDING for an hour; check the number of its calls, and of its records."""
     setup.answers[Operation.CONFIRM, "a"] = Pending()
@@ -388,7 +347,7 @@ def test_cancel_names_the_clock_when_its_step_skips_the_deadline():
 
 
 def test_pivot_is_retried_beside_failing_confirms_when_memory_is_scarce():
-    """The Confirms open the circuit, and use all capacity for retries at the pivot's next call."""
+    """The Confirms have no response, and use all capacity for retries at the pivot's next call."""
 
     async def scene(setup: Setup) -> None:
         coordinator = setup.coordinator
@@ -401,11 +360,11 @@ def test_pivot_is_retried_beside_failing_confirms_when_memory_is_scarce():
             request = coordinator.initiators.execute(spec, (branch,), WaitUntil.SETTLED)
             requests.append(asyncio.ensure_future(request))
         await asyncio.sleep(1)
-        assert coordinator.operators.queue_status("shop").breaker is CircuitState.OPEN
         for _ in range(10):
             setup.calls.clear()
             await asyncio.sleep(3)
             assert (Operation.TRY, "pivot") in setup.calls
+            assert coordinator.operators.queue_status("shop").is_unresponsive
         setup.hanging.clear()
         await asyncio.gather(*requests)
 

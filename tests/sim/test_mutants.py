@@ -259,7 +259,7 @@ def test_simulator_detects_answer_lost_during_a_write(monkeypatch: pytest.Monkey
 
 
 def test_simulator_detects_sweeper_that_ignores_timers(monkeypatch: pytest.MonkeyPatch):
-    async def nothing(self: Sweeper) -> None:
+    async def nothing(self: Sweeper, since: int, pause: Any) -> None:
         pass
 
     monkeypatch.setattr(Sweeper, "_resume_due", nothing)
@@ -269,21 +269,22 @@ def test_simulator_detects_sweeper_that_ignores_timers(monkeypatch: pytest.Monke
 def test_simulator_detects_leaked_queue_capacity(monkeypatch: pytest.MonkeyPatch):
     send = Dispatcher._send
 
-    def leaks(self: Dispatcher, queue: Any, call: Any, now: int) -> None:
-        send(self, queue, call, now)
-        if call.operation is Operation.CANCEL:
-            queue.in_flight += 1
+    def leaks(self: Dispatcher, queue: Any, call: Any, now: int) -> bool:
+        queue.participant.in_flight += call.operation is Operation.CANCEL
+        return send(self, queue, call, now)
 
     monkeypatch.setattr(Dispatcher, "_send", leaks)
     assert_detected("L1|L3|I8")
 
 
 def test_simulator_detects_unlimited_calls_in_flight(monkeypatch: pytest.MonkeyPatch):
-    def dispatch(self: Dispatcher, calls: Any) -> None:
-        for call in calls:
-            self._send(self._add_queue(call.branch.action), call, self._clock.now())
+    dispatch = Dispatcher.dispatch
 
-    monkeypatch.setattr(Dispatcher, "dispatch", dispatch)
+    def unlimited(self: Dispatcher, calls: Any) -> None:
+        self._concurrency = 1_000
+        dispatch(self, calls)
+
+    monkeypatch.setattr(Dispatcher, "dispatch", unlimited)
     assert_detected("I8: .* calls in flight")
 
 

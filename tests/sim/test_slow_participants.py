@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from trypact_coordinator.core.events import Retry
 from trypact_coordinator.ports import LateAnswer
+from trypact_coordinator.runtime.dispatch import dispatcher
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -43,9 +44,11 @@ def test_transactions_settle_after_a_slowdown_with_few_calls():
 def test_slowdown_detects_ignored_late_answers(monkeypatch: pytest.MonkeyPatch):
     on_answer = Dispatcher._on_sent_answer
 
-    def ignores(self: Dispatcher, instance: Any, at: int, call: Any, answer: Any) -> None:
+    def ignores(
+        self: Dispatcher, instance: Any, at: int, is_retry: bool, call: Any, answer: Any
+    ) -> None:
         if not isinstance(answer, LateAnswer):
-            on_answer(self, instance, at, call, answer)
+            on_answer(self, instance, at, is_retry, call, answer)
 
     monkeypatch.setattr(Dispatcher, "_on_sent_answer", ignores)
     assert_detected("repeated")
@@ -60,7 +63,7 @@ def test_slowdown_detects_late_answers_ignored_after_eviction(monkeypatch: pytes
 
 
 def test_slowdown_detects_queued_calls_sent_after_their_result(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Driver, "is_outstanding", lambda self, call: True)
+    monkeypatch.setattr(dispatcher, "_is_outstanding", lambda tx, call: True)
     assert_detected("repeated")
 
 
@@ -74,5 +77,5 @@ def test_slowdown_detects_overload_answers_treated_as_responses(monkeypatch: pyt
 
 @pytest.mark.soak
 def test_slowdown_detects_retries_faster_than_the_participant(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(InFlightLimit, "on_timeout", lambda self, in_flight: None)
+    monkeypatch.setattr(InFlightLimit, "on_failure", lambda self, sent_at, now: None)
     assert_detected("queue")

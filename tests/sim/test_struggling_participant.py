@@ -31,9 +31,7 @@ from trypact_coordinator.transport.loopback import EndpointHandler
 
 pytestmark = pytest.mark.usefixtures("silent_log")
 
-SETTINGS = RuntimeSettings(
-    participant_concurrency=8, participant_reserved=2, heartbeat_timeout_ms=10**9
-)
+SETTINGS = RuntimeSettings(participant_concurrency=8, heartbeat_timeout_ms=10**9)
 ACTIONS = (("book", (Kind.TCC,)), ("note", (Kind.MESSAGE,)))
 BOOK = BranchSpec("book", Kind.TCC, "bank.book")
 NOTE = BranchSpec("note", Kind.MESSAGE, "bank.note")
@@ -160,7 +158,7 @@ def test_new_transactions_are_confirmed_while_confirms_keep_being_retried(
 
 @pytest.mark.long
 def test_confirms_that_time_out_back_off_while_tries_succeed() -> None:
-    """Their timeouts open the circuit, and each successful Try closes it again."""
+    """Their timeouts make the action unresponsive, and each successful Try ends that."""
     calls = Counter[str]()
 
     async def answer(call: Call) -> Answer:

@@ -36,7 +36,7 @@ async def test_environment_runs_all_four_branch_kinds(
     assert warehouse.mail == ["all", "all"]
 
 
-async def test_environment_circuit_breaker_ignores_handler_errors(
+async def test_environment_handler_errors_delay_no_other_calls(
     warehouse: Warehouse,
 ) -> None:
     @warehouse.participant.tcc("misplace")

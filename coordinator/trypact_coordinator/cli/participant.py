@@ -16,7 +16,7 @@ from trypact_coordinator.cli.connection import (
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
 from trypact_coordinator.cli.tx.actions import user_name
-from trypact_coordinator.message_fields import as_json, kind_name, micros
+from trypact_coordinator.message_fields import kind_name, micros
 from trypact_coordinator.settings import http_instance
 from trypact_coordinator.text import one_line
 
@@ -137,14 +137,14 @@ def _print_secret(secret: str) -> None:
 @output_option
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
-    """List participants with their live instances, circuit breaker, calls and actions."""
+    """List participants with their live instances, calls and actions."""
     request = registry_pb2.ListParticipantsRequest()
     response = call_once(server, timeout, request, "the participants could not be listed")
     now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
         ("LIVE", lambda row: _live(row, now)),
-        ("BREAKER", lambda row: as_json(row)["breaker"]),
+        ("RESPONDS", lambda row: "no" if row.breaker == registry_pb2.CIRCUIT_STATE_OPEN else "yes"),
         ("CALLS", lambda row: f"{row.calls_in_flight} in flight, {row.calls_queued} queued"),
         ("ACTIONS", _actions),
     ]

@@ -63,6 +63,8 @@ def answered(draft: Draft, event: Answered) -> None:
     is_result = kind is Ok or (isinstance(answer, Refused) and not answer.failed)
     if not is_result and not _is_latest(branch, event):
         return
+    if not is_result and event.not_after > branch.due_at:
+        branch = draft.branches[index] = replace(branch, due_at=event.not_after)
     _ANSWERS[kind](draft, index, branch, operation, answer)
 
 
@@ -149,7 +151,7 @@ def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answe
         branch = replace(branch, retry_after_at=draft.now + wait_us)
     # A Try is not executed after its timeout. That is no failure if the clock has skipped it.
     is_skipped = branch.role in CANCELLABLE and draft.policy.clock_step.has_skipped(branch.due_at)
-    failed = not (operation is TRY and is_skipped)
+    failed = not (operation is TRY and is_skipped) and answer.failure is not Failure.QUEUE_FULL
     _schedule_retry(draft, index, branch, operation, wait_us=wait_us, failed=failed)
 
 
@@ -293,6 +295,8 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
     The default budget of a Try counts only the failures of its handler, because they usually come
     from a bug, which a retry does not fix.
     """
+    if branch.failure is Failure.QUEUE_FULL:
+        return False
     spec = branch.spec
     calls_max, calls = spec.attempts_max, branch.failures
     if branch.role is Role.NOTICE:

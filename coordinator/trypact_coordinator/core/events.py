@@ -106,6 +106,8 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     operation: Operation
     attempt: int
     answer: Answer
+    # For a Try that was sent: the end of its timeout, which has begun only then.
+    not_after: int = 0
 
 
 class Reported(msgspec.Struct, frozen=True, gc=False):

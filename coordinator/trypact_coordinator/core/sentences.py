@@ -23,7 +23,7 @@ from trypact_coordinator.core.transaction import (
 )
 
 # The failures that neither a closed port nor a foreign server can cause, except for the statuses
-# 429 and 503 with Retry-After. These are answers, which the state of the branch shows too.
+# 429, and 503 with Retry-After. These are answers, which the state of the branch shows too.
 _SHOWN_FAILURES = frozenset(
     {
         None,

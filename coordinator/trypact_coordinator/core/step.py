@@ -153,7 +153,7 @@ def freeze(transaction: Transaction, why: str, now: int, policy: Policy) -> Step
     for index, branch in enumerate(draft.branches):
         if branch.in_flight:
             # The answer will be ignored.
-            running_until = max(branch.due_at, branch.try_may_run_until)
+            running_until = now + policy.call_timeout_us(branch.spec.action)
             draft.update_branch(index, in_flight=False, try_may_run_until=running_until)
     draft.log(EntryKind.FROZEN, detail=why)
     draft.write_forced()
@@ -388,7 +388,7 @@ def _recovered(draft: Draft, event: Recovered) -> None:
         if branch.in_flight:
             running_until = max(branch.due_at, branch.try_may_run_until)
             draft.update_branch(index, in_flight=False, due_at=0, try_may_run_until=running_until)
-        if undecided and branch.state is BranchState.TRYING:
+        if (undecided or branch.in_flight) and branch.state is BranchState.TRYING:
             draft.update_branch(index, try_may_run_until=try_timeout_at)
     draft.update(epoch=event.epoch, recovered=draft.tx.recovered or lacks_answer)
     # Within one epoch, the transaction has only left memory while it waited.

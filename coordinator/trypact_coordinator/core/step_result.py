@@ -43,7 +43,7 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     # After this time the runtime reports Unknown.
     timeout_ms: int
     # For Try: the participant must reject the call if it arrives later than this instant.
-    # 0 for other operations.
+    # 0 for other operations. The dispatcher adds the time until it sends the call.
     not_after: int
     # The initiator's W3C traceparent.
     trace_parent: str = ""

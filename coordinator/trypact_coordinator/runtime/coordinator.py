@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from trypact_coordinator.core.errors import ShuttingDown
 from trypact_coordinator.core.events import Answered, OperatorCommand
 from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
-from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import (
     Health,
@@ -119,9 +118,7 @@ class Coordinator:
         self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
         self.registry_exchange = self._create_registry_exchange(settings)
-        self._admission = AdmissionController(
-            load, settings, stats, clock.elapsed, self._dispatcher.queue_status
-        )
+        self._admission = AdmissionController(load, settings, self._dispatcher)
         self.writer = GroupCommit(journal, self._observe_time, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
@@ -166,9 +163,9 @@ class Coordinator:
             settings,
             self.stats,
             self._load,
-            asyncio.get_running_loop().call_soon,
+            asyncio.get_running_loop().call_later,
             self._on_answer,
-            self._is_outstanding,
+            self._peek,
             self._retry_on_reconnect.on_reconnect,
             self._lease.is_valid,
         )
@@ -304,6 +301,8 @@ class Coordinator:
             status_s = exchange.interval_s + EXCHANGE_PAUSE_S
             every(status_s, self._follow_cluster, vital=True, delay_s=exchange.interval_s)
         every(sweep_s, sweeper.sweep, vital=True, wake=sweeper.wake)
+        scan_s = settings.recovery_scan_interval_ms / 1000
+        every(scan_s, sweeper.scan, vital=True, delay_s=scan_s)
         # Apart from the sweep, because deletions are slow during a backup of PostgreSQL.
         every(sweep_s, self._prune, vital=True)
         # No transaction depends on the sample. A fatal error would stop every coordinator in turn,
@@ -440,8 +439,8 @@ class Coordinator:
     def _on_answer(self, xid: str, answered: Answered) -> None:
         self._driver.on_answer(xid, answered)
 
-    def _is_outstanding(self, call: Call) -> bool:
-        return self._driver.is_outstanding(call)
+    def _peek(self, xid: str) -> Transaction | None:
+        return self._driver.peek(xid)
 
     async def _find(self, query: Query, cursor: str, limit: int) -> Page:
         return await self.operators.find(query, cursor, limit)

@@ -35,14 +35,10 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     # How long a row of the audit log is kept.
     audit_retention_ms: int = 400 * 24 * 3600 * 1000
 
-    # The maximum number of calls in flight to a participant for each of its live instances, and the
-    # part of it that is reserved for calls after a decision.
+    # The maximum number of calls in flight to a participant, for each of its live instances.
     participant_concurrency: int = 256
-    participant_reserved: int = 64
-    participant_queue_max: int = 100_000
-    # Consecutive calls without a response that open an action's circuit, and the time to a probe.
-    breaker_failures: int = 8
-    breaker_open_ms: int = 1_000
+    # A call that an instance has not processed counts as in flight to it for at least this long.
+    probe_interval_ms: int = 500
 
     # The time without a heartbeat after which other coordinators take over the transactions of one.
     lease_ms: int = 3_000

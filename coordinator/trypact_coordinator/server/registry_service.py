@@ -190,7 +190,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     async def ListParticipants(
         self, request: registry_pb2.ListParticipantsRequest, context: object
     ) -> registry_pb2.ListParticipantsResponse:
-        """List all participants with their instances, circuit breaker and queue."""
+        """List all participants with their instances and queue."""
         rights, views = current_caller().rights, self._registry.overview()
         if not rights.has(VIEWER):
             named = (_actions_for(rights, view) for view in views)
@@ -216,7 +216,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
                 for verb, kinds in view.actions
             ],
             instances=[_instance(row, view) for row in view.instances],
-            breaker=wire.number(queue.breaker),
+            breaker="CIRCUIT_STATE_OPEN" if queue.is_unresponsive else "CIRCUIT_STATE_CLOSED",
             calls_in_flight=queue.in_flight,
             calls_queued=queue.queued,
             orphaned_xids=view.orphaned_xids,

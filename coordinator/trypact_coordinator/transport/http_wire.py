@@ -49,7 +49,6 @@ _ERRORS = {
 # The statuses that have a meaning whatever their body is.
 _STATUS_FAILURES = {
     401: (Failure.CALL_KEY_REJECTED, "the participant has rejected the signature"),
-    429: (Failure.NO_ANSWER, "too many requests, without a valid Retry-After"),
     502: (Failure.UNREACHABLE, "a proxy cannot reach the participant"),
     503: (Failure.UNREACHABLE, "the participant is unavailable"),
     504: (Failure.NO_ANSWER, "a proxy has received no answer in time"),
@@ -183,12 +182,13 @@ def answer_of(
     answer = _parse(content_type, body)
     if isinstance(answer, _Answer) and answer.fence_id:
         return other_fence(answer.fence_id)
-    if status in (429, 503) and (after_ms := _delay_ms(retry_after, now_s)) is not None:
+    after_ms = _delay_ms(retry_after, now_s) if status in (429, 503) else None
+    if status == 429 or after_ms is not None:
         reason = f"HTTP {status}"
         if isinstance(answer, _Answer) and answer.retry is not None:
             reason = shorten(answer.retry, limits.REASON_BYTES_MAX)
             after_ms = after_ms if answer.after_ms is None else answer.after_ms
-        return Retry(after_ms, reason, Failure.OVERLOADED if status == 429 else None)
+        return Retry(after_ms or 0, reason, Failure.OVERLOADED if status == 429 else None)
     if status in _STATUS_FAILURES:
         failure, why = _STATUS_FAILURES[status]
         return Unknown(f"HTTP {status}: {why}", failure)

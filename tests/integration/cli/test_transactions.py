@@ -140,7 +140,7 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     participant.on("refusing", "Confirm", refuses("not yet"), ok())
     await harness.execute(branch("refusing"), xid="retried", wait_until=2)
     await until_stuck(harness, "retried")
-    # These open the circuit. A later answer closes it, and the coordinator retries stuck branches.
+    # These make it unresponsive. After a later answer, the coordinator retries stuck branches.
     await place_orders(harness)
 
     retried = await run("tx", "retry", "retried", "confirmed", "--reason", "back", server=server)

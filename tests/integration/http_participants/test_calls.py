@@ -301,7 +301,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         assert "SERVING" in (await deployment.command("participant ping limits")).out
         metrics = await scrape(deployment.server.http_url)
         assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
-        assert metrics("circuit_breaker_state", participant="limits") == 0
+        assert metrics("participant_unresponsive", participant="limits") == 0
         assert metrics("participant_clock_offset_seconds", participant="limits") is None
         assert "no orphaned" in (await deployment.command("participant orphans limits")).err
 
@@ -396,7 +396,7 @@ async def test_faults_of_tls_and_dns_have_their_codes_and_a_new_authority_needs_
             Failure.UNKNOWN_AUTHORITY: second.url,
         }
         for failure, url in urls.items():
-            # Each has a circuit breaker of its own, which would repeat the previous failure.
+            # Each has a queue of its own, so that earlier failures do not delay its call.
             name = failure.name.lower()
             await deployment.add(url, name=name)
             assert (await deployment.first_failure(name, name)).failure is failure

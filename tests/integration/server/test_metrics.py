@@ -113,7 +113,7 @@ async def test_metrics_count_transactions_calls_and_commits(
     assert 2 <= batches <= 11
     assert metrics("journal_commit_seconds_count") == batches
     assert metrics("participant_queue_length", participant="inventory") == 0
-    assert metrics("circuit_breaker_state", participant="inventory") == 0
+    assert metrics("participant_unresponsive", participant="inventory") == 0
     assert metrics("coordinator_epoch") == 1
 
 
@@ -188,7 +188,7 @@ async def test_metrics_count_open_and_stuck_transactions_by_state(
 
 
 @pytest.mark.processes
-async def test_metrics_show_open_circuit_breaker_and_unsent_calls(
+async def test_metrics_show_an_unresponsive_participant(
     tmp_path: Path,
 ) -> None:
     async with run_coordinator("memory:") as harness:
@@ -197,16 +197,13 @@ async def test_metrics_show_open_circuit_breaker_and_unsent_calls(
         undecided = asyncio.ensure_future(harness.execute(*many, xid="x", timeout_ms=600_000))
 
         metrics = await harness.until(
-            lambda s: s("circuit_breaker_state", participant="inventory") == 2
+            lambda s: s("participant_unresponsive", participant="inventory") == 1
         )
 
         key = {"participant": "inventory", "operation": "try"}
         unknown = metrics("branch_attempts_total", outcome="unknown", **key)
         assert unknown is not None
         assert unknown >= 8
-        await harness.until(
-            lambda s: s("branch_attempts_total", outcome="not_sent", **key) is not None
-        )
         assert metrics("transactions_in_memory") == 1
         undecided.cancel()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import itertools
 import tracemalloc
 from typing import Any
 
@@ -10,7 +11,6 @@ import pytest
 from google.rpc import error_details_pb2, status_pb2
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.runtime.admission.starter import Starter
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import execute_stream
@@ -237,25 +237,21 @@ async def test_rejected_requests_are_released_without_garbage_collection(
         gc.enable()
 
 
-async def test_scarce_memory_rejects_only_calls_to_unavailable_participants(
-    harness: Harness,
-) -> None:
+async def test_unavailable_participant_causes_rejections_only_for_itself(harness: Harness) -> None:
     await harness.register("127.0.0.1:1", "coupon", SHORT_CALL_TIMEOUT_MS)
-    for number in range(8):
-        request = initiator_pb2.ExecuteRequest(
-            begin=initiator_pb2.Begin(xid=f"unavailable{number}", name="test", timeout_ms=1),
-            branches=[branch(action="coupon.reserve")],
-            wait_until=initiator_pb2.WAIT_UNTIL_DECIDED,
-        )
-        await harness.transactions.Execute(request)
-    queue_status = harness.coordinator.operators.queue_status
-    await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)
-    overload(harness, active_transactions=10_000)
+    branches = [branch(f"b{number}", action="coupon.reserve") for number in range(8)]
 
     with refused("RESOURCE_EXHAUSTED", "OVERLOADED") as error:
-        await harness.execute(branch(action="coupon.reserve"), branch("b2"), xid="x")
+        async with asyncio.timeout(SECONDS_MAX):
+            for number in itertools.count():
+                request = initiator_pb2.ExecuteRequest(
+                    begin=initiator_pb2.Begin(xid=f"x{number}", name="test", timeout_ms=50),
+                    branches=branches,
+                    wait_until=initiator_pb2.WAIT_UNTIL_DECIDED,
+                )
+                await harness.transactions.Execute(request)
 
-    assert "coupon does not answer" in error[0].message
+    assert "coupon.reserve, which is overloaded or down" in error[0].message
     assert (await harness.execute(branch(), xid="y")).state == CONFIRMED
 
 

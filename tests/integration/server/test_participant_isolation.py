@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.transaction import AnswerKind, Failure
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
+from trypact_coordinator.runtime.dispatch.dispatcher import UNRESPONSIVE_FAILURES
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.support.harness import (
@@ -32,7 +32,7 @@ def request_to_hanging(number: int, timeout_ms: int) -> initiator_pb2.ExecuteReq
 
 
 async def test_hanging_participant_does_not_delay_others() -> None:
-    concurrency = SETTINGS.participant_concurrency - SETTINGS.participant_reserved
+    concurrency = SETTINGS.participant_concurrency
     policy = replace(POLICY, call_timeout_ms=100_000)
     async with run_harness(policy=policy) as harness, ScriptedParticipant() as hanging:
         await harness.register(hanging.endpoint, "coupon")
@@ -58,23 +58,23 @@ async def test_hanging_participant_does_not_delay_others() -> None:
         assert not any([(await one).outcome.reason for one in waiting])
 
 
-async def test_hanging_participant_opens_its_circuit(harness: Harness) -> None:
+async def test_hanging_participant_is_unresponsive(harness: Harness) -> None:
     async with ScriptedParticipant() as hanging:
         await harness.register(hanging.endpoint, "coupon", SHORT_CALL_TIMEOUT_MS)
         hanging.on("hanging", "Try", hangs())
         waiting = [
             harness.transactions.Execute(request_to_hanging(number, 5_000))
-            for number in range(SETTINGS.breaker_failures)
+            for number in range(UNRESPONSIVE_FAILURES)
         ]
         queue_status = harness.coordinator.operators.queue_status
-        await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)
+        await until(lambda: queue_status("coupon").is_unresponsive, period_s=0)
         outcomes = [(await one).outcome for one in waiting]
         assert {outcome.reason.partition(";")[0] for outcome in outcomes} == {"the deadline passed"}
 
 
 async def test_failing_confirm_does_not_defer_new_transactions() -> None:
-    """A handler with a bug responds, so the participant's circuit stays closed."""
-    failures = 2 * SETTINGS.breaker_failures
+    """A handler with a bug responds, so its participant is not unresponsive."""
+    failures = 2 * UNRESPONSIVE_FAILURES
     policy = replace(POLICY, attempts_until_stuck=failures)
     async with run_harness(policy=policy) as harness:
         failed = errs(Failure.HANDLER_FAILED, "KeyError")
@@ -91,13 +91,13 @@ async def test_failing_confirm_does_not_defer_new_transactions() -> None:
 
 
 @pytest.mark.parametrize("call_stream", [True, False])
-async def test_circuit_breaker_opens_when_no_reply_can_be_decoded(
+async def test_participant_is_unresponsive_when_no_reply_can_be_decoded(
     harness: Harness, call_stream: bool
 ) -> None:
     async with ScriptedParticipant(call_stream=call_stream) as garbled:
         garbled.on("b", "Try", says(b"\xff\xffgarbage"))
         await harness.register(garbled.endpoint, "coupon")
-        for number in range(SETTINGS.breaker_failures):
+        for number in range(UNRESPONSIVE_FAILURES):
             await harness.execute(
                 branch(action="coupon.reserve"),
                 xid=f"x{number}",
@@ -105,4 +105,4 @@ async def test_circuit_breaker_opens_when_no_reply_can_be_decoded(
             )
 
         queue_status = harness.coordinator.operators.queue_status
-        await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)
+        await until(lambda: queue_status("coupon").is_unresponsive, period_s=0)

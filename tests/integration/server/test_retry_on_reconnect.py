@@ -6,7 +6,7 @@ import grpc
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.transaction import State
-from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.dispatch.dispatcher import UNRESPONSIVE_FAILURES
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.support.harness import POLICY, Harness, branch, run_harness
@@ -57,7 +57,7 @@ async def test_stuck_branch_is_retried_when_participant_restarts_at_its_address(
 
 async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
     """The participant was only unreachable, and does not register again."""
-    failures = RuntimeSettings().breaker_failures
+    failures = UNRESPONSIVE_FAILURES
     policy = replace(POLICY, attempts_until_stuck=failures)
     async with run_harness(policy=policy) as harness, ScriptedParticipant() as coupon:
         coupon.on("used", "Confirm", *[UNAVAILABLE] * failures, ok())

@@ -6,11 +6,24 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Failure, Operation
+from trypact_coordinator.core.transaction import (
+    Branch,
+    Decision,
+    Failure,
+    Operation,
+    Role,
+    State,
+    Transaction,
+)
+from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 from trypact_coordinator.ports import Endpoint, LateAnswer
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
-from trypact_coordinator.runtime.dispatch.dispatcher import AVOID_MS, Dispatcher
+from trypact_coordinator.runtime.dispatch.dispatcher import (
+    AVOID_MS,
+    UNRESPONSIVE_FAILURES,
+    Dispatcher,
+)
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -18,9 +31,8 @@ from trypact_coordinator.runtime.stats import FAILED, RuntimeStats
 
 from tests.unit.runtime.scripted import SECOND, HandClock, HandTransport, branch, call
 
-SETTINGS = RuntimeSettings(
-    participant_concurrency=4, participant_reserved=2, participant_queue_max=3, breaker_failures=2
-)
+DEADLINE_AT = 60 * SECOND
+SETTINGS = RuntimeSettings(participant_concurrency=4, probe_interval_ms=0)
 
 
 class Route:
@@ -71,6 +83,7 @@ class Bench:
         self.reconnected: list[str] = []
         self.answered_late: set[str] = set()
         self.may_send = True
+        self._calls: dict[str, Call] = {}
         self.dispatcher = Dispatcher(
             self.transport,
             self.routes,
@@ -78,9 +91,9 @@ class Bench:
             settings,
             self.stats,
             self.load,
-            self.deferred.append,
+            lambda _seconds, function: self.deferred.append(function),
             lambda _xid, answered: self.answers.append(answered),
-            lambda call: call.branch_id not in self.answered_late,
+            self._transaction,
             self.reconnected.append,
             lambda: self.may_send,
         )
@@ -92,8 +105,26 @@ class Bench:
         action: str = "inventory.reserve",
         attempt: int = 1,
     ) -> None:
-        self.dispatcher.dispatch(
-            [replace(call(operation, branch_id, action=action), attempt=attempt)]
+        self.submit(replace(call(operation, branch_id, action=action), attempt=attempt))
+
+    def submit(self, new: Call) -> None:
+        self._calls[new.branch_id] = new
+        self.dispatcher.dispatch([new])
+
+    def _transaction(self, xid: str) -> Transaction:
+        """Return a transaction that waits for all calls without a late answer."""
+        states = {operation: state for state, operation in OUTSTANDING_OPERATION.items()}
+        branches = tuple(
+            Branch(each.branch, Role.TCC, states[each.operation], each.attempt, in_flight=True)
+            for each in self._calls.values()
+            if each.branch_id not in self.answered_late
+        )
+        return replace(
+            full_transaction(),
+            branches=branches,
+            state=State.TRYING,
+            decided_at=0,
+            deadline_at=DEADLINE_AT,
         )
 
     def limit_instances(self, calls: int) -> dict[str, InFlightLimit]:
@@ -132,16 +163,7 @@ def test_dispatcher_returns_participant_answer() -> None:
     bench.dispatch(Operation.TRY)
     assert bench.transport.endpoints[0] == "i:1"
     bench.transport.answer(Ok(b"r"))
-    assert bench.answers == [Answered("b", Operation.TRY, 1, Ok(b"r"))]
-
-
-def test_new_tries_leave_reserved_concurrency_free() -> None:
-    bench = Bench()
-    for number in range(3):
-        bench.dispatch(Operation.TRY, f"try{number}")
-    assert bench.sent_ids() == ["try0", "try1"]
-    bench.dispatch(Operation.CONFIRM, "confirm")
-    assert bench.sent_ids() == ["try0", "try1", "confirm"]
+    assert bench.answers == [Answered("b", Operation.TRY, 1, Ok(b"r"), 6 * SECOND)]
 
 
 def test_coordinators_share_the_concurrency_of_a_participant() -> None:
@@ -150,7 +172,7 @@ def test_coordinators_share_the_concurrency_of_a_participant() -> None:
     for operation in (Operation.TRY, Operation.CONFIRM):
         for number in range(3):
             bench.dispatch(operation, f"{operation.name}{number}")
-    assert bench.sent_ids() == ["TRY0", "CONFIRM0"]
+    assert bench.sent_ids() == ["TRY0", "TRY1"]
 
 
 def test_confirm_and_cancel_are_sent_before_new_tries() -> None:
@@ -165,107 +187,64 @@ def test_confirm_and_cancel_are_sent_before_new_tries() -> None:
 
 def test_participant_at_its_limit_does_not_delay_others() -> None:
     bench = Bench()
-    for number in range(3):
+    for number in range(5):
         bench.dispatch(Operation.TRY, f"try{number}")
     bench.dispatch(Operation.TRY, "other", "coupon.use")
     assert bench.sent_ids()[-1] == "other"
 
 
-def test_full_participant_queue_answers_retry_in_later_turn() -> None:
+def test_queued_try_is_not_sent_after_the_deadline() -> None:
     bench = Bench()
-    for number in range(2 + SETTINGS.participant_queue_max):
+    for number in range(5):
         bench.dispatch(Operation.TRY, f"try{number}")
-    assert bench.deferred == []
-    bench.dispatch(Operation.TRY, "late")
-    assert bench.answers == []
-    bench.run_deferred()
-    assert bench.answers[0].branch_id == "late"
-    assert isinstance(bench.answers[0].answer, Retry)
-
-
-def test_queue_full_of_tries_accepts_decided_calls() -> None:
-    bench = Bench()
-    for number in range(4):
-        bench.dispatch(Operation.CONFIRM, f"busy{number}")
-    for number in range(SETTINGS.participant_queue_max):
-        bench.dispatch(Operation.TRY, f"try{number}")
-    bench.dispatch(Operation.CONFIRM, "confirm")
-    assert bench.deferred == []
-    bench.transport.answer(Ok())
-    assert bench.sent_ids()[-1] == "confirm"
-
-
-def test_queued_try_is_not_sent_after_its_timeout() -> None:
-    bench = Bench()
-    for number in range(3):
-        bench.dispatch(Operation.TRY, f"try{number}")
-    bench.clock.us = 6 * SECOND
+    bench.clock.us = DEADLINE_AT
     bench.transport.answer(Ok())
     bench.run_deferred()
-    assert bench.sent_ids() == ["try0", "try1"]
-    assert [a.branch_id for a in bench.answers] == ["try0", "try2"]
-    assert isinstance(bench.answers[1].answer, Retry)
+    assert "try4" not in bench.sent_ids()
+    assert [(a.branch_id, type(a.answer)) for a in bench.answers] == [("try0", Ok), ("try4", Retry)]
 
 
-def test_queued_try_is_sent_with_remaining_timeout() -> None:
+def test_timeout_of_a_queued_try_starts_when_it_is_sent() -> None:
     bench = Bench()
-    for number in range(3):
+    for number in range(5):
         bench.dispatch(Operation.TRY, f"try{number}")
-    bench.clock.us = 4 * SECOND
-    bench.transport.answer(Ok())
-    assert bench.transport.sent[-1].timeout_ms == 2_000
+    bench.clock.us = 30 * SECOND
+    for _ in range(5):
+        bench.transport.answer(Unknown("no answer"))
+    last = bench.transport.sent[-1]
+    assert (last.timeout_ms, last.not_after) == (5_000, 35 * SECOND)
+    assert bench.answers[-1].not_after == last.not_after
 
 
-def test_open_circuit_defers_tries_and_probes_with_other_calls() -> None:
+def test_error_of_handler_is_a_response() -> None:
     bench = Bench()
-    for _ in range(SETTINGS.breaker_failures):
-        bench.dispatch(Operation.TRY)
-        bench.transport.answer(Unknown("UNAVAILABLE"))
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.OPEN
-    bench.answers.clear()
-    sent = len(bench.transport.sent)
-
-    bench.dispatch(Operation.TRY, "deferred")
-    bench.run_deferred()
-    assert len(bench.transport.sent) == sent
-    assert isinstance(bench.answers[0].answer, Retry)
-    assert bench.answers[0].answer.after_ms > 0
-
-    bench.dispatch(Operation.CANCEL, "probe")
-    assert bench.sent_ids()[-1] == "probe"
-    bench.transport.answer(Ok())
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.CLOSED
-
-
-def test_error_of_handler_does_not_open_circuit() -> None:
-    bench = Bench()
-    for _ in range(3 * SETTINGS.breaker_failures):
+    for _ in range(3 * UNRESPONSIVE_FAILURES):
         bench.dispatch(Operation.CONFIRM)
         bench.transport.answer(Unknown("KeyError", Failure.HANDLER_FAILED))
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.CLOSED
+    assert not bench.dispatcher.queue_status("inventory").is_unresponsive
 
 
-def test_open_circuit_defers_no_calls_of_other_actions() -> None:
+def test_unresponsive_action_delays_no_calls_of_other_actions() -> None:
     bench = Bench()
-    for _ in range(SETTINGS.breaker_failures):
+    for _ in range(UNRESPONSIVE_FAILURES):
         bench.dispatch(Operation.TRY, "hanging", "inventory.count")
         bench.transport.answer(Unknown("DEADLINE_EXCEEDED"))
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.OPEN
+    assert bench.dispatcher.queue_status("inventory").is_unresponsive
 
     bench.dispatch(Operation.TRY, "healthy", "inventory.reserve")
     bench.run_deferred()
     assert bench.sent_ids()[-1] == "healthy"
 
 
-def test_response_closes_the_circuits_of_all_actions() -> None:
+def test_response_ends_the_outage_of_all_actions() -> None:
     bench = Bench()
     for action in ("inventory.count", "inventory.reserve"):
-        for _ in range(SETTINGS.breaker_failures):
+        for _ in range(UNRESPONSIVE_FAILURES):
             bench.dispatch(Operation.TRY, "b", action)
             bench.transport.answer(Unknown("UNAVAILABLE"))
     bench.dispatch(Operation.CANCEL, "probe", "inventory.count")
     bench.transport.answer(Ok())
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.CLOSED
+    assert not bench.dispatcher.queue_status("inventory").is_unresponsive
     assert bench.reconnected == ["inventory"]
 
 
@@ -341,7 +320,7 @@ def test_hung_instance_gets_one_call_at_a_time_until_it_answers(failure: Answer)
     assert (calls_to_hung(), calls_to_hung()) == (1, 1)
 
 
-def test_overload_of_an_instance_lowers_its_limit_and_opens_no_circuit() -> None:
+def test_overload_of_an_instance_lowers_its_limit() -> None:
     bench = Bench()
     bench.routes.routes["inventory"] = Route("i:1", "i:2")
     limits = bench.limit_instances(calls=4 * CALLS_MIN)
@@ -350,22 +329,7 @@ def test_overload_of_an_instance_lowers_its_limit_and_opens_no_circuit() -> None
         bench.transport.answer(answer)
 
     assert sorted(limit.calls for limit in limits.values()) == [2 * CALLS_MIN, 4 * CALLS_MIN]
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.CLOSED
-
-
-def test_dispatcher_reports_reconnect_when_circuit_closes() -> None:
-    bench = Bench()
-    for _ in range(SETTINGS.breaker_failures):
-        bench.dispatch(Operation.TRY)
-        bench.transport.answer(Unknown("UNAVAILABLE"))
-    bench.dispatch(Operation.TRY, "deferred")
-    assert bench.reconnected == []
-
-    bench.clock.us += SETTINGS.breaker_open_ms * 1000
-    for probe in ("first", "second"):
-        bench.dispatch(Operation.TRY, probe)
-        bench.transport.answer(Ok())
-    assert bench.reconnected == ["inventory"]
+    assert not bench.dispatcher.queue_status("inventory").is_unresponsive
 
 
 @pytest.mark.parametrize(
@@ -377,17 +341,11 @@ def test_dispatcher_reports_reconnect_when_circuit_closes() -> None:
     ids=lambda call: call.branch_id,
 )
 def test_pivot_and_later_tries_are_sent_like_decided_calls(decided: Call) -> None:
-    """Neither the limit for new calls nor an open circuit applies to them."""
     bench = Bench()
-    for number in range(3):
+    for number in range(5):
         bench.dispatch(Operation.TRY, f"try{number}")
-    bench.dispatcher.dispatch([decided])
-    assert bench.sent_ids() == ["try0", "try1", decided.branch_id]
-
-    for _ in range(SETTINGS.breaker_failures):
-        bench.transport.answer(Unknown("no"))
-    assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.OPEN
-    bench.dispatcher.dispatch([decided])
+    bench.submit(decided)
+    bench.transport.answer(Ok())
     assert bench.sent_ids()[-1] == decided.branch_id
 
 
@@ -416,12 +374,12 @@ def test_call_to_unregistered_participant_is_retried() -> None:
 
 def test_queue_status_counts_calls_in_flight_and_queued() -> None:
     bench = Bench()
-    for number in range(3):
+    for number in range(5):
         bench.dispatch(Operation.TRY, f"try{number}")
     status = bench.dispatcher.queue_status("inventory")
-    assert (status.in_flight, status.queued) == (2, 1)
+    assert (status.in_flight, status.queued) == (4, 1)
     assert replace(status, queued=0) == replace(
-        bench.dispatcher.queue_status("coupon"), in_flight=2
+        bench.dispatcher.queue_status("coupon"), in_flight=4
     )
 
 
@@ -479,14 +437,3 @@ def test_dispatcher_defers_deliveries_behind_a_long_queue_when_memory_is_scarce(
     assert bench.dispatcher.queue_status("inventory").queued == queued
     deferred = [Retry(10_000, "the participant's queue is full", Failure.QUEUE_FULL)] * (3 - queued)
     assert [each.answer for each in bench.answers] == deferred
-
-
-def test_participant_with_many_instances_gets_a_share_of_the_active_transactions() -> None:
-    bench = Bench(replace(SETTINGS, max_active_transactions=32))
-    route = bench.routes.routes["inventory"] = Route(*(f"i:{number}" for number in range(8)))
-    route.live_count = 8
-
-    for number in range(32):
-        bench.dispatch(Operation.DELIVER, f"b{number}")
-
-    assert len(bench.sent_ids()) == 8

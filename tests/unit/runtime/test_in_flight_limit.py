@@ -1,40 +1,29 @@
-"""InFlightLimit: reductions by timeouts, and growth by responses."""
+"""InFlightLimit: reductions by failures, and growth by responses."""
 
+import pytest
+from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
 
 
-def test_time_outs_of_one_round_halve_the_limit_once() -> None:
+def test_failures_of_one_round_halve_the_limit_once() -> None:
     limit = InFlightLimit(256)
-    for in_flight in range(255, -1, -1):
-        limit.on_timeout(in_flight)
+    for sent_at in range(256):
+        limit.on_failure(sent_at, sent_at + 5 * SECOND)
     assert limit.calls == 128
-    limit.on_timeout(127)
+    limit.on_failure(5 * SECOND, 10 * SECOND)
     assert limit.calls == 64
 
 
-def test_responses_to_earlier_calls_end_the_round() -> None:
-    limit = InFlightLimit(4 * CALLS_MIN)
-    limit.on_timeout(2)
-    limit.on_response()
-    limit.on_timeout(4)
-    assert limit.calls > 2 * CALLS_MIN
-    limit.on_timeout(4)
-    assert limit.calls < 2 * CALLS_MIN
-
-
-def test_limit_is_never_below_its_minimum() -> None:
+@pytest.mark.parametrize(("response_s", "calls"), [(0.1, range(256, 257)), (3, range(30, 40))])
+def test_limit_returns_from_its_minimum_at_once_only_after_quick_responses(
+    response_s: float, calls: range
+) -> None:
     limit = InFlightLimit(256)
-    for _ in range(20):
-        limit.on_timeout(0)
+    for now in range(20):
+        limit.on_failure(now, now)
     assert limit.calls == CALLS_MIN
 
+    for _ in range(600):
+        limit.on_response(SECOND, round((1 + response_s) * SECOND), 5 * SECOND)
 
-def test_responses_raise_the_limit_to_its_maximum() -> None:
-    limit = InFlightLimit(8)
-    limit.on_timeout(0)
-    for _ in range(5):
-        limit.on_response()
-    assert 5 <= limit.calls < 6
-    for _ in range(50):
-        limit.on_response()
-    assert limit.calls == 8
+    assert int(limit.calls) in calls

@@ -92,7 +92,7 @@ def test_explain_advises_repair_after_repeated_failures(
     assert f"What to do: {advice}" in scenario.explain_after(1)
 
 
-def test_explain_advises_repair_when_circuit_breaker_is_open() -> None:
+def test_explain_advises_repair_when_calls_are_deferred_in_an_outage() -> None:
     scenario = Scenario(STOCK)
     for _ in range(2):
         scenario.answers("stock", Operation.TRY, Retry(1_000, "?", Failure.UNREACHABLE), 1)
@@ -107,7 +107,7 @@ def test_explain_advises_repair_when_circuit_breaker_is_open() -> None:
     [
         Retry(2_000, "the office is closed"),
         Retry(2_000, "pending"),
-        Retry(2_000, "the circuit breaker is open; last error: UNAVAILABLE: Connection refused"),
+        Retry(2_000, "the queue is full; last error: UNAVAILABLE: Connection refused"),
         Retry(2_000, "busy", Failure.OVERLOADED),
     ],
 )

@@ -1,22 +1,23 @@
 """Admission control for new transactions.
 
-The transactions in memory and the records in flight to the journal have fixed limits, and
-`ParticipantOverloadDetector` rejects transactions that name an overloaded participant. Requests for
+The transactions in memory and the records in flight to the journal have fixed limits. A transaction
+is also rejected if one of its Tries would wait too long in the dispatcher's queue. Requests for
 existing transactions are not subject to admission control.
 """
 
-from collections.abc import Callable
-
 from trypact_coordinator.core.errors import Overloaded
-from trypact_coordinator.core.transaction import BranchSpec
-from trypact_coordinator.runtime.admission.participant_overload import ParticipantOverloadDetector
-from trypact_coordinator.runtime.dispatch.dispatcher import QueueStatus
+from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.transaction import BranchSpec, Spec
+from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.stats import RuntimeStats
 
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
+# The queued work of an action. It keeps the participant busy until rejected clients retry.
+WAIT_MS_MAX = 1_000
+# A transaction with a short timeout needs a shorter queue, because Confirms overtake its Tries.
+_WAITS_IN_TIMEOUT = 8
 # The sweeper resumes one page for each pass through the queue of records. With a full queue, that
 # is less than new transactions add, so retries, deadlines and delays would be later and later.
 # Admission therefore pauses until the sweeper has caught up, but for at most this many pages.
@@ -29,30 +30,13 @@ class AdmissionController:
     Args:
         load: current number of transactions and records.
         settings: the limits.
-        stats: has the number of answers of each participant.
-        elapsed: a monotonic clock in seconds.
-        queue_status: returns the state of a participant's queue.
+        dispatcher: has the queues of the participants.
     """
 
-    def __init__(
-        self,
-        load: Load,
-        settings: RuntimeSettings,
-        stats: RuntimeStats,
-        elapsed: Callable[[], float],
-        queue_status: Callable[[str], QueueStatus],
-    ) -> None:
+    def __init__(self, load: Load, settings: RuntimeSettings, dispatcher: Dispatcher) -> None:
         self._load = load
         self._settings = settings
-        self._stats = stats
-        self._elapsed = elapsed
-        self._participants = ParticipantOverloadDetector(
-            stats.attempts.keys,
-            queue_status,
-            self._answers,
-            settings.participant_concurrency - settings.participant_reserved,
-            settings.participant_queue_max,
-        )
+        self._dispatcher = dispatcher
 
     def overload(self) -> Overloaded | None:
         """Return the error for all new transactions, or None while they are admitted."""
@@ -72,20 +56,17 @@ class AdmissionController:
             return None
         return _overloaded(reason, RETRY_AFTER_MS)
 
-    def check_participants(self, branches: tuple[BranchSpec, ...]) -> None:
-        """Raise Overloaded if a branch calls an overloaded participant."""
-        memory_is_scarce = self._load.memory_use(self._settings) >= 0.5
-        overloaded = self._participants.overloaded_participants(self._elapsed(), memory_is_scarce)
-        if not overloaded:
-            return
-        for branch in branches:
-            # The dispatcher moves a backlog of deliveries to the journal.
-            if not branch.is_delivery and (found := overloaded.get(branch.participant)):
-                raise _overloaded(found.reason, found.retry_after_ms)
-
-    def _answers(self, participant: str) -> int:
-        attempts = self._stats.attempts[participant]
-        return sum(count for (_, result), count in attempts.items() if result is not None)
+    def check_participants(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> None:
+        """Raise Overloaded if a Try of a new transaction would wait too long."""
+        # The dispatcher moves a backlog of deliveries to the journal.
+        actions = [branch.action for branch in branches if not branch.is_delivery]
+        if spec.interactive:
+            # Its later branches are unknown, but are probably those of its namesakes.
+            actions += self._dispatcher.actions_awaited_by(spec.name)
+        wait_ms = min(WAIT_MS_MAX, spec.timeout_ms // _WAITS_IN_TIMEOUT)
+        if action := self._dispatcher.overloaded_action(actions, wait_ms * MILLISECOND):
+            reason = f"Calls wait more than {wait_ms} ms for {action}, which is overloaded or down"
+            raise _overloaded(reason, WAIT_MS_MAX // 2)
 
 
 def _overloaded(reason: str, retry_after_ms: int) -> Overloaded:

@@ -173,7 +173,7 @@ class Starter:
             raise ShuttingDown
         rights.require_xid(spec.xid, self._reserved_prefixes())
         rights.require_branches(branches)
-        self._admission.check_participants(branches)
+        self._admission.check_participants(spec, branches)
         branches = self._registry.expand_topics(branches)
         try:
             self._registry.check(branches)

@@ -1,19 +1,20 @@
-"""Sends calls to participants, with bounded queues for each action.
+"""Sends calls to participants, and queues those for which an instance has no capacity.
 
-The concurrency of each participant is limited, and a part of it is reserved for calls after a
-decision. So a participant that hangs does not delay others, and new transactions do not delay
-decided ones. Retries of decided calls get at most half of the concurrency, so that Tries are still
-sent while many Confirms keep failing. The actions of a participant take turns.
+The calls in flight to each participant are limited, so that one that hangs does not delay others.
+Its actions take turns. Within an action, calls after a decision precede new Tries. Retries precede
+both but get at most half of the capacity, so that calls that keep failing do not stop the others.
 
-A queued call keeps its transaction in memory. Admission control limits the other calls, but neither
-deliveries nor retries, so a backlog of these waits in the journal.
+A call's timeout starts when it is sent. While an instance fails, `InFlightLimit` lets a few calls
+probe it and the others stay queued, so that all continue with its first response.
 
-New attempts follow the rate at which an instance answers; see `InFlightLimit`.
+A queued call keeps its transaction in memory. Admission control keeps the queue of new Tries short,
+but neither that of deliveries nor that of retries, so a backlog of these waits in the journal.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -30,17 +31,19 @@ from trypact_coordinator.core.events import (
     Retry,
     Unknown,
 )
-from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.policy import MILLISECOND, SECOND
+from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     Decision,
     Failure,
     Operation,
+    Transaction,
     participant_of,
 )
 from trypact_coordinator.ports import Clock, Endpoint, LateAnswer, Transport
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitBreaker, CircuitState
+from trypact_coordinator.runtime.dispatch.backlog import WINDOW_US, Backlog
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -91,19 +94,19 @@ AVOID_MS = 5_000
 # The share of the calls in flight, to a participant and to each instance, that retries can use.
 RETRY_SHARE = 0.5
 
-# From this share of the memory for transactions on, deliveries and retries behind a backlog are
-# deferred. It is below the share at which admission control starts to reject transactions.
-BACKLOG_MEMORY_SHARE = 0.25
-# Long enough for the driver to remove the transaction of a deferred call from memory.
-BACKLOG_DEFERRAL_MS = 10_000
+# An action is unresponsive after so many consecutive calls without a response.
+UNRESPONSIVE_FAILURES = 8
 
-# Further instances do not raise the calls in flight to a participant above this share of the active
-# transactions. Otherwise one that hangs on many instances would make the coordinator reject all.
-IN_FLIGHT_SHARE = 0.25
+# From this share of the memory for transactions on, a backlog waits in the journal.
+BACKLOG_MEMORY_SHARE = 0.25
+# The delay for each attempt so far, which lets the transaction leave memory, and its maximum.
+BACKLOG_DEFERRAL_MS = 10_000
+BACKLOG_DEFERRAL_MS_MAX = 60_000
+# So many queued Tries show which interactive transactions call an action.
+_NAMES_SAMPLED = 32
 
 # The answers to calls that are not sent.
-_QUEUE_FULL = Retry(0, "the participant's queue is full", Failure.QUEUE_FULL)
-_QUEUE_TIMEOUT = Retry(0, "the call timed out in the participant's queue", Failure.QUEUE_FULL)
+_TOO_LATE = Retry(0, "the call was still in the participant's queue", Failure.QUEUE_FULL)
 _NO_INSTANCE = Retry(0, "no instance of the participant is live", Failure.NO_INSTANCE)
 # Replaces each answer of an instance after its removal.
 _REMOVED = Unknown("the instance was removed during the call", Failure.UNREACHABLE)
@@ -117,9 +120,8 @@ class QueueStatus(msgspec.Struct, frozen=True, gc=False):
 
     in_flight: int
     queued: int
-    breaker: CircuitState
-    # The queued calls that are retries. New transactions do not wait for them.
-    queued_retries: int = 0
+    # Whether one of its actions is unresponsive in one of its databases.
+    is_unresponsive: bool
 
 
 class Traffic(NamedTuple):
@@ -145,46 +147,41 @@ class ParticipantQueue:
         # The numbers of calls that have ended with and without a response.
         self.responses = 0
         self.failures = 0
-        # The number of queued calls of all actions.
-        self.queued = 0
-        # Rotated, so that each action gets its share of the concurrency.
-        self.queues: deque[ActionQueue] = deque()
-
-    def has_capacity(self, concurrency: int) -> bool:
-        """Whether fewer than so many calls for each instance are in flight."""
-        return self.in_flight < concurrency * self.instances
-
-    @property
-    def circuit(self) -> CircuitState:
-        """CLOSED if the circuits of all actions are closed."""
-        states = {queue.breaker.state for queue in self.queues if not queue.database}
-        worst_first = (CircuitState.OPEN, CircuitState.HALF_OPEN)
-        return next((state for state in worst_first if state in states), CircuitState.CLOSED)
+        self.queues: list[ActionQueue] = []
+        # Those with queued calls, in the order of their turns.
+        self.waiting: deque[ActionQueue] = deque()
 
 
 class ActionQueue:
-    """The queued calls of one action in one database, and its circuit breaker."""
+    """The queued calls of one action in one database."""
 
     def __init__(
-        self, participant: ParticipantQueue, database: str, settings: RuntimeSettings
+        self, participant: ParticipantQueue, action: str, database: str, backlog: Backlog
     ) -> None:
-        self.database = database
+        self.action = action
         self.participant = participant
+        self.database = database
+        # Shared by all databases of the action.
+        self.backlog = backlog
         self.instances: dict[Endpoint, InstanceCalls] = {}
         # In the order of their priority.
         self.retries: deque[Call] = deque()
         self.decided: deque[Call] = deque()
         self.new: deque[Call] = deque()
-        # The latest call without a response.
+        self.responded_at = 0
+        # The number of calls without a response since then, and the last one's error.
+        self.failures = 0
         self.last_error = Unknown("")
-        self.breaker = CircuitBreaker(
-            settings.breaker_failures, settings.breaker_open_ms * MILLISECOND
-        )
 
-    def circuit_open(self, after_ms: int) -> Retry:
-        """Return the answer to a call that the breaker defers, with the failure that opened it."""
-        why = f"the circuit breaker is open; last error: {self.last_error.error}"
-        return Retry(after_ms, why, self.last_error.failure)
+    @property
+    def length(self) -> int:
+        """The number of queued calls."""
+        return len(self.retries) + len(self.decided) + len(self.new)
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether the latest calls had no response."""
+        return self.failures >= UNRESPONSIVE_FAILURES
 
 
 class InstanceCalls:
@@ -206,10 +203,11 @@ class InstanceCalls:
         """Whether the instance may be hung, and is not due for a call that shows it."""
         return bool(self.avoided_until) and (now < self.avoided_until or self.in_flight > 0)
 
-    def on_timeout(self, now: int) -> None:
-        """Send fewer calls after one has ended with a timeout or an overload."""
-        self.limit.on_timeout(self.in_flight)
+    def on_failure(self, sent_at: int, now: int, *, may_be_alone: bool) -> None:
+        """Send fewer calls, unless only this one was slow, as if it had waited for a lock."""
         self.avoided_until = now + AVOID_MS * MILLISECOND
+        if not (may_be_alone and self.limit.was_overtaken(sent_at)):
+            self.limit.on_failure(sent_at, now)
 
     def has_capacity(self, is_retry: bool) -> bool:
         """Whether a further call may be sent."""
@@ -228,10 +226,10 @@ class Dispatcher:
         settings: limits of the queues.
         stats: counts the result of each call.
         load: the memory that transactions use.
-        defer: runs a function in a later turn of the event loop.
+        call_later: runs a function after some seconds.
         on_answer: called with the answer of each call, and with late answers.
-        is_outstanding: whether a call that was queued must still be sent.
-        on_reconnect: called with a participant's name when it answers after its circuit was open.
+        peek: returns a transaction if it is in memory.
+        on_reconnect: called with a participant's name when an unresponsive action responds.
         may_send: whether this coordinator has its lease; otherwise calls are queued until `resume`.
     """
 
@@ -243,9 +241,9 @@ class Dispatcher:
         settings: RuntimeSettings,
         stats: RuntimeStats,
         load: Load,
-        defer: Callable[[Callable[[], None]], object],
+        call_later: Callable[[float, Callable[[], None]], object],
         on_answer: AnswerHandler,
-        is_outstanding: Callable[[Call], bool],
+        peek: Callable[[str], Transaction | None],
         on_reconnect: Callable[[str], None],
         may_send: Callable[[], bool],
     ) -> None:
@@ -255,69 +253,57 @@ class Dispatcher:
         self._settings = settings
         self._stats = stats
         self._load = load
-        self._defer = defer
+        self._call_later = call_later
         self._on_answer = on_answer
-        self._is_outstanding = is_outstanding
+        self._peek = peek
         self._on_reconnect = on_reconnect
         self._may_send = may_send
         # Whether `may_send` has kept calls in the queues.
         self._is_paused = False
-        # Maximum calls in flight for each instance, and the maximum of new ones among them.
-        self._concurrency = 0
-        self._new_concurrency = 0
-        # The number of instances of a participant that multiply these.
-        self._instances_max = 0
-        self.share_concurrency(1)
+        # Maximum calls in flight for each instance.
+        self._concurrency = settings.participant_concurrency
         self._participants: dict[str, ParticipantQueue] = {}
-        self._queues: dict[tuple[str, str], ActionQueue] = {}
+        # By action and database.
+        self._queues: dict[str, dict[str, ActionQueue]] = {}
 
     def share_concurrency(self, coordinators: int) -> None:
         """Divide the maximum calls in flight to an instance by the number of coordinators."""
-        settings = self._settings
-        self._concurrency = max(settings.participant_concurrency // coordinators, 1)
-        reserved = settings.participant_reserved // coordinators
-        self._new_concurrency = max(self._concurrency - reserved, 1)
-        in_flight_max = int(settings.max_active_transactions * IN_FLIGHT_SHARE)
-        self._instances_max = in_flight_max // self._concurrency
+        self._concurrency = max(self._settings.participant_concurrency // coordinators, 1)
 
     def dispatch(self, calls: Sequence[Call]) -> None:
         """Send calls, or queue them until their participant has capacity."""
-        now = self._clock.now()
-        may_send = self._may_send()
-        self._is_paused |= not may_send
+        now, may_send = self._clock.now(), self._may_send()
         for call in calls:
-            key = (call.branch.action, call.database)
-            queue = self._queues.get(key) or self._add_queue(*key)
-            participant = queue.participant
-            # Separate limits: many new calls must not cause rejections of decided ones.
-            if _is_new(call):
-                waiting, concurrency = queue.new, self._new_concurrency
-            else:
-                waiting = queue.retries if _is_retry(call) else queue.decided
-                concurrency = self._concurrency
-            has_capacity = may_send and not waiting and participant.has_capacity(concurrency)
-            if has_capacity and self._send(queue, call, now):
-                continue
-            is_unadmitted = call.operation is Operation.DELIVER or waiting is queue.retries
-            if is_unadmitted and self._must_defer_backlog(queue, waiting, call):
-                answer = replace(_QUEUE_FULL, after_ms=BACKLOG_DEFERRAL_MS)
-                if queue.breaker.state is not CircuitState.CLOSED:
-                    answer = queue.circuit_open(BACKLOG_DEFERRAL_MS)
-                self._defer_call(participant, call, answer)
-            elif len(waiting) < self._settings.participant_queue_max:
-                waiting.append(call)
-                participant.queued += 1
-            else:
-                self._defer_call(participant, call, _QUEUE_FULL)
+            try:
+                queue = self._queues[call.branch.action][call.database]
+            except KeyError:
+                queue = self._add_queue(call.branch.action, call.database)
+            if not (may_send and not queue.participant.waiting and self._send(queue, call, now)):
+                self._enqueue(queue, call, now)
+                self._send_queued(queue.participant)
 
-    def _must_defer_backlog(self, queue: ActionQueue, waiting: deque[Call], call: Call) -> bool:
-        """Whether memory is scarce, and the action has an open circuit or a long queue.
-
-        Only a long queue defers a pivot, because its initiator and all reservations wait for it.
-        """
-        is_open = queue.breaker.state is not CircuitState.CLOSED and not call.branch.pivot
-        has_backlog = is_open or len(waiting) >= self._concurrency
-        return has_backlog and self._load.memory_use(self._settings) >= BACKLOG_MEMORY_SHARE
+    def _enqueue(self, queue: ActionQueue, call: Call, now: int) -> None:
+        """Queue a call, or move it to the journal if admission control cannot limit its queue."""
+        lane = queue.retries if call.attempt > 1 else queue.new if _is_new(call) else queue.decided
+        is_unlimited = call.operation is Operation.DELIVER or (
+            call.attempt > 1 and not _is_new(call)
+        )
+        if (
+            (is_unlimited or queue.is_unresponsive)
+            and len(lane) >= self._concurrency
+            and self._load.memory_use(self._settings) >= BACKLOG_MEMORY_SHARE
+        ):
+            why, failure = "the participant's queue is full", Failure.QUEUE_FULL
+            if queue.is_unresponsive:
+                why = f"{why}; last error: {queue.last_error.error}"
+                failure = queue.last_error.failure
+            after_ms = min((call.attempt - 1 or 1) * BACKLOG_DEFERRAL_MS, BACKLOG_DEFERRAL_MS_MAX)
+            self._defer_call(queue.participant, call, Retry(after_ms, why, failure))
+            return
+        if not queue.length:
+            queue.participant.waiting.append(queue)
+        queue.backlog.on_queued(now, is_first=not queue.length)
+        lane.append(call)
 
     def resume(self) -> None:
         """Send the calls that were queued because `may_send` was false."""
@@ -326,11 +312,37 @@ class Dispatcher:
             for participant in self._participants.values():
                 self._send_queued(participant)
 
+    def overloaded_action(self, actions: Iterable[str], wait_us: int) -> str:
+        """Return one of the actions for which a new Try would wait longer than this; or ""."""
+        for action in actions:
+            queues = self._queues.get(action, {}).values()
+            first = next(iter(queues), None)
+            if first is None or not first.participant.waiting or self._is_paused:
+                continue
+            now = self._clock.now()
+            # A database that has stopped must not cause rejections for the others.
+            counted = (q for q in queues if not q.database or now - q.responded_at < WINDOW_US)
+            if first.backlog.exceeds(wait_us, sum(q.length - len(q.retries) for q in counted), now):
+                return action
+        return ""
+
+    def actions_awaited_by(self, transaction_name: str) -> list[str]:
+        """Return the actions with queued calls of transactions that have a name."""
+        return [
+            queue.action
+            for participant in self._participants.values()
+            for queue in participant.waiting
+            if any(
+                call.transaction_name == transaction_name
+                for call in islice(queue.new or queue.decided, _NAMES_SAMPLED)
+            )
+        ]
+
     def queue_status(self, participant: str) -> QueueStatus:
         """Return the state of a participant's queues."""
         status = self._participant(participant)
-        retries = sum(len(queue.retries) for queue in status.queues)
-        return QueueStatus(status.in_flight, status.queued, status.circuit, retries)
+        queued = sum(queue.length for queue in status.waiting)
+        return QueueStatus(status.in_flight, queued, any(q.is_unresponsive for q in status.queues))
 
     def traffic(self) -> dict[str, Traffic]:
         """Return the calls of each participant."""
@@ -351,11 +363,9 @@ class Dispatcher:
                 if route is None or not route.has_address(endpoint.address):
                     queue.instances.pop(endpoint).is_removed = True
                     self._transport.disconnect(endpoint)
-        if route is None and not participant.queued:
+        if route is None and not participant.waiting:
             del self._participants[name], self._stats.attempts[name]
-            self._queues = {
-                a: q for a, q in self._queues.items() if q.participant is not participant
-            }
+            self._queues = {a: q for a, q in self._queues.items() if participant_of(a) != name}
 
     def _participant(self, name: str) -> ParticipantQueue:
         participant = self._participants.get(name)
@@ -366,70 +376,70 @@ class Dispatcher:
 
     def _add_queue(self, action: str, database: str) -> ActionQueue:
         participant = self._participant(participant_of(action))
-        queue = ActionQueue(participant, database, self._settings)
-        participant.queues.append(queue)
-        self._queues[action, database] = queue
-        return queue
+        queues = self._queues.setdefault(action, {})
+        backlog = next((each.backlog for each in queues.values()), Backlog())
+        queues[database] = ActionQueue(participant, action, database, backlog)
+        participant.queues.append(queues[database])
+        return queues[database]
 
     def _send_queued(self, participant: ParticipantQueue) -> None:
-        """Send queued calls while the participant has capacity, decided ones first."""
+        """Send one call of each queue in turn, while the participant has capacity."""
         if not self._may_send():
             self._is_paused = True
             return
-        now = self._clock.now()
-        participant.queues.rotate()
-        for queue in participant.queues:
-            self._send_while(queue, queue.retries, self._concurrency, now)
-        for queue in participant.queues:
-            self._send_while(queue, queue.decided, self._concurrency, now)
-        for queue in participant.queues:
-            self._send_while(queue, queue.new, self._new_concurrency, now)
+        now, waiting, blocked = self._clock.now(), participant.waiting, []
+        while waiting and participant.in_flight < self._concurrency * participant.instances:
+            queue = waiting.popleft()
+            for lane in (queue.retries, queue.decided, queue.new):
+                if lane and (
+                    self._drop_if_obsolete(queue, lane[0], now) or self._send(queue, lane[0], now)
+                ):
+                    lane.popleft()
+                    queue.backlog.on_queued(now, is_first=False)
+                    if queue.length:
+                        waiting.append(queue)
+                    break
+            else:
+                blocked.append(queue)
+        waiting.extend(blocked)
 
-    def _send_while(
-        self, queue: ActionQueue, waiting: deque[Call], concurrency: int, now: int
-    ) -> None:
-        """Send the calls of one queue while the participant has capacity."""
-        while waiting and queue.participant.has_capacity(concurrency):
-            # A late answer to an earlier attempt may have made the call unnecessary.
-            if self._is_outstanding(waiting[0]) and not self._send(queue, waiting[0], now):
-                return
-            waiting.popleft()
-            queue.participant.queued -= 1
+    def _drop_if_obsolete(self, queue: ActionQueue, call: Call, now: int) -> bool:
+        """End a queued call that a late answer or a decision has made unnecessary."""
+        tx = self._peek(call.xid)
+        if tx is None or not _is_outstanding(tx, call):
+            return True
+        is_too_late = _is_new(call) and (tx.decided or now >= tx.deadline_at)
+        if is_too_late:
+            self._defer_call(queue.participant, call, _TOO_LATE)
+        return is_too_late
 
     def _send(self, queue: ActionQueue, call: Call, now: int) -> bool:
         """Send a call, or defer it; return False if it must wait for capacity."""
-        participant, breaker, is_retry = queue.participant, queue.breaker, _is_retry(call)
-        retries_max = self._concurrency * participant.instances * RETRY_SHARE
-        if is_retry and participant.retries_in_flight >= retries_max:
+        participant = queue.participant
+        # Many databases of one server hang together, and must leave capacity for the others.
+        is_retry = call.attempt > 1 or bool(queue.database and queue.failures)
+        calls_max = self._concurrency * participant.instances
+        if participant.in_flight >= calls_max:
             return False
-        if call.operation is TRY:
-            left_us = call.not_after - now
-            if left_us <= 0:
-                self._defer_call(participant, call, _QUEUE_TIMEOUT)
-                return True
-            is_deferrable = breaker.state is not CircuitState.CLOSED and _is_new(call)
-            if is_deferrable and (wait_us := breaker.retry_in_us(now)):
-                self._defer_call(participant, call, queue.circuit_open(wait_us // MILLISECOND + 1))
-                return True
-            left_ms = left_us // MILLISECOND or 1
-            if left_ms < call.timeout_ms:
-                call = replace(call, timeout_ms=left_ms)
+        if is_retry and participant.retries_in_flight >= calls_max * RETRY_SHARE:
+            return False
         instance = self._next_instance(queue, call.branch, is_retry, now)
         if instance is None:
             answer = without_endpoint(participant.route, call.branch, now)
             if answer.failure is Failure.NO_HANDLER:
-                # No response would close the circuit, which counts for the whole participant.
-                breaker.succeeded()
+                # No response would reset the count.
+                queue.failures = 0
             self._defer_call(participant, call, answer)
             return True
         if not instance.has_capacity(is_retry):
             return False
-        participant.in_flight += 1
-        instance.in_flight += 1
-        if is_retry:
-            participant.retries_in_flight += 1
-            instance.retries_in_flight += 1
-        self._transport.send(call, instance.endpoint, partial(self._on_sent_answer, instance, now))
+        for counts in (participant, instance):
+            counts.in_flight += 1
+            counts.retries_in_flight += is_retry
+        if call.operation is TRY:
+            call = replace(call, not_after=now + call.timeout_ms * MILLISECOND)
+        done = partial(self._on_sent_answer, instance, now, is_retry)
+        self._transport.send(call, instance.endpoint, done)
         return True
 
     def _next_instance(
@@ -441,7 +451,7 @@ class Dispatcher:
             participant.route = self._routes.route(participant.name)
             if participant.route is None:
                 return None
-        participant.instances = min(len(participant.route.live(now)), self._instances_max) or 1
+        participant.instances = len(participant.route.live(now)) or 1
         first = endpoint = participant.route.next_endpoint(now, branch)
         avoided = None
         while endpoint is not None:
@@ -466,7 +476,12 @@ class Dispatcher:
         return instance
 
     def _on_sent_answer(
-        self, instance: InstanceCalls, sent_at: int, call: Call, answer: Answer | LateAnswer
+        self,
+        instance: InstanceCalls,
+        sent_at: int,
+        is_retry: bool,
+        call: Call,
+        answer: Answer | LateAnswer,
     ) -> None:
         """Process the answer of a call that was sent."""
         participant = instance.queue.participant
@@ -477,58 +492,71 @@ class Dispatcher:
                 self._on_answer(call.xid, late)
             return
         participant.in_flight -= 1
-        instance.in_flight -= 1
-        if _is_retry(call):
-            participant.retries_in_flight -= 1
-            instance.retries_in_flight -= 1
-        now, result = self._clock.now(), SERIES_OK
+        participant.retries_in_flight -= is_retry
+        now, kind, pause_us = self._clock.now(), type(answer), 0
         if instance.is_removed:
-            answer = _REMOVED
-        else:
-            self._update_limits(instance, answer, now)
-        if type(answer) is Ok:
-            participant.attempts[call.operation, Ok] += 1
-        elif type(answer) is not DatabaseChosen:
+            answer, kind = _REMOVED, Unknown
+        elif not self._update_limits(instance, call, answer, sent_at, now):
+            # Otherwise an instance that fails at once would send its whole queue into back-off.
+            interval_us = self._settings.probe_interval_ms * MILLISECOND
+            pause_us = min(sent_at + interval_us - now, interval_us)
+        if kind is not DatabaseChosen:
             has_failed = type(answer) is Refused and answer.failed
-            participant.attempts[call.operation, FAILED if has_failed else type(answer)] += 1
-            result = _series_position(call, answer)
-        if type(answer) is not DatabaseChosen:
+            participant.attempts[call.operation, FAILED if has_failed else kind] += 1
+            result = SERIES_OK if kind is Ok else _series_position(call, answer)
             self._stats.on_call(call.transaction_name, call.branch.action, result, now - sent_at)
-        self._on_answer(call.xid, Answered(call.branch.id, call.operation, call.attempt, answer))
-        if participant.queued:
+        answered = Answered(call.branch.id, call.operation, call.attempt, answer, call.not_after)
+        self._on_answer(call.xid, answered)
+        if pause_us > 0:
+            self._call_later(pause_us / SECOND, partial(self._release, instance, is_retry))
             self._send_queued(participant)
+        else:
+            self._release(instance, is_retry)
 
-    def _update_limits(self, instance: InstanceCalls, answer: Answer, now: int) -> None:
-        """Update the circuit breaker and the limit of calls in flight after an answer."""
-        queue, limit = instance.queue, instance.limit
+    def _release(self, instance: InstanceCalls, is_retry: bool) -> None:
+        instance.in_flight -= 1
+        instance.retries_in_flight -= is_retry
+        if instance.queue.participant.waiting:
+            self._send_queued(instance.queue.participant)
+
+    def _update_limits(
+        self, instance: InstanceCalls, call: Call, answer: Answer, sent_at: int, now: int
+    ) -> bool:
+        """Update the state of an instance; return whether it has processed the call."""
+        queue, participant = instance.queue, instance.queue.participant
         # An error of a handler is a response too, and proves that the participant works.
         if type(answer) is Unknown and not answer.responded:
-            queue.breaker.failed(now)
+            participant.failures += 1
+            queue.failures += 1
             queue.last_error = answer
-            queue.participant.failures += 1
-            instance.on_timeout(now)
             serves_others = queue.database and answer.failure is Failure.DATABASE_UNAVAILABLE
-            if answer.unavailable and not serves_others and queue.participant.route is not None:
-                queue.participant.route.on_unreachable(instance.endpoint)
-            return
-        queue.participant.responses += 1
+            if answer.unavailable and not serves_others and participant.route is not None:
+                participant.route.on_unreachable(instance.endpoint)
+            instance.on_failure(sent_at, now, may_be_alone=not answer.unavailable)
+            return False
+        participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
-            instance.on_timeout(now)
-        elif limit.calls < self._concurrency:
-            limit.on_response()
+            instance.on_failure(sent_at, now, may_be_alone=False)
+            return False
+        instance.limit.on_response(sent_at, now, call.timeout_ms * MILLISECOND)
         if type(answer) is not Retry:
             instance.worked_at, instance.avoided_until = now, 0
-        if queue.breaker.failures and queue.breaker.succeeded():
-            for other in queue.participant.queues:
-                other.breaker.succeeded()
-            self._on_reconnect(queue.participant.name)
+        if queue.failures and queue.is_unresponsive:
+            # An action that is rarely called would otherwise keep the alert active.
+            for other in participant.queues:
+                if other.database == queue.database:
+                    other.failures = 0
+            self._on_reconnect(participant.name)
+        queue.responded_at, queue.failures = now, 0
+        queue.backlog.responses += type(answer) is not DatabaseChosen
+        return True
 
     def _defer_call(self, participant: ParticipantQueue, call: Call, answer: Retry) -> None:
         """Answer a call that was not sent, in a later turn of the event loop."""
         participant.attempts[call.operation, None] += 1
         self._stats.on_call(call.transaction_name, call.branch.action, SERIES_ERRORS, None)
         answered = Answered(call.branch.id, call.operation, call.attempt, answer)
-        self._defer(partial(self._on_answer, call.xid, answered))
+        self._call_later(0, partial(self._on_answer, call.xid, answered))
 
 
 def without_endpoint(route: Route | None, branch: BranchSpec, now: int) -> Retry:
@@ -543,6 +571,17 @@ def not_served(branch: BranchSpec) -> str:
     return f"no live instance serves {branch.action} ({branch.kind.name.lower()})"
 
 
+def _is_outstanding(tx: Transaction, call: Call) -> bool:
+    """Whether a transaction still waits for the answer to a call."""
+    branch = tx.branch(call.branch.id)
+    return (
+        branch is not None
+        and branch.in_flight
+        and branch.attempt == call.attempt
+        and OUTSTANDING_OPERATION.get(branch.state) is call.operation
+    )
+
+
 def _is_new(call: Call) -> bool:
     """Whether the transaction can still be cancelled instead; false once a pivot was sent."""
     return call.operation is TRY and call.decision is Decision.UNDECIDED and not call.branch.pivot
@@ -553,8 +592,3 @@ def _series_position(call: Call, answer: Answer) -> int:
     if type(answer) is Refused and call.operation is TRY and not answer.failed:
         return SERIES_REFUSED
     return SERIES_OK if type(answer) is Pending else SERIES_ERRORS
-
-
-def _is_retry(call: Call) -> bool:
-    """Whether the call repeats an operation that no deadline ends."""
-    return call.attempt > 1 and not _is_new(call)

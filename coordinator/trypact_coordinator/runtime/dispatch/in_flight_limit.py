@@ -5,40 +5,48 @@ longer, so a slow participant would work mostly on expired calls. A participant 
 calls before they expire would be idle while all of them are in back-off. Instead, calls wait in the
 coordinator, which sends one for each response. An answer to an earlier attempt removes them.
 
-The limit follows AIMD, as the congestion window of TCP does (Jacobson, "Congestion Avoidance and
-Control", 1988).
+The limit follows AIMD with a slow start, as the congestion window of TCP does (Jacobson,
+"Congestion Avoidance and Control", 1988). Pure: times are arguments, in microseconds.
 """
+
+from trypact_coordinator.core.policy import SECOND
 
 # Enough to notice that a participant is quick again.
 CALLS_MIN = 4
+# An instance is quick while its responses use less than this part of their timeout, on average.
+QUICK_SHARE = 0.25
+# The weight of the latest response in that average.
+_WEIGHT = 0.1
 
 
 class InFlightLimit:
     """The limit for one action at one instance."""
 
-    __slots__ = ("_calls_max", "_sent_before", "calls")
+    __slots__ = ("_answered_until", "_calls_max", "_reduced_at", "_timeout_share", "calls")
 
     def __init__(self, calls_max: int) -> None:
         self._calls_max = calls_max
-        # The calls in flight that were sent before the last reduction.
-        self._sent_before = 0
+        self._reduced_at = 0
+        # When the newest call with a response was sent.
+        self._answered_until = 0
+        self._timeout_share = 0.0
         # The maximum number of calls in flight.
         self.calls: float = calls_max
 
-    def on_response(self) -> None:
-        """Raise the limit by one call for each round of responses."""
+    def on_response(self, sent_at: int, now: int, timeout_us: int) -> None:
+        """Raise the limit in each round of responses: by one call, or by half if all is well."""
+        self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
+        self._answered_until = max(self._answered_until, sent_at)
         if self.calls < self._calls_max:
-            self._sent_before -= 1
-            self.calls = min(self.calls + 1 / self.calls, self._calls_max)
+            is_well = self._timeout_share < QUICK_SHARE and now > self._reduced_at + SECOND
+            self.calls = min(self.calls + (0.5 if is_well else 1 / self.calls), self._calls_max)
 
-    def on_timeout(self, in_flight: int) -> None:
-        """Halve the limit, once for all calls that were sent before the last reduction.
-
-        Args:
-            in_flight: the number of other calls in flight.
-        """
-        if self._sent_before > 0:
-            self._sent_before -= 1
-        else:
+    def on_failure(self, sent_at: int, now: int) -> None:
+        """Halve the limit, once for all calls that were sent before the last reduction."""
+        if sent_at >= self._reduced_at:
             self.calls = max(self.calls / 2, CALLS_MIN)
-            self._sent_before = in_flight
+            self._reduced_at = now
+
+    def was_overtaken(self, sent_at: int) -> bool:
+        """Whether later calls had quick responses, so that a timeout is no sign of overload."""
+        return self._answered_until > sent_at + SECOND and self._timeout_share < QUICK_SHARE

@@ -1,8 +1,8 @@
 """Retries branches in back-off when their participant reconnects.
 
 After several failures the back-off is up to a minute, and longer for a stuck branch. A participant
-has reconnected when it registers, or answers after its circuit was open. Its branches are then
-retried at a limited rate, to protect a participant that has just started. A delay that the
+has reconnected when it registers, or responds after many calls have failed. Its branches are then
+retried a page at a time, and the dispatcher limits the calls in flight. A delay that the
 participant has requested with RETRY is not a back-off, and stays.
 """
 
@@ -19,8 +19,6 @@ from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Page, Query
 
-# Limits the rate to 200 transactions a second for each participant.
-PAUSE_SECONDS = 0.005
 PAGE_SIZE = 256
 # A timeout is noticed with a small delay.
 ANSWER_DELAY_US = SECOND
@@ -103,14 +101,11 @@ class RetryOnReconnect:
                 page = await self._find(query, cursor, PAGE_SIZE)
                 for transaction in page.transactions:
                     calls |= _calls_in_flight(transaction, participant)
-                    # The search takes time, and the outage has not affected a newer transaction.
-                    is_affected = transaction.created_at <= began_at
-                    if is_affected and _waits_for(transaction, participant, failed):
-                        # The transaction may be closed or frozen since the search.
-                        with contextlib.suppress(CoordinatorError):
-                            await self._run_command(transaction.xid, command)
-                            retried += 1
-                        await asyncio.sleep(PAUSE_SECONDS)
+                # The search takes time, and the outage has not affected a newer transaction.
+                affected = (tx for tx in page.transactions if tx.created_at <= began_at)
+                xids = [tx.xid for tx in affected if _waits_for(tx, participant, failed)]
+                await asyncio.gather(*(self._retry(xid, command) for xid in xids))
+                retried += len(xids)
                 cursor = page.next_cursor
                 if not cursor:
                     break
@@ -120,6 +115,11 @@ class RetryOnReconnect:
         if retried:
             log.info("retried after reconnect", participant=participant, transactions=retried)
         return calls
+
+    async def _retry(self, xid: str, command: Reconnected) -> None:
+        # The transaction may be closed or frozen since the search.
+        with contextlib.suppress(CoordinatorError):
+            await self._run_command(xid, command)
 
 
 def _calls_in_flight(transaction: Transaction, participant: str) -> Calls:

@@ -50,7 +50,7 @@ class FenceCleaner:
 
     Args:
         journal: has the transactions and the progress.
-        transport: sends the requests. They bypass the dispatcher and its circuit breakers.
+        transport: sends the requests. They bypass the dispatcher.
         registry: has the URLs.
         clock: the journal's time.
         settings: the retention, and the length of a round.

@@ -9,7 +9,7 @@ callbacks that process the next event.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Protocol
 
@@ -35,9 +35,8 @@ from trypact_coordinator.core.events import (
     TimerFired,
 )
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, ClockStep, Policy
-from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import freeze, step_together
-from trypact_coordinator.core.step_result import Call, Record, StepResult
+from trypact_coordinator.core.step_result import Record, StepResult
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal, WriteStatus
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
@@ -119,6 +118,7 @@ class Driver:
         self._failure: CoordinatorError | None = None
         # Set when a transaction leaves memory.
         self.freed = asyncio.Event()
+        self._removals: dict[object, set[str]] = {}
 
     def start_term(self, epoch: int, lost_epoch: int = 0) -> None:
         """Set the epoch of this coordinator, and `Policy.lost_epoch`."""
@@ -159,6 +159,15 @@ class Driver:
         """Resume a transaction that was read from the journal, unless it is in memory."""
         if transaction.xid not in self._transactions and self._failure is None:
             self._activate(self._add(transaction.xid), transaction)
+
+    @contextlib.contextmanager
+    def removals(self) -> Iterator[set[str]]:
+        """Collect the xids that leave memory. A row that was read before that may be outdated."""
+        key = object()
+        try:
+            yield self._removals.setdefault(key, set())
+        finally:
+            del self._removals[key]
 
     async def request(self, xid: str, event: Event) -> Transaction:
         """Process a request's event; return the transaction when the step is durable.
@@ -380,19 +389,6 @@ class Driver:
         with contextlib.suppress(CoordinatorError):
             await self.request(xid, event)
 
-    def is_outstanding(self, call: Call) -> bool:
-        """Whether the result of a call is still needed and its transaction waits for it."""
-        active = self._transactions.get(call.xid)
-        if active is None or active.tx is None:
-            return False
-        branch = active.tx.branch(call.branch.id)
-        return (
-            branch is not None
-            and branch.in_flight
-            and branch.attempt == call.attempt
-            and OUTSTANDING_OPERATION.get(branch.state) is call.operation
-        )
-
     def _step_answered(self) -> None:
         answered, self._answered_transactions = self._answered_transactions, {}
         remaining = deque(answered.values())
@@ -462,6 +458,8 @@ class Driver:
             del self._transactions[active.xid]
             self._load.active_transactions = len(self._transactions)
             self._load.active_bytes -= active.content_bytes
+        for xids in self._removals.values():
+            xids.add(active.xid)
         self.freed.set()
 
     def _update_bytes(self, active: ActiveTransaction, tx: Transaction) -> None:

@@ -9,12 +9,13 @@ If new transactions fill that queue, admission control gives the backlog priorit
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 from trypact_coordinator.core.errors import JournalUnavailable
-from trypact_coordinator.core.policy import MILLISECOND, SECOND
+from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal
+from trypact_coordinator.runtime.jobs import Step
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -22,7 +23,7 @@ from trypact_coordinator.runtime.transactions.driver import Driver
 # The part of the time for the periodic search of all open transactions. The search is slow while a
 # backup holds back vacuum, because it then also reads the transactions that were closed since.
 _RECOVERY_SCAN_SHARE = 0.02
-_RECOVERY_SCAN_PERIOD_US_MAX = 600 * SECOND
+_RECOVERY_SCAN_PAUSE_S_MAX = 600
 # The search for due timers begins this long before the last one, for records that were in flight.
 _DUE_OVERLAP_US = 2 * SECOND
 
@@ -43,7 +44,7 @@ class Sweeper:
         self,
         journal: Journal,
         driver: Driver,
-        flush: Callable[[], Awaitable[None]],
+        flush: Step,
         load: Load,
         clock: Clock,
         settings: RuntimeSettings,
@@ -54,7 +55,6 @@ class Sweeper:
         self._load = load
         self._clock = clock
         self._settings = settings
-        self._next_recovery_at = 0
         # The shards whose transactions this coordinator drives, and those of them that are still to
         # be searched for calls in flight.
         self._shards: list[int] = []
@@ -75,64 +75,63 @@ class Sweeper:
         self.wake.set()
 
     async def sweep(self) -> None:
-        """Resume transactions with lost calls, at a long interval, and those that are due."""
-        began_at = self._clock.now()
-        is_periodic = self.recovered.is_set() and began_at >= self._next_recovery_at
-        if began_at >= self._next_recovery_at:
-            # Transactions leave memory after a rejected record or a failed read, and have no timer.
-            self._unrecovered = list(self._shards)
-            interval_us = self._settings.recovery_scan_interval_ms * MILLISECOND
-            self._next_recovery_at = began_at + interval_us
-            if cluster := self._journal.cluster:
-                for shard in await cluster.delete_empty_shards():
-                    self._shards.remove(shard)
-                    self._unrecovered.remove(shard)
+        """Resume the transactions of new shards, and those that are due."""
         try:
             while self._unrecovered:
-                await self._resume_in_flight(self._unrecovered[0])
+                await self._resume_in_flight(self._unrecovered[0], self._wait_between_pages)
                 del self._unrecovered[0]
                 self._due_since = 0
             self.recovered.set()
-            await self._resume_due()
-            if is_periodic and not self._load.sweeper_is_behind:
-                period_us = round((self._clock.now() - began_at) / _RECOVERY_SCAN_SHARE)
-                period_us = min(period_us, _RECOVERY_SCAN_PERIOD_US_MAX)
-                self._next_recovery_at = max(self._next_recovery_at, began_at + period_us)
+            self._due_since = await self._resume_due(self._due_since, self._wait_between_pages)
         except JournalUnavailable as error:
             self.read_error = str(error)
             raise
         finally:
             self._load.sweeper_is_behind, self._load.sweeper_priority_pages = False, 0
 
-    async def _resume_in_flight(self, shard: int) -> None:
+    async def scan(self) -> None:
+        """Resume what a rejected record or a failed read has removed from memory without a timer.
+
+        It reads all open transactions, so it runs beside `sweep` and delays no timer.
+        """
+        await self.recovered.wait()
+        began_at = self._clock.now()
+        if cluster := self._journal.cluster:
+            for shard in await cluster.delete_empty_shards():
+                self._shards.remove(shard)
+        for shard in list(self._shards):
+            await self._resume_in_flight(shard, self._flush)
+        await self._resume_due(0, self._flush)
+        pause_s = (self._clock.now() - began_at) / SECOND / _RECOVERY_SCAN_SHARE
+        interval_s = self._settings.recovery_scan_interval_ms / 1000
+        await asyncio.sleep(min(pause_s, _RECOVERY_SCAN_PAUSE_S_MAX) - interval_s)
+
+    async def _resume_in_flight(self, shard: int, pause: Step) -> None:
         """Resume the transactions of a shard with calls in flight."""
         after = ""
         while True:
-            page = await self._journal.in_flight(shard, after, self._settings.sweep_page_size)
-            self.read_error = ""
-            for transaction in page:
-                await self._resume(transaction)
+            with self._driver.removals() as removed:
+                page = await self._journal.in_flight(shard, after, self._settings.sweep_page_size)
+                await self._resume(page, removed)
             if len(page) < self._settings.sweep_page_size:
                 return
             after = page[-1].xid
-            await self._wait_between_pages()
+            await pause()
 
-    async def _resume_due(self) -> None:
-        """Resume transactions whose timer is due."""
+    async def _resume_due(self, since: int, pause: Step) -> int:
+        """Resume transactions whose timer is due; return where the next search must begin."""
         now = self._clock.now()
-        after, earliest = (self._due_since, ""), now - _DUE_OVERLAP_US
+        after, earliest = (since, ""), now - _DUE_OVERLAP_US
         while True:
-            page = await self._journal.due(now, after, self._settings.sweep_page_size)
-            self.read_error = ""
-            for due in page:
-                # A timer is searched until it is gone, because its next record may be rejected.
-                earliest = min(earliest, due.due_at)
-                await self._resume(due.transaction)
+            with self._driver.removals() as removed:
+                page = await self._journal.due(now, after, self._settings.sweep_page_size)
+                await self._resume([due.transaction for due in page], removed)
+            # A timer is searched until it is gone, because its next record may be rejected.
+            earliest = min([earliest, *(due.due_at for due in page)])
             if len(page) < self._settings.sweep_page_size:
-                self._due_since = earliest
-                return
+                return earliest
             after = (page[-1].due_at, page[-1].transaction.xid)
-            await self._wait_between_pages()
+            await pause()
 
     async def _wait_between_pages(self) -> None:
         load = self._load
@@ -140,24 +139,12 @@ class Sweeper:
         load.sweeper_priority_pages = max(0, load.sweeper_priority_pages - 1)
         await self._flush()
 
-    async def _resume(self, transaction: Transaction) -> None:
-        """Resume a transaction of a page, unless it is in memory or has changed."""
-        if transaction.xid in self._driver:
-            return
-        has_waited = await self._wait_for_memory()
-        if has_waited or transaction.epoch == self._driver.epoch:
-            # The transaction may have been resumed, changed and removed from memory since the page
-            # was read. An older state must not be used.
-            current = await self._journal.load(transaction.xid)
-            if current is None or current.version != transaction.version:
-                return
-        self._driver.recover(transaction)
-
-    async def _wait_for_memory(self) -> bool:
-        """Wait while memory is full; return whether it was."""
-        has_waited = False
-        while self._load.memory_use(self._settings) >= 1:
-            has_waited = True
-            self._driver.freed.clear()
-            await self._driver.freed.wait()
-        return has_waited
+    async def _resume(self, page: Sequence[Transaction], removed: set[str]) -> None:
+        """Resume the transactions of a page, except those that were in memory since it was read."""
+        self.read_error = ""
+        for tx in page:
+            while tx.xid not in self._driver and self._load.memory_use(self._settings) >= 1:
+                self._driver.freed.clear()
+                await self._driver.freed.wait()
+            if tx.xid not in removed:
+                self._driver.recover(tx)

@@ -74,8 +74,8 @@ ACTOR_DEFAULT = "operator"
 # Further searches wait, and are rejected after this time.
 SEARCHES_MAX = 4
 SEARCH_WAIT_S = 2.0
-# An open circuit breaker defers calls by about a minute at most.
-BREAKER_DELAY_MS_MAX = 90_000
+# The dispatcher defers a backlog by about a minute at most.
+DEFERRAL_MS_MAX = 90_000
 
 
 class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
@@ -107,7 +107,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self._search_slots = asyncio.Semaphore(SEARCHES_MAX)
         # Failing calls are retried within this time.
         self._retry_within_us = (
-            max(coordinator.policy.backoff_cap_ms, BREAKER_DELAY_MS_MAX) * MILLISECOND
+            max(coordinator.policy.backoff_cap_ms, DEFERRAL_MS_MAX) * MILLISECOND
         )
 
     async def stop(self) -> None:

@@ -247,6 +247,8 @@ def _blocking_branch(tx: Transaction, branch: Branch, now: int) -> str:
             f"{_next_attempt(tx, branch, now)}"
         )
     if not failed:
+        if branch.in_flight and branch.due_at < now:
+            return f"{call} is queued for {participant}, which is busy or does not respond."
         if branch.in_flight:
             return f"{call} was sent to {participant} and times out {_in(branch.due_at, now)}."
         return f"{call} is due {_in(next_attempt_at(tx, branch) or branch.due_at, now)}."
@@ -280,6 +282,8 @@ def _retry_limit(tx: Transaction, branch: Branch, now: int) -> str:
 
 
 def _next_attempt(tx: Transaction, branch: Branch, now: int) -> str:
+    if branch.in_flight and branch.due_at < now:
+        return "Another attempt is queued."
     if branch.in_flight:
         return f"Another attempt is in progress and times out {_in(branch.due_at, now)}."
     if tx.paused:

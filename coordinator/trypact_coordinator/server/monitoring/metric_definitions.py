@@ -55,7 +55,7 @@ METRICS = {
         MetricType.COUNTER,
         "Calls to participants by outcome: ok, refused (for a business reason), failed (the "
         "payload does not fit), retry, pending, unknown (an error or a timeout), or not_sent "
-        "(circuit breaker open, queue full or no instance registered).",
+        "(queue full or no instance registered).",
         ("participant", "operation", "outcome"),
     ),
     "trypact_open_transactions": Metric(
@@ -88,9 +88,9 @@ METRICS = {
     "trypact_participant_queue_length": Metric(
         MetricType.GAUGE, "Calls queued for a participant.", ("participant",)
     ),
-    "trypact_circuit_breaker_state": Metric(
+    "trypact_participant_unresponsive": Metric(
         MetricType.GAUGE,
-        "Circuit breakers of a participant's actions: 0 all closed, 1 half-open, 2 open.",
+        "1 if the last 8 calls of one of a participant's actions had no response, else 0.",
         ("participant",),
     ),
     "trypact_participant_clock_offset_seconds": Metric(

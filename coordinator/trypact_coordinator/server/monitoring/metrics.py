@@ -20,12 +20,9 @@ from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.ports import Backlog
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.stats import CallResult, Histogram
 from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS, MetricType
-
-_CIRCUIT_STATES = {CircuitState.CLOSED: 0, CircuitState.HALF_OPEN: 1, CircuitState.OPEN: 2}
 
 
 class Metrics:
@@ -141,8 +138,8 @@ class _RuntimeCollector(Collector):
             {name: queue.queued for name, queue in queues.items()},
         )
         yield _family(
-            "trypact_circuit_breaker_state",
-            {name: _CIRCUIT_STATES[queue.breaker] for name, queue in queues.items()},
+            "trypact_participant_unresponsive",
+            {name: int(queue.is_unresponsive) for name, queue in queues.items()},
         )
         # The offset comes from heartbeats. For a URL, a zero would pass for a measurement.
         measured = [view for view in views if not all(one.is_http for one in view.instances)]
