@@ -79,7 +79,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="measured time of each load")
     parser.add_argument("--soak-seconds", type=float, help="measured time of the soak test")
     parser.add_argument(
-        "--overload-seconds", type=float, help="measured time at twice the capacity"
+        "--overload-seconds", type=float, help="time of each load of the overload case"
     )
     parser.add_argument(
         "--slowdown-seconds", type=float, help="how long a participant is ten times slower"
@@ -89,7 +89,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--out", type=Path, help="page to write, with the figures and plots in the same folder; "
-        f"default for all cases, and for transfer alone: {PAGE.relative_to(ROOT)}"
+        f"default for all cases, and for transfer or overload alone: {PAGE.relative_to(ROOT)}"
     )  # fmt: skip
     parser.add_argument(
         "--draw",
@@ -135,15 +135,18 @@ def run(steps: list[Step], console: Console) -> BenchmarkResults:
                 console.print_exception()
                 results.failed.append(f"{step.name}: {type(error).__name__}")
             progress.advance(bar, step.seconds)
-    if results.transfers:
-        results.transfers_run = f"{results.date}: {results.machine}. {results.note}".rstrip()
+    conditions = f"{results.date}: {results.machine}. {results.note}".rstrip()
+    results.transfers_run = conditions if results.transfers else ""
+    results.overloads_run = conditions if results.overloads else ""
     return results
 
 
 def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
-    """Return the saved results of a page, with the transfers of a new run."""
+    """Return the saved results of a page, with the transfers or the overloads of a new run."""
     saved = page.with_suffix(".json")
     earlier = results_file.load(saved) if saved.exists() else results
+    if not results.transfers:
+        return replace(earlier, overloads=results.overloads, overloads_run=results.overloads_run)
     return replace(earlier, transfers=results.transfers, transfers_run=results.transfers_run)
 
 
@@ -170,8 +173,8 @@ def rich_table(table: Table) -> PrintedTable:
 def main() -> int:
     options = parse_arguments()
     console = Console(stderr=True)
-    only_transfer = options.cases == ("transfer",)
-    is_published = not options.quick and (only_transfer or not options.cases)
+    is_partial = options.cases in (("transfer",), ("overload",))
+    is_published = not options.quick and (is_partial or not options.cases)
     page: Path | None = options.out or (PAGE if is_published or options.draw else None)
     if options.draw and page is not None:
         results = results_file.load(page.with_suffix(".json"))
@@ -180,8 +183,8 @@ def main() -> int:
     terminal = Console(width=None if sys.stdout.isatty() else 160)
     for table in report.tables(results):
         terminal.print(rich_table(table))
-    if page is not None and not (only_transfer and results.failed):
-        write(with_other_cases(results, page) if only_transfer else results, page)
+    if page is not None and not (is_partial and results.failed):
+        write(with_other_cases(results, page) if is_partial else results, page)
         console.print(f"written to {page}", style="dim")
     return 1 if results.failed else 0
 

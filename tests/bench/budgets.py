@@ -20,9 +20,7 @@ ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
 P99_GROWTH_MAX = 4.0
 BURST_RATIO_MIN = 0.9
-OVERLOAD_RATIO_MIN = 0.7
-# The limit on records in flight admits about 3,000 transactions, 12 times as many as 256 clients.
-OVERLOAD_P99_GROWTH_MAX = 20.0
+OVERLOAD_RATIOS_MIN = {"coordinator": 0.8, "slow participant": 0.9}
 RECOVERY_SECONDS_MAX = 2.0
 # Allowed differences, within the noise of a run.
 ISOLATION_RATIO_MIN = 0.97
@@ -125,17 +123,14 @@ def _bursts(results: BenchmarkResults) -> Iterator[Budget]:
 
 
 def _overload(results: BenchmarkResults) -> Iterator[Budget]:
-    if not results.overloads or not results.overloads[-1].coordinator_mib:
-        return
-    *loads, last = results.overloads
-    where = f"{last.seconds:.0f} s at twice the capacity"
-    ratio = last.rate / max(one.rate for one in loads)
-    yield at_least(f"{where}: throughput / capacity", ratio, OVERLOAD_RATIO_MIN, "{:.0%}")
-    name, growth = f"{where}: p99 / p99 of {loads[0].load}", last.p99_ms / loads[0].p99_ms
-    yield at_most(name, growth, OVERLOAD_P99_GROWTH_MAX, "{:.1f} x")
-    mib = last.coordinator_mib
-    name = f"{where}: memory at the end / after {last.seconds / len(mib):.0f} s"
-    yield at_most(name, mib[-1] / mib[0], MEMORY_GROWTH_MAX, "{:.2f} x")
+    for one in results.overloads:
+        if one.times == 3:
+            where = f"{one.subject}, {one.seconds:.0f} s at three times its capacity"
+            ratio, least = one.rate / one.capacity, OVERLOAD_RATIOS_MIN[one.subject]
+            yield at_least(f"{where}: throughput / capacity", ratio, least, "{:.0%}")
+            mib = one.coordinator_mib
+            name = f"{where}: memory at the end / after {one.seconds / len(mib):.0f} s"
+            yield at_most(name, mib[-1] / mib[0], MEMORY_GROWTH_MAX, "{:.2f} x")
 
 
 def _isolation(results: BenchmarkResults) -> Iterator[Budget]:

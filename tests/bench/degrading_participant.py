@@ -1,11 +1,13 @@
 """A participant that becomes slower: `python -m tests.bench.degrading_participant COORDINATOR`.
 
-Its local transactions take 10 ms, and ten times as long between SIGUSR1 and SIGUSR2.
+Its local transactions take 10 ms, and ten times as long between SIGUSR1 and SIGUSR2. With the
+further argument `http`, it serves a URL.
 """
 
 import asyncio
 import signal
 import sys
+import tempfile
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -31,6 +33,19 @@ class DelayingFence:
         return Ok(handler(None, b""))
 
 
+async def serve_url(participant: trypact.Participant, coordinator: str) -> None:
+    from tests.support import cli
+    from tests.support.http_participant import SECRET, served
+
+    async with served(participant) as url:
+        with tempfile.NamedTemporaryFile("w") as file:
+            print(SECRET, file=file, flush=True)
+            add = participant.add_command(url).split()[1:]
+            await cli.run(*add, "--secret-file", file.name, server=coordinator)
+        sys.stderr.write(f"listening on {url}\n")
+        await asyncio.Event().wait()
+
+
 async def main() -> None:
     fence = DelayingFence()
     participant = trypact.Participant(NAME, fence=fence, workers=WORKERS, fence_retention=None)
@@ -44,6 +59,8 @@ async def main() -> None:
     loop = asyncio.get_running_loop()
     for number, factor in ((signal.SIGUSR1, SLOWDOWN), (signal.SIGUSR2, 1)):
         loop.add_signal_handler(number, setattr, fence, "seconds", factor * CALL_SECONDS)
+    if sys.argv[2:] == ["http"]:
+        await serve_url(participant, sys.argv[1])
     async with participant.serve(coordinator=sys.argv[1]) as server:
         await server.wait_registered()
         sys.stderr.write(f"listening on {server.endpoint}\n")

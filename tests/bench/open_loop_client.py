@@ -37,6 +37,7 @@ class LoadStats:
     # Of confirmed transactions, from the scheduled time.
     latencies_ms: list[float] = field(default_factory=list)
     rejected: int = 0
+    slowest_rejection_ms: float = 0.0
     # Cancelled transactions, and all errors but Overloaded.
     failed: int = 0
     # The time of each confirmation, in seconds since the start of the measured time.
@@ -176,6 +177,8 @@ class StreamInitiator:
             self._stats.answered_at.append(now - self._window_start)
         elif is_rejection(item.status):
             self._stats.rejected += 1
+            slowest_ms = max(self._stats.slowest_rejection_ms, (now - asked_at) * 1000)
+            self._stats.slowest_rejection_ms = slowest_ms
         else:
             if not self._stats.failed:
                 print(item)

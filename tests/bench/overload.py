@@ -1,84 +1,118 @@
-"""Throughput, latency and memory under overload.
+"""Confirmed against offered load, for an overloaded coordinator and an overloaded participant.
 
-256 closed-loop clients run first, and then an open-loop client sends transactions at increasing
-rates. The highest throughput of these loads is the capacity. The last load has twice that rate and
-lasts longer, so that a queue without a limit shows in the latency or in the coordinator's memory.
+Closed-loop clients measure the capacity. An open-loop client then offers multiples of it, each for
+longer than a transaction's deadline. One further load of three times a participant's capacity:
+
+    python -m tests.bench.overload slow|fast grpc|http COORDINATORS SECONDS
 """
 
 import asyncio
-from collections.abc import Iterator
+import contextlib
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from functools import partial
 
+from msgspec.structs import replace
 from trypact_coordinator.bootstrap import run
 
 from tests.bench.closed_loop_client import PARTICIPANTS, elapse
+from tests.bench.degrading_participant import NAME, WORKERS
 from tests.bench.open_loop_client import LoadStats, StreamInitiator
 from tests.bench.plan import Plan, Step
-from tests.bench.processes import Processes
+from tests.bench.processes import Processes, start_module
 from tests.bench.resource_usage import resident_mib
 from tests.bench.results import BenchmarkResults, Overload
+from tests.servers.process import ServerProcess
 
-MANY_CLIENTS = 256
-# Arrival rates, relative to the throughput of MANY_CLIENTS.
-STEPS = (0.5, 0.7, 0.9, 1.1, 1.3)
-TIMES = 2.0
-# The memory is read after each of so many parts of the last load.
+COORDINATOR = "coordinator"
+# The offered loads, as multiples of the capacity.
+TIMES = (0.5, 1.0, 2.0, 3.0, 5.0)
+# The memory is read after each of so many parts of a load.
 PARTS = 5
+
+Coordinators = Sequence[tuple[ServerProcess, str]]
 
 
 def overload(plan: Plan) -> Iterator[Step]:
-    """Throughput, latency and memory at twice the capacity."""
-    seconds = (2 + len(STEPS)) * (plan.warm_up_seconds + plan.seconds) + plan.overload_seconds
+    """Throughput, latency and memory at up to five times the capacity."""
 
-    def measure(processes: Processes, results: BenchmarkResults) -> str:
-        with processes.journal(journal) as url, processes.coordinator(url) as (process, address):
-            found = run(_rows(plan, journal, address, process.pid))
-        results.overloads.extend(found)
-        return f"{found[-1].rate:,.0f} tx/s, p99 {found[-1].p99_ms:.1f} ms at twice the capacity"
+    def step(subject: str, processes: Processes, results: BenchmarkResults) -> str:
+        results.overloads += measure(processes, plan, subject, TIMES)
+        last = results.overloads[-1]
+        return f"{last.rate / last.capacity:.0%} of the capacity at {last.times:g} times as much"
 
-    for journal in plan.journals[-1:]:
-        yield Step(f"overload on {journal}", seconds, measure)
-
-
-async def _rows(plan: Plan, journal: str, address: str, pid: int) -> list[Overload]:
-    async def open_loop(rate: float, seconds: float) -> LoadStats:
-        initiator = StreamInitiator(address, PARTICIPANTS)
-        return await initiator.run_open_loop(rate, plan.warm_up_seconds, seconds)
-
-    async def memory() -> tuple[float, ...]:
-        await elapse(plan.warm_up_seconds)
-        samples = []
-        for _ in range(PARTS):
-            await elapse(plan.overload_seconds / PARTS)
-            samples.append(resident_mib(pid))
-        return tuple(samples)
-
-    initiator = StreamInitiator(address, PARTICIPANTS)
-    seen = await initiator.run_closed_loop(MANY_CLIENTS, plan.warm_up_seconds, plan.seconds)
-    rows = [_row(journal, seen, clients=MANY_CLIENTS)]
-    for share in STEPS:
-        rate = share * rows[0].rate
-        rows.append(_row(journal, await open_loop(rate, plan.seconds), arrivals=rate))
-    rate = TIMES * max(row.rate for row in rows)
-    seen, mib = await asyncio.gather(open_loop(rate, plan.overload_seconds), memory())
-    return [*rows, _row(journal, seen, arrivals=rate, mib=mib)]
+    for subject in (COORDINATOR, "slow participant"):
+        seconds = plan.load_seconds + len(TIMES) * plan.overload_seconds
+        yield Step(f"overloaded {subject}", seconds, partial(step, subject))
 
 
-def _row(
-    journal: str,
-    seen: LoadStats,
-    *,
-    clients: int = 0,
-    arrivals: float = 0.0,
-    mib: tuple[float, ...] = (),
-) -> Overload:
+def measure(
+    processes: Processes,
+    plan: Plan,
+    subject: str,
+    times: Sequence[float],
+    transport: str = "grpc",
+    count: int = 1,
+) -> list[Overload]:
+    """Offer multiples of a subject's capacity, through a number of coordinators."""
+    with contextlib.ExitStack() as stack:
+        url = stack.enter_context(processes.journal(plan.journals[-1]))
+        coordinators = [
+            stack.enter_context(processes.coordinator(url, ("--name", f"c{number}")))
+            for number in range(count)
+        ]
+        if subject != COORDINATOR:
+            participant, _ = start_module("degrading_participant", coordinators[0][1], transport)
+            stack.callback(participant.kill)
+            if subject.startswith("slow"):
+                participant.signal(signal.SIGUSR1)
+        return run(_rows(plan, subject, coordinators, times))
+
+
+async def _rows(
+    plan: Plan, subject: str, coordinators: Coordinators, times: Sequence[float]
+) -> list[Overload]:
+    names, clients = (PARTICIPANTS, 256) if subject == COORDINATOR else ((NAME,), 4 * WORKERS)
+    process, first = coordinators[0]
+    closed_loop = StreamInitiator(first, names).run_closed_loop
+    capacity = (await closed_loop(clients, plan.warm_up_seconds, 3 * plan.seconds)).rate
+
+    async def memory() -> float:
+        await elapse(plan.overload_seconds / PARTS)
+        return resident_mib(process.pid)
+
+    rows = []
+    for multiple in times:
+        rate = multiple * capacity / len(coordinators)
+        initiators = (StreamInitiator(address, names) for _, address in coordinators)
+        loads = asyncio.gather(
+            *(i.run_open_loop(rate, 0, plan.overload_seconds) for i in initiators)
+        )
+        mib = tuple([await memory() for _ in range(PARTS)])
+        rows.append(replace(_row(subject, capacity, multiple, await loads), coordinator_mib=mib))
+    return rows
+
+
+def _row(subject: str, capacity: float, times: float, loads: Sequence[LoadStats]) -> Overload:
     return Overload(
-        journal=journal,
-        clients=clients,
-        arrivals=arrivals,
-        rate=seen.rate,
-        p50_ms=seen.quantile(0.50),
-        p99_ms=seen.quantile(0.99),
-        rejected_per_second=seen.rejected / seen.seconds,
-        seconds=seen.seconds,
-        coordinator_mib=mib,
+        subject=subject,
+        capacity=capacity,
+        times=times,
+        seconds=loads[0].seconds,
+        rate=sum(each.rate for each in loads),
+        failed=sum(each.failed for each in loads),
+        p50_ms=max(each.quantile(0.50) for each in loads),
+        p99_ms=max(each.quantile(0.99) for each in loads),
+        rejection_ms=max(each.slowest_rejection_ms for each in loads),
     )
+
+
+def main(speed: str, transport: str, coordinators: str, seconds: str) -> None:
+    plan, subject = Plan(overload_seconds=float(seconds)), f"{speed} participant"
+    with Processes() as processes:
+        print(*measure(processes, plan, subject, [3.0], transport, int(coordinators)))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

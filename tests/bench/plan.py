@@ -20,8 +20,8 @@ class Plan:
     warm_up_seconds: float = 1.0
     seconds: float = 4.5
     soak_seconds: float = 30.0
-    # How long transactions arrive at twice the capacity.
-    overload_seconds: float = 30.0
+    # The time of each load of the overload case, which outlasts a transaction's deadline.
+    overload_seconds: float = 75.0
     # How long a participant is ten times slower.
     slowdown_seconds: float = 30.0
     # Open transactions when the coordinator is killed.

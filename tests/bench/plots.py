@@ -113,23 +113,22 @@ def cpu(figure: Figure, results: BenchmarkResults) -> bool:
 
 
 def overload(figure: Figure, results: BenchmarkResults) -> bool:
-    """Draw throughput and latency by arrival rate."""
-    found = [one for one in results.overloads if one.arrivals]
-    through, latency = figure.subplots(1, 2)
-    arrivals = [one.arrivals for one in found]
-    through.plot(arrivals, arrivals, color="#999999", linestyle=":", label="arrivals")
-    through.plot(arrivals, [one.rate for one in found], label="throughput", **_OVERLOAD)
-    latency.plot(arrivals, [one.p50_ms for one in found], label="p50", **_OVERLOAD)
-    latency.plot(arrivals, [one.p99_ms for one in found], color="#D55E00", marker="^", label="p99")
-    through.set_title("Throughput, transactions/s", loc="left", fontsize=10)
-    latency.set_title("Latency of admitted transactions, ms", loc="left", fontsize=10)
-    for axes in (through, latency):
-        axes.set_xlabel("arrivals per second")
+    """Draw confirmed against offered load, with a panel for each bottleneck."""
+    subjects = dict.fromkeys(one.subject for one in results.overloads)
+    for number, subject in enumerate(subjects, 1):
+        found = [one for one in results.overloads if one.subject == subject]
+        axes, capacity = figure.add_subplot(1, len(subjects), number), found[0].capacity
+        offered = [one.times * capacity for one in found]
+        ideal = [0, capacity, offered[-1]], [0, capacity, capacity]
+        axes.plot(*ideal, color="#999999", linestyle=":", label="closed-loop capacity")
+        axes.plot(offered, [one.rate for one in found], label="measured", **_OVERLOAD)
+        axes.set_title(f"Overloaded {subject}", loc="left")
+        axes.set(xlabel="offered per second", ylabel="confirmed per second")
+        axes.set(xlim=(0, None), ylim=(0, 1.15 * axes.get_ylim()[1]))
         axes.xaxis.set_major_formatter(_PLAIN)
-        axes.set_ylim(bottom=0)
-        axes.legend(loc="upper left")
-    through.yaxis.set_major_formatter(_PLAIN)
-    return bool(found)
+        axes.yaxis.set_major_formatter(_PLAIN)
+        axes.legend(loc="lower right")
+    return bool(subjects)
 
 
 def recovery(figure: Figure, results: BenchmarkResults) -> bool:

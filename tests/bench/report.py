@@ -131,18 +131,26 @@ def _burst_table(results: BenchmarkResults) -> Table:
 def _overload_table(results: BenchmarkResults) -> Table:
     return Table(
         "Overload",
-        "An open-loop client sends transactions at increasing rates. The highest throughput is the "
-        "capacity, and the last load has twice that rate. Latency covers admitted transactions "
-        "and starts at the scheduled time.",
-        ["journal", "load", "tx/s", "p50 ms", "p99 ms", "rejected/s"],
+        "An open-loop client offers multiples of the capacity that closed-loop clients have "
+        f"measured, each for {results.overloads[0].seconds:.0f} s. The deadline of a transaction "
+        "is 60 s. Latency covers admitted transactions and starts at the scheduled time. "
+        f"{results.overloads_run}",
+        [
+            "bottleneck",
+            "load",
+            "offered/s",
+            "confirmed/s",
+            "failed",
+            "p50 ms",
+            "p99 ms",
+            "slowest rejection ms",
+        ],
         [
             [
-                one.journal,
-                one.load,
-                f"{one.rate:,.0f}",
-                f"{one.p50_ms:.1f}",
-                f"{one.p99_ms:.1f}",
-                f"{one.rejected_per_second:,.0f}",
+                one.subject,
+                f"{one.times:g} x",
+                *(f"{n:,.0f}" for n in (one.times * one.capacity, one.rate, one.failed)),
+                *(f"{ms:,.0f}" for ms in (one.p50_ms, one.p99_ms, one.rejection_ms)),
             ]
             for one in results.overloads
         ],

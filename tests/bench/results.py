@@ -97,24 +97,21 @@ class Soak(msgspec.Struct, frozen=True):
 class Overload(msgspec.Struct, frozen=True):
     """The result of one load of the overload case."""
 
-    journal: str
-    # Closed-loop clients, or open-loop arrivals per second; the other one is 0.
-    clients: int
-    arrivals: float
+    # The component that limits the throughput, and its transactions per second.
+    subject: str
+    capacity: float
+    # The offered load, as a multiple of the capacity.
+    times: float
+    seconds: float
+    # Confirmed transactions per second, and the number of admitted ones that have failed.
     rate: float
+    failed: int
     p50_ms: float
     p99_ms: float
-    rejected_per_second: float
-    seconds: float = 0.0
-    # At equal intervals; only for the load at twice the capacity.
+    # The slowest rejection.
+    rejection_ms: float
+    # At equal intervals.
     coordinator_mib: tuple[float, ...] = ()
-
-    @property
-    def load(self) -> str:
-        """A description of the load."""
-        if self.clients:
-            return f"{self.clients} clients"
-        return f"{self.arrivals:,.0f} arrivals/s"
 
 
 class Burst(msgspec.Struct, frozen=True):
@@ -192,6 +189,8 @@ class BenchmarkResults(msgspec.Struct):
     recoveries: list[Recovery] = []
     soaks: list[Soak] = []
     overloads: list[Overload] = []
+    # As `transfers_run`.
+    overloads_run: str = ""
     bursts: list[Burst] = []
     isolation: list[Isolation] = []
     slowdowns: list[Slowdown] = []

@@ -212,16 +212,16 @@ def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkRe
 
 
 @pytest.mark.linux
-def test_overload_ends_with_twice_the_capacity(
+def test_overload_ends_with_five_times_the_capacity(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
     # No transaction ends within this time, so each load must extend it.
     for step in overload(replace(TINY, seconds=0.0001)):
         step.run(processes, collected)
 
-    *loads, last = collected.overloads
-    assert [one.rate > 0 for one in collected.overloads] == [True] * 7
-    assert last.arrivals == 2 * max(one.rate for one in loads)
+    last = collected.overloads[-1]
+    assert [one.rate > 0 for one in collected.overloads] == [True] * 10
+    assert (last.subject, last.times) == ("slow participant", 5)
     assert [mib > 0 for mib in last.coordinator_mib] == [True] * 5
 
 
@@ -240,9 +240,8 @@ def test_budgets_of_bursts_and_overload_are_ratios_within_the_run() -> None:
     found = {one.name: (one.measured, one.verdict) for one in budgets(EXAMPLE)}
 
     assert found["burst of 2,000 / burst of 500, sqlite"] == ("72%", "missed by 20%")
-    where = "30 s at twice the capacity"
+    where = "coordinator, 30 s at three times its capacity"
     assert found[f"{where}: throughput / capacity"] == ("95%", "met")
-    assert found[f"{where}: p99 / p99 of 8 clients"] == ("5.2 x", "met")
     assert found[f"{where}: memory at the end / after 10 s"] == ("1.32 x", "missed by 20%")
 
 
@@ -334,10 +333,9 @@ EXAMPLE = BenchmarkResults(
     recoveries=[results.Recovery("sqlite", 100, 0.25, 0.5, 50.0, 60.0, 55.0)],
     soaks=[results.Soak("postgresql", 16, 2.0, [results.Sample(1.0, 100.0, 2.0, 4.0, 60.0)] * 2)],
     overloads=[
-        results.Overload("postgresql", 8, 0.0, 1700.0, 4.0, 6.0, 0.0),
-        results.Overload("postgresql", 0, 4000.0, 3900.0, 19.0, 30.0, 100.0),
+        results.Overload("coordinator", 4000.0, 1.0, 30.0, 3900.0, 0, 19.0, 30.0, 0.0),
         results.Overload(
-            "postgresql", 0, 7800.0, 3705.0, 20.0, 31.0, 4100.0, 30.0, (50.0, 60.0, 66.0)
+            "coordinator", 4000.0, 3.0, 30.0, 3800.0, 0, 20.0, 31.0, 9.0, (100.0, 120.0, 132.0)
         ),
     ],
     bursts=[results.Burst("sqlite", 500, 1000.0), results.Burst("sqlite", 2000, 720.0)],

@@ -77,5 +77,5 @@ def test_slowdown_detects_overload_answers_treated_as_responses(monkeypatch: pyt
 
 @pytest.mark.soak
 def test_slowdown_detects_retries_faster_than_the_participant(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(InFlightLimit, "on_failure", lambda self, sent_at, now: None)
+    monkeypatch.setattr(InFlightLimit, "on_failure", lambda *_, is_overload: None)
     assert_detected("queue")

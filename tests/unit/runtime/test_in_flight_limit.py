@@ -8,9 +8,9 @@ from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFl
 def test_failures_of_one_round_halve_the_limit_once() -> None:
     limit = InFlightLimit(256)
     for sent_at in range(256):
-        limit.on_failure(sent_at, sent_at + 5 * SECOND)
+        limit.on_failure(sent_at, sent_at + 5 * SECOND, 256, is_overload=False)
     assert limit.calls == 128
-    limit.on_failure(5 * SECOND, 10 * SECOND)
+    limit.on_failure(5 * SECOND, 10 * SECOND, 256, is_overload=False)
     assert limit.calls == 64
 
 
@@ -20,7 +20,7 @@ def test_limit_returns_from_its_minimum_at_once_only_after_quick_responses(
 ) -> None:
     limit = InFlightLimit(256)
     for now in range(20):
-        limit.on_failure(now, now)
+        limit.on_failure(now, now, 256, is_overload=False)
     assert limit.calls == CALLS_MIN
 
     for _ in range(600):

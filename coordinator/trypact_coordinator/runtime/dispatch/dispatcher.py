@@ -203,11 +203,10 @@ class InstanceCalls:
         """Whether the instance may be hung, and is not due for a call that shows it."""
         return bool(self.avoided_until) and (now < self.avoided_until or self.in_flight > 0)
 
-    def on_failure(self, sent_at: int, now: int, *, may_be_alone: bool) -> None:
-        """Send fewer calls, unless only this one was slow, as if it had waited for a lock."""
+    def on_failure(self, sent_at: int, now: int, *, is_overload: bool) -> None:
+        """Send fewer calls after one was not processed."""
+        self.limit.on_failure(sent_at, now, self.in_flight, is_overload=is_overload)
         self.avoided_until = now + AVOID_MS * MILLISECOND
-        if not (may_be_alone and self.limit.was_overtaken(sent_at)):
-            self.limit.on_failure(sent_at, now)
 
     def has_capacity(self, is_retry: bool) -> bool:
         """Whether a further call may be sent."""
@@ -532,11 +531,11 @@ class Dispatcher:
             serves_others = queue.database and answer.failure is Failure.DATABASE_UNAVAILABLE
             if answer.unavailable and not serves_others and participant.route is not None:
                 participant.route.on_unreachable(instance.endpoint)
-            instance.on_failure(sent_at, now, may_be_alone=not answer.unavailable)
+            instance.on_failure(sent_at, now, is_overload=False)
             return False
         participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
-            instance.on_failure(sent_at, now, may_be_alone=False)
+            instance.on_failure(sent_at, now, is_overload=True)
             return False
         instance.limit.on_response(sent_at, now, call.timeout_ms * MILLISECOND)
         if type(answer) is not Retry:

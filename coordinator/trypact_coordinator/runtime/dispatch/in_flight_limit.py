@@ -41,12 +41,20 @@ class InFlightLimit:
             is_well = self._timeout_share < QUICK_SHARE and now > self._reduced_at + SECOND
             self.calls = min(self.calls + (0.5 if is_well else 1 / self.calls), self._calls_max)
 
-    def on_failure(self, sent_at: int, now: int) -> None:
-        """Halve the limit, once for all calls that were sent before the last reduction."""
-        if sent_at >= self._reduced_at:
-            self.calls = max(self.calls / 2, CALLS_MIN)
-            self._reduced_at = now
+    def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
+        """Halve the limit, once for all calls that were sent before the last reduction.
 
-    def was_overtaken(self, sent_at: int) -> bool:
-        """Whether later calls had quick responses, so that a timeout is no sign of overload."""
-        return self._answered_until > sent_at + SECOND and self._timeout_share < QUICK_SHARE
+        Args:
+            sent_at: when the call was sent.
+            now: when it has ended without being processed.
+            in_flight: the number of calls in flight.
+            is_overload: whether the instance has answered so.
+        """
+        was_overtaken = self._answered_until > sent_at + SECOND and not is_overload
+        # Only this call was slow, perhaps because it has waited for a lock.
+        if sent_at < self._reduced_at or (was_overtaken and self._timeout_share < QUICK_SHARE):
+            return
+        # A slow instance is overloaded long before its calls reach the limit.
+        was_queued = now > sent_at + SECOND and not was_overtaken
+        self.calls = max(min(self.calls, in_flight if was_queued else self.calls) / 2, CALLS_MIN)
+        self._reduced_at = now
