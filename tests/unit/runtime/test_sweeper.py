@@ -26,19 +26,17 @@ async def test_sweeper_ignores_outdated_page() -> None:
     await shop.answer(Refused("cannot"))
     await memory_is_empty(shop)
     stale = await shop.coordinator.initiators.get("x")
-    await shop.coordinator.initiators.report("x", STOCK.id, Operation.CONFIRM, Ok())
-    await memory_is_empty(shop)
-    pages = 0
-    taken = asyncio.Event()
+    pages, taken = [[DueTransaction(0, stale)]], asyncio.Event()
 
     async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        nonlocal pages
-        pages += 1
-        if pages == 2:
+        if not pages:
             taken.set()
-        return [DueTransaction(now, stale)]
+            return []
+        await shop.coordinator.initiators.report("x", STOCK.id, Operation.CONFIRM, Ok())
+        await memory_is_empty(shop)
+        shop.now_us += 40 * SECOND
+        return pages.pop()
 
-    shop.now_us += 40 * SECOND
     sent = len(shop.transport.sent)
     shop.journal.due = due  # type: ignore[method-assign]
     async with asyncio.timeout(SECONDS_MAX):
@@ -54,16 +52,13 @@ async def test_sweeper_ignores_outdated_page() -> None:
     await shop.coordinator.stop(grace_ms=0)
 
 
-async def test_sweeper_reads_a_transaction_again_after_waiting_for_memory() -> None:
-    """It may have been completed meanwhile, and its participants may have deleted their fences."""
+async def test_sweeper_skips_a_transaction_that_has_ended_while_memory_was_full() -> None:
+    """Its participants may have deleted their fences."""
     failed = Shop()
     await failed.open()
-    run = failed.execute("x", STOCK)
-    await turns_until(lambda: failed.transport.unanswered == 1)
-    stale = await failed.coordinator.initiators.get("x")
-    await failed.answer(Ok(), calls=2)
-    await run
-    await memory_is_empty(failed)
+    run = failed.execute("x", STOCK, until=WaitUntil.DECIDED)
+    await failed.answer(Ok())
+    stale = await run
     await failed.coordinator.stop(grace_ms=0)
 
     shop = Shop(replace(SETTINGS, max_active_transactions=1), store=failed.journal.store)
@@ -79,12 +74,14 @@ async def test_sweeper_reads_a_transaction_again_after_waiting_for_memory() -> N
     await turns_until(lambda: shop.transport.unanswered == 1)
     reading.set()
     await turns_until(lambda: not page)
-    await shop.answer(Ok(), calls=2)
+    await shop.coordinator.initiators.report("x", STOCK.id, Operation.CONFIRM, Ok())
+    await shop.coordinator.writer.flush()
+    await shop.answer(Ok(), calls=3)
     await run
     await shop.coordinator.recovered()
     await memory_is_empty(shop)
 
-    assert {call.xid for call in shop.transport.sent} == {"y"}
+    assert [call.xid for call in shop.transport.sent] == ["y", "x", "y"]
     await shop.coordinator.stop(grace_ms=0)
 
 
@@ -113,23 +110,25 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     await shop.coordinator.stop(grace_ms=0)
 
 
-async def test_sweeper_searches_only_recent_timers_between_recovery_scans() -> None:
+async def test_sweeper_searches_recent_timers_during_a_slow_recovery_scan() -> None:
     """While a backup holds back vacuum, the index has an entry for each timer that has expired."""
-    shop = Shop(replace(SETTINGS, sweep_every_ms=1))
+    shop = Shop(replace(SETTINGS, sweep_every_ms=1, recovery_scan_interval_ms=1))
     cursors: asyncio.Queue[int] = asyncio.Queue()
+    is_slow = iter((False, True))
 
     async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
         cursors.put_nowait(after[0])
+        if after[0] == 0 and next(is_slow):
+            await asyncio.Event().wait()
         return []
 
     shop.journal.due = due  # type: ignore[method-assign]
     await shop.open()
     async with asyncio.timeout(SECONDS_MAX):
         assert await cursors.get() == 0
-        assert shop.now_us - 6 * SECOND < await cursors.get() < shop.now_us
-        shop.now_us += 61 * SECOND
         while await cursors.get() != 0:
             pass
+        assert shop.now_us - 6 * SECOND < await cursors.get() < shop.now_us
     await shop.coordinator.stop(grace_ms=0)
 
 
