@@ -23,6 +23,7 @@ from trypact_coordinator.core.transaction import (
     Cancellation,
     Decision,
     DeliverOn,
+    Failure,
     Kind,
     Operation,
     Role,
@@ -228,7 +229,7 @@ class Oracle:
             if branch.state is BranchState.DELIVERING and spec.kind is Kind.NOTICE:
                 most = spec.attempts_max or (0 if spec.retry_for_ms else self.notice_attempts)
                 spent = branch.attempt
-            left = not most or spent < most
+            left = not most or spent < most or branch.failure is Failure.QUEUE_FULL
             self.check(left, "budget", f"{tx.xid}/{spec.id} schedules call {branch.attempt + 1}")
             late = 0 < branch.retry_until <= branch.due_at and (trying or most)
             self.check(not late, "budget", f"{tx.xid}/{spec.id} schedules a call too late")

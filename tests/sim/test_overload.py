@@ -155,12 +155,6 @@ def test_overloaded_participant_works_at_its_capacity(capacity: int, variant: st
 
     load.offer(participant, 3 * capacity, 180)
 
-    print(
-        load.outcomes(),
-        [load.rate(a, a + 30) for a in range(0, 180, 30)],
-        load.slowest(),
-        load.slowest(lambda each: each.admitted_at > 60),
-    )
     assert load.outcomes().keys() == {"CONFIRM", "REJECTED"}
     assert min(load.rate(0, 180), load.rate(120, 180)) >= 0.9 * capacity
     assert load.slowest(lambda each: each.admitted_at > 60) < PATIENCE_S
@@ -195,12 +189,6 @@ def test_outage_costs_few_calls_and_little_memory(outage: Callable[[], Awaitable
 
     load = Initiators().offer(failing(is_affected, outage), 30, 320)
 
-    print(
-        load.outcomes(),
-        len(failed),
-        load.in_memory_max,
-        [load.rate(a, a + 1) for a in range(304, 320)],
-    )
     assert len(failed) < 10 * 300
     assert load.in_memory_max < 1000
     assert load.rate(314, 319) >= 29
@@ -223,7 +211,6 @@ def test_rate_limit_of_a_gateway_is_used_and_fails_nothing(throttled: Answer) ->
 
     load = Initiators().offer(gateway, 30, 120)
 
-    print(load.outcomes(), load.rate(0, 120), load.slowest())
     assert load.outcomes().keys() == {"CONFIRM", "REJECTED"}
     assert load.rate(0, 120) >= 0.9 * 10
 

@@ -295,8 +295,6 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
     The default budget of a Try counts only the failures of its handler, because they usually come
     from a bug, which a retry does not fix.
     """
-    if branch.failure is Failure.QUEUE_FULL:
-        return False
     spec = branch.spec
     calls_max, calls = spec.attempts_max, branch.failures
     if branch.role is Role.NOTICE:
@@ -309,7 +307,8 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
             entry.branch_id == spec.id and entry.failure is Failure.HANDLER_FAILED
             for entry in draft.current().timeline
         )
-    if calls_max and calls >= calls_max:
+    # A notice is not given up because of a call that the coordinator has not sent.
+    if calls_max and calls >= calls_max and branch.failure is not Failure.QUEUE_FULL:
         return True
     return 0 < branch.retry_until <= branch.due_at
 

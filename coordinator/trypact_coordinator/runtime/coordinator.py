@@ -105,7 +105,9 @@ class Coordinator:
         self._journal = journal
         self._settings = settings
         self._load = load = Load()
-        self._retry_on_reconnect = RetryOnReconnect(self._find, self._run_command, clock.now)
+        self._retry_on_reconnect = RetryOnReconnect(
+            self._find, self._run_command, clock.now, self._has_room, settings.sweep_page_size
+        )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(policy, settings)
         self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
@@ -438,6 +440,9 @@ class Coordinator:
 
     def _on_answer(self, xid: str, answered: Answered) -> None:
         self._driver.on_answer(xid, answered)
+
+    def _has_room(self, participant: str) -> bool:
+        return self._dispatcher.has_room(participant)
 
     def _peek(self, xid: str) -> Transaction | None:
         return self._driver.peek(xid)

@@ -33,7 +33,7 @@ async def test_reconnect_during_retries_starts_another_search() -> None:
     async def run_command(xid: str, command: RetryCommand) -> Transaction:
         raise AssertionError
 
-    retries = RetryOnReconnect(find, run_command, lambda: 0)
+    retries = RetryOnReconnect(find, run_command, lambda: 0, lambda name: True, 256)
     retries.on_reconnect("inventory")
     assert await searches.get() == "inventory"
     retries.on_reconnect("inventory")
@@ -65,7 +65,7 @@ async def test_branch_is_retried_when_its_call_times_out_after_the_reconnect(
         retried.put_nowait(xid)
         return transaction(failed)
 
-    retries = RetryOnReconnect(find, run_command, lambda: times_out_at)
+    retries = RetryOnReconnect(find, run_command, lambda: times_out_at, lambda name: True, 256)
     retries.on_reconnect("inventory")
 
     assert await retried.get() == "x"
@@ -89,7 +89,7 @@ async def test_branch_is_not_retried_again_after_a_later_call_has_failed(
     async def run_command(xid: str, command: RetryCommand) -> Transaction:
         raise AssertionError
 
-    retries = RetryOnReconnect(find, run_command, lambda: 5 * SECOND)
+    retries = RetryOnReconnect(find, run_command, lambda: 5 * SECOND, lambda name: True, 256)
     retries.on_reconnect("inventory")
     await asyncio.gather(*retries._tasks.values())
 

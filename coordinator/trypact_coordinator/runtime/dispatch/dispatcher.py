@@ -337,6 +337,11 @@ class Dispatcher:
             )
         ]
 
+    def has_room(self, participant: str) -> bool:
+        """Whether further retries for a participant would be queued, and not deferred again."""
+        found, memory = self._participants.get(participant), self._load.memory_use(self._settings)
+        return not (found and found.waiting) or memory < BACKLOG_MEMORY_SHARE / 2
+
     def queue_status(self, participant: str) -> QueueStatus:
         """Return the state of a participant's queues."""
         status = self._participant(participant)

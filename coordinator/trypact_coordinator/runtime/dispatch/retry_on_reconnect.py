@@ -2,7 +2,7 @@
 
 After several failures the back-off is up to a minute, and longer for a stuck branch. A participant
 has reconnected when it registers, or responds after many calls have failed. Its branches are then
-retried a page at a time, and the dispatcher limits the calls in flight. A delay that the
+retried a page at a time, as fast as it answers them. A delay that the
 participant has requested with RETRY is not a back-off, and stays.
 """
 
@@ -19,7 +19,9 @@ from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Page, Query
 
-PAGE_SIZE = 256
+# A page waits for room in the queue, but not for ever, because another action may fill it.
+_POLL_SECONDS = 0.1
+_POLLS_MAX = 100
 # A timeout is noticed with a small delay.
 ANSWER_DELAY_US = SECOND
 
@@ -38,9 +40,20 @@ class RetryOnReconnect:
         find: returns a page of a journal search.
         run_command: executes an operator's command on a transaction.
         now: returns the journal's time.
+        has_room: see `Dispatcher.has_room`.
+        page_size: the number of transactions that are retried together.
     """
 
-    def __init__(self, find: Find, run_command: RunCommand, now: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        find: Find,
+        run_command: RunCommand,
+        now: Callable[[], int],
+        has_room: Callable[[str], bool],
+        page_size: int,
+    ) -> None:
+        self._has_room = has_room
+        self._page_size = page_size
         self._find = find
         self._run_command = run_command
         self._now = now
@@ -98,12 +111,16 @@ class RetryOnReconnect:
         calls: Calls = {}
         try:
             while True:
-                page = await self._find(query, cursor, PAGE_SIZE)
+                page = await self._find(query, cursor, self._page_size)
                 for transaction in page.transactions:
                     calls |= _calls_in_flight(transaction, participant)
                 # The search takes time, and the outage has not affected a newer transaction.
                 affected = (tx for tx in page.transactions if tx.created_at <= began_at)
                 xids = [tx.xid for tx in affected if _waits_for(tx, participant, failed)]
+                for _ in range(_POLLS_MAX):
+                    if not xids or self._has_room(participant):
+                        break
+                    await asyncio.sleep(_POLL_SECONDS)
                 await asyncio.gather(*(self._retry(xid, command) for xid in xids))
                 retried += len(xids)
                 cursor = page.next_cursor
