@@ -59,7 +59,7 @@ def measure(
     with contextlib.ExitStack() as stack:
         url = stack.enter_context(processes.journal(plan.journals[-1]))
         coordinators = [
-            stack.enter_context(processes.coordinator(url, ("--name", f"c{number}")))
+            stack.enter_context(processes.coordinator(url, ("--owner", f"c{number}")))
             for number in range(count)
         ]
         if subject != COORDINATOR:
