@@ -69,6 +69,7 @@ SETTINGS = RuntimeSettings(
     # Transactions stay in memory, so timers are exact and the sweeper finds nothing.
     evict_after_ms=_FOREVER_MS,
     sweep_every_ms=3_600_000,
+    recovery_scan_interval_ms=_FOREVER_MS,
     retention_ms=_FOREVER_MS,
     reconcile_every_ms=_FOREVER_MS,
     clean_fences_every_ms=0,

@@ -16,8 +16,6 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 RETRY_AFTER_MS = 100
 # The queued work of an action. It keeps the participant busy until rejected clients retry.
 WAIT_MS_MAX = 1_000
-# A transaction with a short timeout needs a shorter queue, because Confirms overtake its Tries.
-_WAITS_IN_TIMEOUT = 8
 # The sweeper resumes one page for each pass through the queue of records. With a full queue, that
 # is less than new transactions add, so retries, deadlines and delays would be later and later.
 # Admission therefore pauses until the sweeper has caught up, but for at most this many pages.
@@ -63,9 +61,8 @@ class AdmissionController:
         if spec.interactive:
             # Its later branches are unknown, but are probably those of its namesakes.
             actions += self._dispatcher.actions_awaited_by(spec.name)
-        wait_ms = min(WAIT_MS_MAX, spec.timeout_ms // _WAITS_IN_TIMEOUT)
-        if action := self._dispatcher.overloaded_action(actions, wait_ms * MILLISECOND):
-            reason = f"Calls wait more than {wait_ms} ms for {action}, which is overloaded or down"
+        if action := self._dispatcher.overloaded_action(actions, WAIT_MS_MAX * MILLISECOND):
+            reason = f"Calls wait over {WAIT_MS_MAX} ms for {action}, which is overloaded or down"
             raise _overloaded(reason, WAIT_MS_MAX // 2)
 
 
