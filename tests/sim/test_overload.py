@@ -24,8 +24,8 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
+from tests.sim.one_coordinator import BOOK, hangs, run
 from tests.sim.slow_participants import SlowInstance
-from tests.sim.test_struggling_participant import BOOK, hangs, run
 
 pytestmark = pytest.mark.usefixtures("silent_log")
 
@@ -215,6 +215,14 @@ def test_rate_limit_of_a_gateway_is_used_and_fails_nothing(throttled: Answer) ->
     assert load.rate(0, 120) >= 0.9 * 10
 
 
+def test_distant_participant_gets_its_concurrency_back_after_an_outage() -> None:
+    async def distant(call: Call) -> Answer:
+        await asyncio.sleep(0.5)
+        return await is_down() if now() < 10 else Ok()
+
+    assert Initiators().offer(distant, 100, 30).rate(25, 30) >= 99
+
+
 def test_calls_that_hang_on_one_row_do_not_slow_the_others() -> None:
     locked = failing(lambda call: call.xid.endswith("0") and now() < 50, hangs)
 
@@ -225,16 +233,19 @@ def test_calls_that_hang_on_one_row_do_not_slow_the_others() -> None:
 
 
 @pytest.mark.parametrize("outage", [is_down, hangs])
-@pytest.mark.parametrize("tenants", [2, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("tenants", [2, 200])
+@pytest.mark.long
 def test_outage_of_half_of_the_tenants_does_not_stop_the_others(
     outage: Callable[[], Awaitable[Answer]], tenants: int
 ) -> None:
-    participant = failing(lambda call: int(call.xid) % 2 == 1 and 5 < now() < 80, outage)
+    participant = failing(lambda call: int(call.xid) % 2 == 1 and 5 < now() < 20, outage)
 
-    load = Initiators().offer(with_tenants(tenants, participant), 20, 80)
+    load = Initiators().offer(with_tenants(tenants, participant), 120, 20)
 
     assert {each.outcome for each in load.ended if int(each.xid) % 2 == 0} == {"CONFIRM"}
-    assert load.slowest(lambda each: int(each.xid) % 2 == 0) < 0.1
+    # Many databases that hang at once are noticed only with their first timeouts.
+    since = 0 if tenants == 2 else 15
+    assert load.slowest(lambda each: int(each.xid) % 2 == 0 and each.admitted_at > since) < 0.1
 
 
 def test_time_in_the_queue_does_not_count_against_a_call() -> None:

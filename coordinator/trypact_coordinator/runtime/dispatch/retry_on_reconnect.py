@@ -15,20 +15,15 @@ import structlog
 
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Reconnected
-from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Page, Query
 
 # A page waits for room in the queue, but not for ever, because another action may fill it.
 _POLL_SECONDS = 0.1
 _POLLS_MAX = 100
-# A timeout is noticed with a small delay.
-ANSWER_DELAY_US = SECOND
 
 log = structlog.get_logger(__name__)
 
-# (xid, branch id, attempt) -> when the call times out.
-Calls = dict[tuple[str, str, int], int]
 Find = Callable[[Query, str, int], Awaitable[Page]]
 RunCommand = Callable[[str, Reconnected], Awaitable[Transaction]]
 
@@ -58,22 +53,22 @@ class RetryOnReconnect:
         self._run_command = run_command
         self._now = now
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        # For each task: set when its participant reconnects again.
-        self._reconnected: dict[str, asyncio.Event] = {}
+        # The participants that have reconnected again during their task.
+        self._reconnected: set[str] = set()
 
     def on_reconnect(self, participant: str) -> None:
         """Retry the branches of a participant, after the running retries if there are any."""
         if participant in self._tasks:
-            self._reconnected[participant].set()
+            self._reconnected.add(participant)
             return
-        self._reconnected[participant] = asyncio.Event()
-        task = asyncio.get_running_loop().create_task(self._run(participant))
+        self._reconnected.discard(participant)
+        task = asyncio.get_running_loop().create_task(self._retry_all(participant))
         self._tasks[participant] = task
         task.add_done_callback(partial(self._on_finished, participant))
 
     def _on_finished(self, participant: str, task: asyncio.Task[None]) -> None:
         del self._tasks[participant]
-        if self._reconnected.pop(participant).is_set() and not task.cancelled():
+        if participant in self._reconnected and not task.cancelled():
             # The search may have passed branches that went into back-off since.
             self.on_reconnect(participant)
 
@@ -84,39 +79,16 @@ class RetryOnReconnect:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _run(self, participant: str) -> None:
-        calls = await self._retry_all(participant)
-        if not calls:
-            return
-        # Calls to a process that lost its network fail only after their timeout, and their branches
-        # would then be in back-off.
-        wait_us = max(calls.values()) + ANSWER_DELAY_US - self._now()
-        try:
-            async with asyncio.timeout(wait_us / SECOND):
-                await self._reconnected[participant].wait()
-        except TimeoutError:
-            await self._retry_all(participant, calls)
-
-    async def _retry_all(self, participant: str, failed: Calls | None = None) -> Calls:
-        """Retry branches in back-off; return the calls that are in flight.
-
-        Args:
-            participant: the participant's name.
-            failed: retry only branches whose last call is one of these. A participant that has
-                failed again since then must not receive all calls at once.
-        """
+    async def _retry_all(self, participant: str) -> None:
         command = Reconnected("coordinator", f"{participant} has reconnected", participant)
         query, cursor, retried = Query(participant=participant, open=True, held=True), "", 0
         began_at = self._now()
-        calls: Calls = {}
         try:
             while True:
                 page = await self._find(query, cursor, self._page_size)
-                for transaction in page.transactions:
-                    calls |= _calls_in_flight(transaction, participant)
                 # The search takes time, and the outage has not affected a newer transaction.
                 affected = (tx for tx in page.transactions if tx.created_at <= began_at)
-                xids = [tx.xid for tx in affected if _waits_for(tx, participant, failed)]
+                xids = [tx.xid for tx in affected if _waits_for(tx, participant)]
                 for _ in range(_POLLS_MAX):
                     if not xids or self._has_room(participant):
                         break
@@ -131,7 +103,6 @@ class RetryOnReconnect:
             log.warning("retries after reconnect failed", participant=participant, error=str(error))
         if retried:
             log.info("retried after reconnect", participant=participant, transactions=retried)
-        return calls
 
     async def _retry(self, xid: str, command: Reconnected) -> None:
         # The transaction may be closed or frozen since the search.
@@ -139,21 +110,11 @@ class RetryOnReconnect:
             await self._run_command(xid, command)
 
 
-def _calls_in_flight(transaction: Transaction, participant: str) -> Calls:
-    return {
-        (transaction.xid, branch.spec.id, branch.attempt): branch.due_at
-        for branch in transaction.branches
-        if branch.in_flight and branch.spec.participant == participant
-    }
-
-
-def _waits_for(transaction: Transaction, participant: str, failed: Calls | None) -> bool:
+def _waits_for(transaction: Transaction, participant: str) -> bool:
     """Whether a branch at the participant is in back-off."""
     if transaction.frozen or transaction.paused:
         return False
     return any(
-        branch.in_backoff
-        and branch.spec.participant == participant
-        and (failed is None or (transaction.xid, branch.spec.id, branch.attempt) in failed)
+        branch.in_backoff and branch.spec.participant == participant
         for branch in transaction.branches
     )
