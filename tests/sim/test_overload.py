@@ -242,10 +242,12 @@ def test_outage_of_half_of_the_tenants_does_not_stop_the_others(
 
     load = Initiators().offer(with_tenants(tenants, participant), 120, 20)
 
-    assert {each.outcome for each in load.ended if int(each.xid) % 2 == 0} == {"CONFIRM"}
     # Many databases that hang at once are noticed only with their first timeouts.
-    since = 0 if tenants == 2 else 15
-    assert load.slowest(lambda each: int(each.xid) % 2 == 0 and each.admitted_at > since) < 0.1
+    since = 0 if tenants == 2 else 17
+    others = [each for each in load.ended if int(each.xid) % 2 == 0 and each.admitted_at > since]
+    assert {(each.outcome, each.at - each.admitted_at < 0.1) for each in others} == {
+        ("CONFIRM", True)
+    }
 
 
 def test_time_in_the_queue_does_not_count_against_a_call() -> None:

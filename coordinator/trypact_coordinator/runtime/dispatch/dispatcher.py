@@ -168,6 +168,8 @@ class ActionQueue:
         self.retries: deque[Call] = deque()
         self.decided: deque[Call] = deque()
         self.new: deque[Call] = deque()
+        # Whether only the end of one of its own calls, or a new call, can let it continue.
+        self.is_blocked = False
         self.responded_at = 0
         # The number of calls without a response since then, and the last one's error.
         self.failures = 0
@@ -302,6 +304,7 @@ class Dispatcher:
         if not queue.length:
             queue.participant.waiting.append(queue)
         queue.backlog.on_queued(now, is_first=not queue.length)
+        queue.is_blocked = False
         lane.append(call)
 
     def resume(self) -> None:
@@ -393,8 +396,9 @@ class Dispatcher:
             return
         now, waiting, blocked = self._clock.now(), participant.waiting, []
         while waiting and participant.in_flight < self._concurrency * participant.instances:
+            retries_max = self._concurrency * participant.instances * RETRY_SHARE
             queue = waiting.popleft()
-            for lane in (queue.retries, queue.decided, queue.new):
+            for lane in () if queue.is_blocked else (queue.retries, queue.decided, queue.new):
                 if lane and (
                     self._drop_if_obsolete(queue, lane[0], now) or self._send(queue, lane[0], now)
                 ):
@@ -404,6 +408,7 @@ class Dispatcher:
                         waiting.append(queue)
                     break
             else:
+                queue.is_blocked |= participant.retries_in_flight < retries_max
                 blocked.append(queue)
         waiting.extend(blocked)
 
@@ -520,6 +525,7 @@ class Dispatcher:
     def _release(self, instance: InstanceCalls, is_retry: bool) -> None:
         instance.in_flight -= 1
         instance.retries_in_flight -= is_retry
+        instance.queue.is_blocked = False
         if instance.queue.participant.waiting:
             self._send_queued(instance.queue.participant)
 
