@@ -1,13 +1,14 @@
 """The fence in a SQL database, and its form for SQLAlchemy."""
 
 import logging
+import math
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from sqlalchemy import MetaData, Table
 
-from trypact._database.errors import driver_message, is_lock_wait
+from trypact._database.errors import ErrorClass, driver_message, is_lock_wait, is_outage
 from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.time_limits import TimeLimits, time_limits
@@ -28,6 +29,9 @@ from trypact.fence.rows import FenceTable
 from trypact.fence.table import fence_table
 
 logger = logging.getLogger("trypact.fence")
+
+# A failed group runs again in so many parts. Halves would send each statement more often.
+_PARTS = 4
 
 
 class SqlFence(LocalFence):
@@ -84,8 +88,9 @@ class SqlFence(LocalFence):
     def run_statements(self, calls: Sequence[StatementCall], /) -> Sequence[CallResult]:
         """Answer calls of statement handlers in one round trip and one commit, in the given order.
 
-        The calls are of different branches. All results are RUN_INDIVIDUALLY if any call is a
-        duplicate, is late, fails, or waits long for a lock. Does not raise.
+        The calls are of different branches. The result of a call that is a duplicate, is late or
+        fails is RUN_INDIVIDUALLY, and the other calls then commit in smaller groups. After a lock
+        timeout or an outage, it is the result of the whole group. Does not raise.
         """
         if not calls:
             return []
@@ -98,8 +103,14 @@ class SqlFence(LocalFence):
         except Exception as error:
             if is_lock_wait(error):
                 calls[0].call.report_lock_wait(of_batch=len(calls) > 1)
-            logger.info("%d statements run individually: %s", len(calls), driver_message(error))
-        return [RUN_INDIVIDUALLY] * len(calls)
+            logger.info("a group of %d statements failed: %s", len(calls), driver_message(error))
+            if is_outage(error) or self.store.classify_error(error) is not ErrorClass.NONE:
+                return [RUN_INDIVIDUALLY] * len(calls)
+        if len(calls) == 1:
+            return [RUN_INDIVIDUALLY]
+        size = math.ceil(len(calls) / _PARTS)
+        parts = (calls[start : start + size] for start in range(0, len(calls), size))
+        return [result for part in parts for result in self.run_statements(part)]
 
     def _read_isolation_level(self) -> str:
         with self._rows.transaction(time_limits(), read_only=True) as transaction:

@@ -260,10 +260,24 @@ def test_statements_share_a_commit_again_after_a_failed_group(inventory: Invento
     # psycopg prepares a statement at its sixth use, which may be in a group that fails.
     for number in range(8):
         failing = [call("try", xid) for xid in ("duplicate", f"a{number}", f"b{number}")]
-        assert inventory.together(*failing) == [RUN_INDIVIDUALLY] * 3
+        assert inventory.together(*failing) == [RUN_INDIVIDUALLY, Ok(), Ok()]
         assert (
             inventory.together(call("try", f"c{number}"), call("try", f"d{number}")) == [Ok()] * 2
         )
+
+
+@on(POSTGRES)
+def test_statements_share_commits_when_a_few_of_their_group_fail(inventory: Inventory) -> None:
+    inventory.sql("UPDATE stock SET sellable = 1000")
+    # They violate a constraint, exceed their column, and are no valid text.
+    bad = {7: {"sku": "a", "n": -999}, 30: {"sku": "a", "n": -(2**40)}, 50: {"sku": "\0", "n": 1}}
+
+    results = inventory.together(*(call("try", str(n), bad.get(n, TWO)) for n in range(64)))
+
+    assert results == [RUN_INDIVIDUALLY if n in bad else Ok() for n in range(64)]
+    assert inventory.store.stock() == (878, 122, 0)
+    ((commits,),) = inventory.sql("SELECT count(DISTINCT CAST(xmin AS text)) FROM trypact_fence")
+    assert commits <= 20
 
 
 @on(POSTGRES)
