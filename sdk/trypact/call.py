@@ -95,6 +95,8 @@ class FenceRequest(NamedTuple):
     is_replay: bool = False
     # For a Cancel: whether the Try has answered OK, so that its row must exist.
     tried: bool = False
+    # How long the call may wait for each lock, in milliseconds; 0 for the default.
+    lock_wait_ms: int = 0
 
     def report_lock_wait(self, *, of_batch: bool = False) -> None:
         """Report that a timeout or a deadlock has ended a wait of this call for a lock.

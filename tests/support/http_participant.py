@@ -187,3 +187,19 @@ async def served(participant: trypact.Participant, secret: str = SECRET) -> Asyn
     finally:
         server.should_exit = True
         await serving
+
+
+@contextlib.asynccontextmanager
+async def serving(
+    site: Deployment, participant: trypact.Participant, front: str
+) -> AsyncIterator[None]:
+    """Serve and register a participant; `front` is "grpc" or "http"."""
+    if front == "grpc":
+        async with participant.serve(coordinator=site.server.address, grace=0.1) as server:
+            await server.wait_registered()
+            yield
+        return
+    async with served(participant) as url:
+        add = participant.add_command(url).removeprefix("trypact ")
+        await site.command(f"{add} --secret-file {site.secret_file(SECRET)}")
+        yield

@@ -27,8 +27,9 @@ _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 # The server has ended a session that was idle for too long.
 _IDLE_TOO_LONG = frozenset({"25P03", 4031})
 _CANCELLED = frozenset({"57014", 1317})
-# Lock timeouts and deadlocks.
-_LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
+_LOCK_TIMEOUTS = frozenset({"55P03", 1205, 3572})
+# With deadlocks, and SQLite's lock on the whole database.
+_LOCK_WAITS = _LOCK_TIMEOUTS | {"40P01", 1213, "SQLITE_BUSY"}
 # Unique, check and exclusion constraints.
 _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
@@ -74,6 +75,11 @@ def is_lock_wait(error: Exception) -> bool:
     return error_code(error) in _LOCK_WAITS
 
 
+def is_lock_timeout(error: Exception) -> bool:
+    """Whether a statement has not got a lock of PostgreSQL or MySQL in time."""
+    return _has_code(error, _LOCK_TIMEOUTS)
+
+
 def is_violation(error: Exception) -> bool:
     """Whether a statement has violated a unique, check or exclusion constraint."""
     return error_code(error) in _VIOLATIONS
@@ -81,10 +87,14 @@ def is_violation(error: Exception) -> bool:
 
 def is_read_only(error: Exception) -> bool:
     """Whether a server has rejected a write, as a former primary does after a failover."""
+    return _has_code(error, _READ_ONLY)
+
+
+def _has_code(error: Exception, codes: frozenset[object]) -> bool:
     code = error_code(error)
     # A handler's own exception can have any number as its argument, as in KeyError(1290).
     is_of_driver = "DatabaseError" in class_names(_original(error))
-    return code in _READ_ONLY and (is_of_driver or isinstance(code, str))
+    return (is_of_driver or isinstance(code, str)) and code in codes
 
 
 def is_outage(error: Exception) -> bool:
@@ -120,7 +130,8 @@ def error_code(error: Exception) -> str | int:
 
 def _original(error: Exception) -> BaseException:
     """Return the driver's error, which SQLAlchemy keeps in `orig` and Django in `__cause__`."""
-    return getattr(error, "orig", None) or error.__cause__ or error
+    wrapped = getattr(error, "orig", None)
+    return wrapped if isinstance(wrapped, BaseException) else error.__cause__ or error
 
 
 def driver_message(error: Exception) -> str:

@@ -18,6 +18,10 @@ IDLE_MS = 5_000
 # A process that has missed IDLE_MS and is still alive gets its whole deadline for this long.
 # Otherwise a service whose event loop is often blocked could never commit.
 _LENIENCE_S = 300.0
+# The longest wait of a call for a lock; the default of MySQL is 50 s.
+LONG_LOCK_WAIT_MS = 4_000
+# The wait for a lock if it delays other calls, as in a batch. MySQL waits for at least 1 s.
+SHORT_LOCK_WAIT_MS = 100
 # PostgreSQL's largest timeout.
 _UNLIMITED_MS = 2**31 - 1
 
@@ -51,6 +55,10 @@ class TimeLimits(NamedTuple):
     # over a lock in turn, and each keep it for `idle_ms`.
     lock_ms: int = _UNLIMITED_MS
     mysql_lock_wait_s: int = _UNLIMITED_MS // 1_000
+
+    def with_lock_wait(self, milliseconds: int) -> "TimeLimits":
+        """Return these limits with another wait for each lock, in all databases."""
+        return self._replace(lock_ms=milliseconds, mysql_lock_wait_s=milliseconds // 1_000 or 1)
 
     @property
     def for_postgresql(self) -> str:

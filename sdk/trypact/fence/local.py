@@ -108,12 +108,12 @@ class RowStore(Protocol):
     """The database in which a fence keeps its rows."""
 
     def begin(
-        self, timeout_ms: int = 0, *, runs_user_code: bool = True
+        self, timeout_ms: int = 0, lock_wait_ms: int = 0, *, runs_user_code: bool = True
     ) -> AbstractContextManager[LocalTransaction]:
         """Begin a local transaction. Leaving the context without a commit rolls it back.
 
         Its time limits follow from the call's timeout (0 for none), and from whether code of the
-        user runs between its statements.
+        user runs between its statements. `lock_wait_ms` replaces the limit for each lock.
         """
         ...
 
@@ -190,7 +190,9 @@ class LocalFence:
 
     def run_once(self, call: FenceRequest, handler: Handler) -> Answer:
         """Do the same as `run` in a single local transaction, without retries."""
-        with self.store.begin(call.timeout_ms, runs_user_code=not call.is_statement) as transaction:
+        with self.store.begin(
+            call.timeout_ms, call.lock_wait_ms, runs_user_code=not call.is_statement
+        ) as transaction:
             outcome, try_result, is_done = self._claim(transaction, call)
             if outcome is None:
                 result = _run_handler(

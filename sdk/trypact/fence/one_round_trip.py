@@ -2,7 +2,7 @@
 
 The user's statement and the change of the fence row become two parts of one SQL statement. It
 expects the usual call: a first Try or Deliver, or the Confirm or Cancel of a branch in TRIED. For
-any other call, and if it changes several rows, it fails, which rolls back the whole group. Each
+any other call, and if it changes several rows, it fails, which rolls back the whole group. That
 call then runs individually, by the general rules of `trypact.fence.rules`.
 
 docs/how-to/size-a-deployment.md compares their speed with that of plain handlers.
@@ -15,14 +15,14 @@ from typing import Any
 from trypact._database.compiled import Parameters, compiled
 from trypact._database.handlers.guard import SqlConnection, send_together
 from trypact._database.queries import Result
-from trypact._database.time_limits import TimeLimits, at_most, time_limits
+from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, TimeLimits, at_most, time_limits
 from trypact.call import Answer
 from trypact.enums import Operation
 from trypact.errors import Refuse
 from trypact.fence import rules
 from trypact.fence.cleanup import OLDER_THAN_MIN_S
 from trypact.fence.protocols import StatementCall
-from trypact.fence.rows import BATCH_LOCK_TIMEOUT_MS, FenceTable
+from trypact.fence.rows import FenceTable
 from trypact.fence.rules import FenceRow, Status
 
 _CHANGED = "EXISTS (SELECT FROM trypact_changed)"
@@ -145,7 +145,7 @@ class OneRoundTrip:
             # Only the refusal of a Try is stored.
             changed="0, 1" if operation is Operation.TRY else "1",
             columns=", trypact_changed.*" if one.returns else "",
-            limit_lock_waits=at_most("lock_timeout", BATCH_LOCK_TIMEOUT_MS),
+            limit_lock_waits=at_most("lock_timeout", SHORT_LOCK_WAIT_MS),
             join=" LEFT JOIN trypact_changed ON true" if one.returns else "",
         )
         return text, [f"trypact_{name}" for name in names]

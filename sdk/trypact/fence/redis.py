@@ -436,7 +436,7 @@ class _Database:
 
     @contextmanager
     def begin(
-        self, timeout_ms: int = 0, *, runs_user_code: bool = True
+        self, timeout_ms: int = 0, lock_wait_ms: int = 0, *, runs_user_code: bool = True
     ) -> Iterator["_Transaction"]:
         # Redis has no locks to wait for.
         with self._pipeline() as pipeline:

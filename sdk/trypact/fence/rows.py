@@ -9,7 +9,12 @@ from sqlalchemy import MetaData, Table, text
 from trypact._database.compiled import table_name
 from trypact._database.errors import ErrorClass
 from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
-from trypact._database.time_limits import TimeLimits, time_limits
+from trypact._database.time_limits import (
+    LONG_LOCK_WAIT_MS,
+    SHORT_LOCK_WAIT_MS,
+    TimeLimits,
+    time_limits,
+)
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
 from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of
@@ -30,13 +35,9 @@ from trypact.fence.table import MARKER_XID, Statements, key_values
 
 ResultT = TypeVar("ResultT")
 
-# A batch waits this long for a lock, because its other calls wait too.
-BATCH_LOCK_TIMEOUT_MS = 100
 # A handler that also writes through a connection of its own can wait for a row that its batch has
 # locked. The server cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
-# Shorter than the coordinator's call timeout; the server's default is 50 s.
-_MYSQL_LOCK_WAIT_S = 4
 # One page of changed rows scans so many keys, and returns so many rows.
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
@@ -87,17 +88,18 @@ class FenceTable:
             yield transaction
 
     @contextmanager
-    def begin(self, timeout_ms: int = 0, *, runs_user_code: bool = True) -> Iterator["SqlRows"]:
+    def begin(
+        self, timeout_ms: int = 0, lock_wait_ms: int = 0, *, runs_user_code: bool = True
+    ) -> Iterator["SqlRows"]:
         limits = time_limits(timeout_ms, runs_user_code=runs_user_code)
-        with self.transaction(limits._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)) as opened:
+        limits = limits.with_lock_wait(lock_wait_ms or limits.lock_ms)
+        with self.transaction(limits) as opened:
             yield SqlRows(opened, self.sql, self.bulk, limits.lock_ms, limits.idle_ms)
 
     @contextmanager
     def begin_batch(self, timeout_ms: int) -> Iterator["SqlRows"]:
         deadline_ms = time_limits(timeout_ms).deadline_ms
-        limits = TimeLimits(
-            deadline_ms, BATCH_IDLE_TIMEOUT_MS, BATCH_LOCK_TIMEOUT_MS, _MYSQL_LOCK_WAIT_S
-        )
+        limits = TimeLimits(deadline_ms, BATCH_IDLE_TIMEOUT_MS).with_lock_wait(SHORT_LOCK_WAIT_MS)
         with self.transaction(limits) as transaction:
             if self._dialect == "postgresql":
                 transaction.defer(limits.for_postgresql)
@@ -123,7 +125,7 @@ class FenceTable:
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
         # Another participant in the same table and transaction may have a longer retention.
         values["actions"] = sorted({row.action for row in rows})
-        limits = time_limits()._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)
+        limits = time_limits().with_lock_wait(LONG_LOCK_WAIT_MS)
         with self.transaction(limits, read_committed=True) as transaction:
             if self._dialect == "postgresql":
                 transaction.defer(limits.for_postgresql)

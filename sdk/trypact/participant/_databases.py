@@ -55,6 +55,7 @@ class Databases:
         if not self.fences:
             raise ValueError("fence: is empty; allowed: at least one, and more can be added later")
         self.first = next(iter(self.fences.values()))
+        self.is_mysql = getattr(self.first, "dialect", "") in ("mysql", "mariadb")
         for name, each in self.fences.items():
             if problem := self._problem(name, each):
                 raise TypeError(problem)

@@ -28,6 +28,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, Protocol
 
+from trypact._database.errors import is_lock_timeout
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, RetryLater
@@ -35,6 +36,8 @@ from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
 from trypact.participant._accumulation import Accumulation
 from trypact.participant._databases import DatabaseChosen, Databases, OtherFence
+from trypact.participant._lock_waits import LockWaits, retry_of_waiter
+from trypact.participant._transient import causes
 
 logger = logging.getLogger("trypact.participant")
 
@@ -119,6 +122,7 @@ class _Database:
         self.running = 0
         # The last success, or else the start of the first running call.
         self.progressed_at = 0.0
+        self.lock_waits = LockWaits()
 
 
 class _Queue:
@@ -219,14 +223,21 @@ class HandlerExecutor:
 
     def _add(self, queued: _QueuedCall) -> None:
         """Queue a call, or have it wait for an earlier call of its branch."""
-        key = key_of(queued.call.fenced)
+        call, lock_waits = queued.call.fenced, self._databases[queued.call.database].lock_waits
+        key, now = key_of(call), self._loop.time()
+        is_waiter = lock_waits.is_waiter(call, now)
         if key in self._branches:
             self._branches[key].append(queued)
+        elif is_waiter and not lock_waits.admit(call, self._branches, self._handler.workers):
+            _notify(queued, retry_of_waiter(queued.call.attempt))
         else:
             self._branches[key] = deque()
-            self._queue_for(queued, self._handler.batch_key(queued.call)).calls.append(queued)
+            # On MySQL, a batch with a new waiter would keep its other rows locked for a second.
+            alone = is_waiter or (now < lock_waits.short_until and self._handler.databases.is_mysql)
+            batch_key = None if alone else self._handler.batch_key(queued.call)
+            self._queue_for(queued, batch_key).calls.append(queued)
 
-    def _end(self, queued: _QueuedCall, result: Answer | BaseException) -> list[_QueuedCall]:
+    def _end(self, queued: _QueuedCall) -> list[_QueuedCall]:
         """Return the calls that the result of a call answers: it and its repetitions."""
         answered = [queued]
         for other in self._branches.pop(key_of(queued.call.fenced)):
@@ -298,7 +309,14 @@ class HandlerExecutor:
         for queued in first:
             if queued.start_before <= now:
                 self._drop(queued)
-        return [queued for queued in first if queued.start_before > now]
+        return [self._limit_waits(queued, now) for queued in first if queued.start_before > now]
+
+    def _limit_waits(self, queued: _QueuedCall, now: float) -> _QueuedCall:
+        """Return a starting call with its limit for lock waits, which end before its timeout."""
+        call, fenced = queued.call, queued.call.fenced
+        remaining_s = queued.start_before - now + fenced.timeout_ms / 1000 * (1 - WAITING_SHARE)
+        limit_ms = self._databases[call.database].lock_waits.limit_ms(fenced, now, remaining_s)
+        return queued._replace(call=call._replace(fenced=fenced._replace(lock_wait_ms=limit_ms)))
 
     def _start_one(self, queue: _Queue, queued: _QueuedCall) -> None:
         if self._handler.is_async:
@@ -346,12 +364,13 @@ class HandlerExecutor:
 
     def _next_individual(self, calls: deque[_QueuedCall]) -> _QueuedCall | None:
         with self._removal:
-            if self._closed or not calls or calls[0].start_before <= self._loop.time():
+            now = self._loop.time()
+            if self._closed or not calls or calls[0].start_before <= now:
                 return None
             for queue in list(self._queues.values()):
                 if queue.calls is not calls and self._is_ready(queue):
                     return None
-            return calls.popleft()
+            return self._limit_waits(calls.popleft(), now)
 
     def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
@@ -426,11 +445,15 @@ class HandlerExecutor:
             if result is RUN_INDIVIDUALLY:
                 self._queue_for(queued, None).calls.append(queued)
                 continue
+            database, answer = self._databases[queued.call.database], result
             if not isinstance(result, BaseException) or isinstance(result, DatabaseChosen):
-                database = self._databases[queued.call.database]
                 database.progressed_at = now
                 self._stalled.discard(database)
-            answers += [(answered, result) for answered in self._end(queued, result)]
+            elif any(map(is_lock_timeout, causes(result))):
+                database.lock_waits.note_timeout(queued.call.fenced, now)
+                if not isinstance(result, RetryLater):
+                    answer = retry_of_waiter(queued.call.attempt)
+            answers += [(answered, answer) for answered in self._end(queued)]
         # The next calls run while the answers are sent.
         self._start()
         for queued, answer in answers:

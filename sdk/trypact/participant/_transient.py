@@ -4,6 +4,7 @@ Classes are compared by name, because the libraries that define them need not be
 """
 
 import errno
+from collections.abc import Iterator
 
 from trypact._database.errors import ErrorClass, class_names, classify
 
@@ -23,6 +24,11 @@ _HTTP_STATUSES = (429, 502, 503, 504)
 
 def is_transient(error: BaseException) -> bool:
     """Whether an exception, one of its causes or a member of its group is temporary."""
+    return any(map(_is_listed, causes(error)))
+
+
+def causes(error: BaseException) -> Iterator[Exception]:
+    """Yield an exception, its causes and the members of its group."""
     pending, seen = [error], set()
     while pending:
         error = pending.pop()
@@ -31,11 +37,10 @@ def is_transient(error: BaseException) -> bool:
         seen.add(id(error))
         if isinstance(error, BaseExceptionGroup):
             pending += error.exceptions
-        elif isinstance(error, Exception) and _is_listed(error):
-            return True
+        elif isinstance(error, Exception):
+            yield error
         if cause := error.__cause__ or error.__context__:
             pending.append(cause)
-    return False
 
 
 def _is_listed(error: Exception) -> bool:

@@ -14,7 +14,7 @@ from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_en
 from trypact.testing import Environment, assert_atomic, conformance
 
 from tests.servers.postgres import PostgresServer
-from tests.support.http_participant import SECRET, Deployment, deployed, served
+from tests.support.http_participant import Deployment, deployed, serving
 from tests.support.pages import files, sections
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -98,19 +98,6 @@ class Bank:
         with contextlib.suppress(AssertionError):
             return text in str(await self.site.json(f"tx show {xid}"))
         return False
-
-
-@contextlib.asynccontextmanager
-async def serving(site: Deployment, bank: trypact.Participant, front: str) -> AsyncIterator[None]:
-    if front == "grpc":
-        async with bank.serve(coordinator=site.server.address, grace=0.1) as server:
-            await server.wait_registered()
-            yield
-        return
-    async with served(bank) as url:
-        add = bank.add_command(url).removeprefix("trypact ")
-        await site.command(f"{add} --secret-file {site.secret_file(SECRET)}")
-        yield
 
 
 def coordinator(folder: Path) -> contextlib.AbstractAsyncContextManager[Deployment]:

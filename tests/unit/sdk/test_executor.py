@@ -27,6 +27,10 @@ def call(
     return IncomingCall(fenced, b"", 1, Decision.UNDECIDED, "")
 
 
+class LockTimeout(Exception):
+    sqlstate = "55P03"
+
+
 class FakeParticipant:
     """A `CallHandler` whose xids select the behaviour; records which calls ran together."""
 
@@ -35,8 +39,10 @@ class FakeParticipant:
         self.workers = 3
         self.batch_size = 4
         self.batch_delay = 0.0
-        self.databases = SimpleNamespace(threads=int)
+        self.databases = SimpleNamespace(threads=int, is_mysql=False)
         self.ran: list[list[str]] = []
+        # The limit for lock waits of each individual call.
+        self.lock_waits_ms: list[int] = []
         # How often overdue handlers were reported.
         self.checks = 0
         # Calls named `hold...` set `inside` and wait for `release`.
@@ -50,7 +56,10 @@ class FakeParticipant:
         return None if xid.startswith("single") else "other" if xid.startswith("other") else "usual"
 
     def answer(self, call: IncomingCall) -> Answer:
+        self.lock_waits_ms.append(call.fenced.lock_wait_ms)
         self._run([call])
+        if "locked" in call.fenced.xid:
+            raise LockTimeout
         if call.fenced.xid.startswith("exit"):
             raise SystemExit
         return Ok(b"individually")
@@ -448,6 +457,54 @@ async def test_executor_starts_call_within_half_of_its_timeout(
     assert await running == Ok(b"individually")
     assert isinstance(await waiting, Ok if starts else RetryLater)
     assert participant.ran == [["single hold"], *[["a"]] * starts]
+
+
+# ---------------------------------------------------------------- locked rows
+
+
+async def test_executor_shortens_lock_waits_only_while_long_waits_fail(
+    participant: FakeParticipant, submit: Submit, clock: StoppedClock
+) -> None:
+    for later_s, row, limit_ms in [
+        (0, "free", 2_250),
+        (0, "locked", 2_250),
+        (1, "free", 100),
+        (9, "locked", 2_250),
+        (4, "locked", 100),
+        (10, "free", 100),
+        (2, "free", 2_250),
+    ]:
+        clock.now_s += later_s
+        answer = await submit(f"single {row}", Operation.TRY, 5_000)
+
+        assert type(answer) is (Ok if row == "free" else RetryLater)
+        assert participant.lock_waits_ms[-1] == pytest.approx(limit_ms, abs=1)
+
+
+async def test_executor_gives_waiters_half_of_the_workers_and_no_batch(
+    participant: FakeParticipant, submit: Submit, clock: StoppedClock
+) -> None:
+    participant.workers = 2
+    waiters = ["reject locked 1", "reject locked 2"]
+    for xid in waiters:
+        await submit(xid)
+    participant.ran.clear()
+
+    answers = await asyncio.gather(*map(submit, [*waiters, "a", "b"]))
+
+    assert list(map(type, answers)) == [RetryLater, RetryLater, Ok, Ok]
+    assert sorted(participant.ran) == [["a", "b"], waiters[:1]]
+
+
+async def test_executor_runs_no_batches_on_mysql_while_a_row_is_locked(
+    participant: FakeParticipant, submit: Submit, clock: StoppedClock
+) -> None:
+    participant.databases.is_mysql = True
+    await submit("single locked")
+
+    assert await submit("a") == Ok(b"individually")
+    clock.now_s += 16
+    assert await submit("b") == Ok(b"in a batch")
 
 
 # ---------------------------------------------------------------- async handlers
