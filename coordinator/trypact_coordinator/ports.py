@@ -46,6 +46,8 @@ class WriteStatus(Enum):
     CONFLICT = 2
     # The record is invalid (a constraint, a bad value). Other records of its batch are written.
     REJECTED = 3
+    # Another session has locked the row. The result is unknown until the same write is repeated.
+    LOCKED = 4
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -537,7 +539,7 @@ class Cluster(Protocol):
     async def renew(self, health: Health | None = None) -> Sequence[Member]:
         """Increase this coordinator's heartbeat durably, and save its health; return all members.
 
-        The members may have the previous heartbeat and health of this coordinator. Raises
+        It waits for no batch. The members may have the previous health of this coordinator. Raises
         OwnershipLost if the lease has ended.
         """
         ...
@@ -554,14 +556,10 @@ class Cluster(Protocol):
         """Show the other coordinators that the journal has not lost history."""
         ...
 
-    async def locked_tables(self) -> Sequence[str]:
-        """Return the tables for which another session has or awaits a lock that blocks writes."""
-        ...
-
     async def end_lease(self, member: Member) -> bool:
         """End the lease of a coordinator; return whether it ended.
 
-        It does not end if the heartbeat has changed, or while one of its batches is written.
+        It does not end if the heartbeat has changed, or while a batch or a heartbeat is written.
         """
         ...
 

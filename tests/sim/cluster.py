@@ -25,6 +25,7 @@ from trypact_coordinator.ports import (
     InstanceChanges,
     Member,
     Write,
+    WriteStatus,
 )
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.jobs import Stage
@@ -74,13 +75,25 @@ class ClusterJournal(FaultyJournal):
     # Closed while the table of transactions is locked.
     table: Gate
     cluster: "FaultyCluster"
+    # The time of a commit, and the number of commits that lock the lease meanwhile.
+    commit_s = 0.0
+    commits = 0
+
+    async def commit_slowly(self) -> None:
+        if self.commit_s:
+            self.commits += 1
+            try:
+                await asyncio.sleep(self.commit_s)
+            finally:
+                self.commits -= 1
+
+    def _apply(self, write: Write) -> WriteStatus:
+        is_locked = self.faults.happens(self.faults.append_fails / 4)
+        return WriteStatus.LOCKED if is_locked else super()._apply(write)
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        if not self.table.is_open:
-            # All statements of this coordinator wait behind its batch.
-            self.gate.close()
-            await self.table.passed()
-            self.gate.open()
+        await self.table.passed()
+        await self.commit_slowly()
         if not self.writes.is_open:
             await self.check_alive()
             raise JournalUnavailable("permission denied")
@@ -97,20 +110,25 @@ class FaultyCluster(MemoryCluster):
     """Leases and takeovers that are delayed or fail, and whose replies are lost."""
 
     _journal: ClusterJournal
-    # The start of the last acknowledged heartbeat, in virtual microseconds.
+    # The start of the last heartbeat or read that has found the lease, in virtual microseconds.
     renewed_us = 0
+    processes: "Sequence[ClusterProcess]"
 
     async def renew(self, health: Health | None = None) -> Sequence[Member]:
         started_us = round(asyncio.get_running_loop().time() * 1e6)
         await self._journal._read()
+        await self._journal.commit_slowly()
         members = await super().renew(health)
         await self._reply()
-        self.renewed_us = started_us
+        self.renewed_us = max(self.renewed_us, started_us)
         return members
 
-    async def locked_tables(self) -> Sequence[str]:
-        await self._journal._read()
-        return () if self._journal.table.is_open else ("transactions",)
+    async def read_members(self) -> Sequence[Member]:
+        started_us = round(asyncio.get_running_loop().time() * 1e6)
+        await self._journal.check_alive()
+        if self._journal.epoch in self._store.members:
+            self.renewed_us = max(self.renewed_us, started_us)
+        return await super().read_members()
 
     async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
         await self._journal.check_alive()
@@ -118,6 +136,8 @@ class FaultyCluster(MemoryCluster):
 
     async def end_lease(self, member: Member) -> bool:
         await self._journal._read()
+        if any(each.journal.commits for each in self.processes if each.epoch == member.epoch):
+            return False
         has_ended = await super().end_lease(member)
         await self._reply()
         return has_ended
@@ -156,6 +176,7 @@ class ClusterProcess(Process):
         self.database, self.participants, self.clients = Gate(), Gate(), Gate()
         journal = ClusterJournal(run.oracle, run.faults, run.crash_at)
         journal.gate, journal.cluster = self.database, FaultyCluster(journal)
+        journal.cluster.processes = run.processes
         # The partitions of a host outlast its processes.
         self.host = host = run.free_host()
         journal.writes, journal.table = run.writes[host], run.table
@@ -369,6 +390,8 @@ class ClusterSimulation(Simulation):
         for process in self.processes:
             # During a shutdown, a server reports NOT_SERVING and no longer checks its readiness.
             is_ready = process.is_ready and not process.coordinator.starter.is_stopping
+            # A lone coordinator stays ready until its heartbeat fails.
+            is_ready &= process.coordinator.membership.has_others()
             if is_ready and (renewed_us := process.journal.cluster.renewed_us):
                 waited_us = self.loop.now_us - renewed_us
                 message = f"{process.name} is ready {waited_us} us after its last heartbeat"

@@ -51,6 +51,8 @@ class FrozenDatabase(ClusterSimulation):
         await asyncio.sleep(5 * LEASE_MS / 1000)
         for process in self.processes:
             process.database.open()
+            # The coordinators do not reconnect at the same time.
+            await asyncio.sleep(0.4 * LEASE_MS / 1000)
         await asyncio.sleep(5 * LEASE_MS / 1000)
         kept = set(self.store.members) == leases
         self.oracle.check(kept, "lease", "a coordinator lost its lease with the database")
@@ -74,12 +76,7 @@ def test_coordinators_keep_their_leases_while_the_database_is_frozen():
 
 
 def test_simulator_detects_observation_that_spans_a_gap(monkeypatch: pytest.MonkeyPatch):
-    create = FailureDetector.__init__
-
-    def without_gap(self: FailureDetector, lease_s: float, gap_s: float) -> None:
-        create(self, lease_s, gap_s=1e9)
-
-    monkeypatch.setattr(FailureDetector, "__init__", without_gap)
+    monkeypatch.setattr(FailureDetector, "restart", lambda self: None)
     assert_detected("lease: ", simulation=FrozenDatabase)
 
 

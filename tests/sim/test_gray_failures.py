@@ -92,9 +92,6 @@ class GrayFailure(ClusterSimulation):
     def connect(self, process: ClusterProcess) -> Any:
         """Connect to another coordinator if one rejects requests, as a client does."""
         ready = [each for each in self.processes if each.is_ready and each.database.is_open]
-        if not self.table.is_open:
-            # The other coordinators stay idle, so that their heartbeats continue.
-            return super().connect(self.processes[BUSY])
         return super().connect(process if process in ready or not ready else ready[0])
 
     def on(self, host: int) -> ClusterProcess | None:
@@ -223,3 +220,42 @@ def test_stall_of_the_database_ends_no_lease_and_expires_no_participant(
     for run in runs(gates, seconds=2):
         assert run.started == len(run.store.members) == 3
         assert run.problems == ["", "", ""]
+
+
+class SlowDisk(Gate):
+    """Each commit of a coordinator takes some seconds while this gate is closed."""
+
+    def __init__(self, process: ClusterProcess, commit_s: float) -> None:
+        self._journal, self._commit_s = process.journal, commit_s
+
+    def close(self) -> None:
+        self._journal.commit_s = self._commit_s
+
+    def open(self) -> None:
+        self._journal.commit_s = 0
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("commit_s", [0.1, 0.25, 1.0])
+def test_coordinators_stay_ready_when_all_commits_are_slow(count: int, commit_s: float):
+    for run in runs(lambda run: [SlowDisk(each, commit_s) for each in run.processes], 4, count):
+        assert run.started == run.ready_min == count
+
+
+def test_coordinator_is_not_ready_when_only_its_commits_are_slow():
+    for run in runs(lambda run: [SlowDisk(run.processes[BUSY], 1.0)], seconds=2):
+        assert run.ready_min == 2
+
+
+@pytest.mark.parametrize(("seconds", "ready_min"), [(2, 1), (4, 0)])
+def test_lone_coordinator_waits_ten_leases_for_its_journal(seconds: int, ready_min: int):
+    for run in runs(lambda run: [run.processes[0].database], seconds, count=1):
+        assert run.ready_min == ready_min
+
+
+def test_failed_coordinator_is_taken_over_when_all_commits_are_slow():
+    def gates(run: GrayFailure) -> list[Gate]:
+        return [run.processes[BUSY].database, *(SlowDisk(each, 0.12) for each in run.processes)]
+
+    for run in runs(gates):
+        assert run.processes[BUSY].epoch not in run.store.members

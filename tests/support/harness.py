@@ -21,7 +21,6 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import AppendResult, Write
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.cluster import readiness
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -128,7 +127,7 @@ def hold_journal(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> asyncio.E
 
     monkeypatch.setattr(journal, "append", held)
     # On a busy machine, a test may hold the journal for so long that its requests would fail.
-    monkeypatch.setattr(readiness, "_SLOW_WRITE_LEASES", 1_000)
+    monkeypatch.setattr(harness.coordinator._lease, "commit_s_max", 3_000)
     return gate
 
 

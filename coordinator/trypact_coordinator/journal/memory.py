@@ -385,9 +385,6 @@ class MemoryCluster:
         members = self._store.members
         members[self._journal.epoch] = replace(members[self._journal.epoch], is_confirmed=True)
 
-    async def locked_tables(self) -> Sequence[str]:
-        return ()
-
     async def end_lease(self, member: Member) -> bool:
         self._journal.require_open()
         stored = self._store.members.get(member.epoch)

@@ -53,6 +53,8 @@ class Pool(Enum):
     MAINTENANCE = auto()
     # The caller's filters decide how many rows these queries read.
     SEARCHES = auto()
+    # A coordinator reads its lease while its heartbeat waits for a slow commit.
+    LEASES = auto()
 
 
 _POOLS = {
@@ -67,6 +69,7 @@ _POOLS = {
     "objects_between": Pool.MAINTENANCE,
     "count_causes": Pool.SEARCHES,
     "find_audit": Pool.SEARCHES,
+    "read_members": Pool.LEASES,
 }
 
 

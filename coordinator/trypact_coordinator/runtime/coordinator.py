@@ -272,9 +272,8 @@ class Coordinator:
 
         Raises JournalError if the journal cannot be opened.
         """
-        began_at, term_id = self.clock.elapsed(), self.ids.new()
+        term_id = self.ids.new()
         self.term = term = await self._journal.open(owner, address, term_id)
-        self._lease.renewed(began_at)
         self.clock.observe(term.database_time)
         await self.membership.start(term, term_id, address)
         self._follow_clocks(self.membership.members)
@@ -300,6 +299,10 @@ class Coordinator:
         every(lease.interval_s, self.membership.renew, Stage.LEASE, vital=True, wake=lease.wake)
         every(EXCHANGE_PAUSE_S, exchange.run_when_due, vital=True)
         if self._journal.cluster:
+            every(lease.interval_s, self.membership.read_lease, Stage.LEASE, vital=True)
+            # Apart from the heartbeats, because these writes wait for batches.
+            every(0, self.membership.take_over, vital=True)
+            every(lease.interval_s, self.history.share, vital=True)
             status_s = exchange.interval_s + EXCHANGE_PAUSE_S
             every(status_s, self._follow_cluster, vital=True, delay_s=exchange.interval_s)
         every(sweep_s, sweeper.sweep, vital=True, wake=sweeper.wake)
@@ -326,7 +329,6 @@ class Coordinator:
             grace_ms = min(grace_ms, round(self._lease.duration_s * 1000))
         self.starter.is_stopping = True
         self.history.stop()
-        self.membership.is_stopping = True
         await self.jobs.stop(Stage.RUNTIME)
         self.registry_exchange.close()
         if not self.fatal.done():

@@ -153,6 +153,30 @@ async def test_reconnected_coordinator_detects_lost_history(
     assert await journal.load("z") is None
 
 
+@pytest.mark.parametrize("lost", LOSSES)
+async def test_heartbeat_hides_no_loss_when_only_its_connection_is_replaced(
+    journal: Journal, url: str, lost: str
+) -> None:
+    statement, found = LOSSES[lost]
+    await journal.cluster.renew()
+    await journal.append([write(created("x"))])
+    execute(url, statement)
+    await journal._writer._heartbeats.close()
+
+    with pytest.raises(OwnershipLost, match=f"lost history: {found}"):
+        await journal.cluster.renew()
+
+
+async def test_heartbeat_detects_a_loss_when_its_connection_survives(
+    journal: Journal, url: str
+) -> None:
+    await journal.cluster.renew()
+    execute(url, LOSSES["heartbeat"][0])
+
+    with pytest.raises(OwnershipLost, match="lacks the durable batch 1"):
+        await journal.cluster.renew()
+
+
 @pytest.mark.parametrize("lost", ["heartbeat", "record"])
 async def test_next_term_detects_history_that_was_lost_between_the_terms(
     journal: Journal, url: str, lost: str

@@ -50,7 +50,7 @@ from tests.servers.sql import connect, execute, run
 APPLIED = (WriteStatus.APPLIED,)
 LOCK_WAITS = (
     "SELECT count(*) FROM information_schema.processlist"
-    " WHERE db = database() AND info LIKE '%FOR UPDATE%' AND id <> connection_id()"
+    " WHERE db = database() AND state LIKE '%metadata lock'"
 )
 
 
@@ -210,13 +210,11 @@ async def test_lease_does_not_end_while_a_batch_waits_for_a_lock(
     await journal.append([write(created("first"))])
     successor = MysqlJournal(url)
     await successor.open("successor")
-    seen = (await successor.cluster.renew())[0]
     checks, on_activity = asyncio.Queue[Any](), journal._database._on_activity
     monkeypatch.setattr(deadlines, "_CHECK_AFTER_S", 0)
     monkeypatch.setattr(journal._database, "_on_activity", lambda *a: checks.put_nowait(a))
     with closing(connect(url)) as other:
-        run(other, "BEGIN")
-        run(other, "SELECT xid FROM transactions FOR UPDATE")
+        run(other, "LOCK TABLES outcomes WRITE")
         appending = asyncio.create_task(journal.append([write(decided(created("first")))]))
         while await asyncio.to_thread(execute, url, LOCK_WAITS) == [(0,)]:
             assert not appending.done()
@@ -225,8 +223,10 @@ async def test_lease_does_not_end_while_a_batch_waits_for_a_lock(
             pass
         on_activity(*activity)
         assert writer.silent_s == 0
+        # Its heartbeat does not wait for the batch.
+        seen = (await journal.cluster.renew())[0]
         assert not await successor.cluster.end_lease(seen)
-        run(other, "ROLLBACK")
+        run(other, "UNLOCK TABLES")
     assert (await appending).statuses == APPLIED
     assert journal._writer.sessions == 1
     assert await successor.cluster.end_lease(seen)
@@ -254,8 +254,8 @@ async def test_server_unlocks_the_lease_of_a_coordinator_that_pauses_in_a_commit
 
 async def test_commit_is_not_applied_twice(journal: MysqlJournal) -> None:
     """Galera can report a conflict for a commit that the other nodes have applied."""
-    await journal.cluster.renew()
-    journal._writer._commits -= 1
+    await journal.append([write(created("x"))])
+    journal._writer.commits -= 1
     with pytest.raises(JournalUnavailable, match="conflict for an applied commit"):
         await journal.objects.save(Alert("bank.pay", "it fails", T0))
     assert await journal.objects.all(Alert) == []

@@ -280,17 +280,32 @@ async def test_only_batches_of_lazy_records_are_unflushed(
 # ---------------------------------------------------------------- ownership
 
 
-async def test_lock_that_blocks_writes_is_found_on_every_table(
-    journal: PostgresJournal, database: Database
-) -> None:
-    tables = await fetch_value(
-        database, "SELECT array_agg(tablename::text) FROM pg_tables WHERE schemaname = 'public'"
+async def hold_writes(session: Database, table: str) -> None:
+    """Let the commits that update a table wait, as on a slow disk, until the session rolls back."""
+    await session.execute(
+        "CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0"
+        " AS $$ BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END $$;"
+        f"CREATE TRIGGER hold AFTER UPDATE ON {table} EXECUTE FUNCTION hold()".encode()
     )
-    for table in tables:
-        for mode, blocks in (("SHARE", True), ("EXCLUSIVE", True), ("ROW EXCLUSIVE", False)):
-            async with database.transaction():
-                await database.execute(f"LOCK TABLE {table} IN {mode} MODE".encode())
-                assert (table in await journal.cluster.locked_tables()) == blocks
+    await session.commit()
+    await session.execute("SELECT pg_advisory_xact_lock(1)")
+
+
+async def test_lease_does_not_end_and_batches_continue_during_a_heartbeat(
+    journal: PostgresJournal, postgres_url: str, database: Database
+) -> None:
+    successor = PostgresJournal(postgres_url)
+    await successor.open("successor")
+    seen = (await successor.cluster.renew())[0]
+    async with await AsyncConnection.connect(postgres_url) as other, asyncio.timeout(SECONDS_MAX):
+        await hold_writes(other, "heartbeats")
+        renewing = asyncio.create_task(journal.cluster.renew())
+        while not await fetch_value(database, "SELECT count(*) FROM pg_locks WHERE NOT granted"):
+            assert not renewing.done()
+        assert not await successor.cluster.end_lease(seen)
+        assert (await journal.append([write(created("x"))])).statuses == (WriteStatus.APPLIED,)
+    await renewing
+    await successor.close()
 
 
 async def test_lease_does_not_end_during_a_batch(
@@ -300,15 +315,16 @@ async def test_lease_does_not_end_during_a_batch(
     await journal.append([write(created("first"))])
     successor = PostgresJournal(postgres_url)
     await successor.open("successor")
-    seen = (await successor.cluster.renew())[0]
     async with await AsyncConnection.connect(postgres_url) as other:
-        await other.execute("SELECT FROM transactions FOR UPDATE")
+        await hold_writes(other, "transactions")
         appending = asyncio.create_task(
             journal.append([write(created("x")), write(decided(created("first")))])
         )
         waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
         while not await fetch_value(database, waiting):
             assert not appending.done()
+        # Its heartbeat does not wait for the batch.
+        seen = (await journal.cluster.renew())[0]
         assert not await successor.cluster.end_lease(seen)
         await other.rollback()
     assert set((await appending).statuses) == {WriteStatus.APPLIED}

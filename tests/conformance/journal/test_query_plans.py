@@ -89,6 +89,7 @@ async def use(journal: PostgresJournal, xid: str) -> None:
     ):
         await journal.append([write(record) for record in batch])
     await journal._require_last_flushed()
+    await journal._writer.run_named("unlocked_xids", xids=json.dumps([xid]))
     await journal.load(xid)
     await journal.existing_xids([xid, "unknown"])
     await journal.decisions([xid, "unknown"])

@@ -20,6 +20,7 @@ from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.runtime.cluster import membership
 from trypact_coordinator.server.access import FORWARDED
 from trypact_coordinator.settings import load_settings
 
@@ -95,8 +96,9 @@ async def assert_rejects_and_resumes(journal: str, fault: Fault, problem: str) -
 
 
 async def test_coordinator_rejects_requests_until_it_can_write_again(
-    tmp_path: Path, postgres_server: PostgresServer
+    tmp_path: Path, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(membership, "_SLOW_COMMIT_LEASES", 3)
     locked, broken = postgres_server.borrow_database(), postgres_server.borrow_database()
 
     @contextlib.asynccontextmanager

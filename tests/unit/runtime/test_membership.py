@@ -43,24 +43,13 @@ def test_coordinator_has_failed_after_a_lease_without_changed_heartbeat(
         )
 
 
-def test_leases_start_again_after_a_gap_in_the_observations(detector: FailureDetector) -> None:
+def test_detector_counts_a_slow_observation_as_one_gap(detector: FailureDetector) -> None:
     members = [member(1, heartbeat=7)]
-    for seconds in (0, 1, 2, 2.9):
+    for seconds in (0, 5, 10):
         assert detector.observe(members, 100 + seconds) == []
-    # The observer was paused, or the journal did not respond.
-    for seconds in (9, 10, 11, 11.9):
-        assert detector.observe(members, 100 + seconds) == []
-    assert detector.observe(members, 112) == members
-
-
-def test_coordinator_with_a_locked_lease_is_checked_again_later(detector: FailureDetector) -> None:
-    members = [member(1, heartbeat=7)]
-    for seconds in (0, 1, 2):
-        detector.observe(members, 100 + seconds)
-    assert detector.observe(members, 103) == members
-    detector.defer(members[0])
-    assert detector.observe(members, 103.5) == []
-    assert detector.observe(members, 104) == members
+    assert detector.observe(members, 115) == members
+    detector.restart()
+    assert detector.observe(members, 116) == []
 
 
 def test_coordinator_first_takes_over_its_share_of_the_shards(detector: FailureDetector) -> None:
@@ -82,8 +71,7 @@ async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one
     await turns_until(lambda: failed.transport.unanswered == 1)
 
     # The process is paused: it sends no heartbeats.
-    [renewing] = [t for t, stage in failed.coordinator.jobs._tasks.items() if stage is Stage.LEASE]
-    renewing.cancel()
+    await failed.coordinator.jobs.stop(Stage.LEASE)
     sent = successor.transport.next_send()
 
     def takes_over() -> bool:

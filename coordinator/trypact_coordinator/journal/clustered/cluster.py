@@ -2,11 +2,15 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.journal.clustered.database import RowLocked
 from trypact_coordinator.journal.clustered.journal import ClusteredJournal
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.ports import Health, Heartbeat, Instance, InstanceChanges, Member
@@ -23,6 +27,7 @@ class SqlCluster(ABC):
 
     def __init__(self, journal: ClusteredJournal, writer: Writer, held_shards: list[int]) -> None:
         self._connected_writer = journal.connected_writer
+        self._renewing = journal.renewing
         self._run_with_lease = journal.run_with_lease
         self._fetch = journal.fetch
         self._writer = writer
@@ -33,20 +38,22 @@ class SqlCluster(ABC):
         """Delete the shards that were taken over and have no open transaction; return them."""
 
     async def renew(self, health: Health | None = None) -> Sequence[Member]:
-        if self._writer.suspects_loss:
-            async with self._connected_writer() as writer:
-                await writer.check_suspicion()
-        last, number = self._writer.batch, self._writer.latest_batch + 1
-        parameters = {"number": number, "health": msgpack.encode(health or Health())}
-        rows = await self._run_with_lease("renew", parameters)
-        if not rows:
-            raise await self._writer.lease_error()
-        members = [_member(row) for row in rows]
+        writer = self._writer
+        async with self._renewing():
+            last, number = writer.batch, writer.latest_batch + 1
+            rows = await writer.renew(number, msgpack.encode(health or Health()))
+            members = [_member(row) for row in rows]
+            own = next((m for m in members if m.epoch == writer.epoch and m.has_lease), None)
+            if own and own.heartbeat == number:
+                writer.on_heartbeats(number, members)
+                return members
         # A restore in one commit does not close the connection, so no reconnect detects it.
-        if any(each.epoch == self._writer.epoch and each.heartbeat < last for each in members):
-            await self._writer.report_loss(f"it lacks the durable batch {last}")
-        self._writer.on_heartbeats(number, members)
-        return members
+        async with self._connected_writer():
+            if own and own.heartbeat < last:
+                await writer.report_loss(f"it lacks the durable batch {last}")
+            # An empty commit raises the cause, such as the end of the lease or a read-only server.
+            await writer.with_lease(partial(writer.run_named, "now"))
+        raise JournalUnavailable("the heartbeat was not saved")
 
     async def read_members(self) -> Sequence[Member]:
         return [_member(row) for row in await self._fetch("read_members", {})]
@@ -58,7 +65,10 @@ class SqlCluster(ABC):
         if self._writer.suspects_loss:
             return False
         parameters = {"member": member.epoch, "heartbeat": member.heartbeat}
-        return bool(await self._run_with_lease("end_lease", parameters))
+        with suppress(RowLocked):
+            async with self._connected_writer() as writer:
+                return bool(await writer.run_with_lease("end_lease", parameters))
+        return False
 
     async def take_over(self, limit: int) -> Sequence[int]:
         if self._writer.suspects_loss:

@@ -4,6 +4,7 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from time import monotonic
 from typing import Any, TypeVar
 
 import structlog
@@ -11,14 +12,19 @@ import structlog
 from trypact_coordinator.audit import RECENT_ROWS, AuditEntry, AuditRow
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
 from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.journal.clustered.database import Database, InvalidRecord, ReaderPool
+from trypact_coordinator.journal.clustered.database import (
+    Database,
+    InvalidRecord,
+    ReaderPool,
+    RowLocked,
+)
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.row import Row, append_result, check_batch, rows_of, split_rejected
 from trypact_coordinator.journal.schema import load_queries
 from trypact_coordinator.journal.sql_audit import audit_parameters
-from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
+from trypact_coordinator.journal.sql_journal import Pool, SqlJournal, loss_parameters
 from trypact_coordinator.journal.transaction_query import Dialect
 from trypact_coordinator.ports import AppendResult, Term, Write, WriteStatus
 
@@ -26,7 +32,11 @@ from trypact_coordinator.ports import AppendResult, Term, Write, WriteStatus
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 # After so many heartbeats, their numbers show a loss of the last batch, whose rows may be pruned.
 _HEARTBEATS_AFTER_BATCH = 100
-_POOL_SIZES = {Pool.REQUESTS: 3, Pool.MAINTENANCE: 1, Pool.SEARCHES: 2}
+# A commit other than a batch is repeated for this long while its row is locked. Each pause is a
+# multiple of the attempt's time, during which batches have waited.
+_LOCKED_S_MAX = 30
+_LOCKED_PAUSE_FACTOR = 10
+_POOL_SIZES = {Pool.REQUESTS: 3, Pool.MAINTENANCE: 1, Pool.SEARCHES: 2, Pool.LEASES: 1}
 
 log = structlog.get_logger(__name__)
 
@@ -44,6 +54,8 @@ class ClusteredJournal(SqlJournal):
         self._writer = writer
         self._readers = self._new_readers()
         self._write_lock = asyncio.Lock()
+        # Keeps the heartbeats unchanged while the history is compared with them.
+        self._heartbeat_lock = asyncio.Lock()
         # The records of the last flushed batch, with their statuses.
         self._last_flushed: tuple[Sequence[Row], dict[str, WriteStatus]] = (), {}
         # The number of the last heartbeat before that batch.
@@ -55,7 +67,7 @@ class ClusteredJournal(SqlJournal):
     async def _write(self, rows: Sequence[Row], *, forced: bool) -> Written:
         """Write rows in one commit, with `_with_retry`, and call `_on_flushed` if it is flushed.
 
-        Raises InvalidRecord; then nothing is written.
+        Raises InvalidRecord or RowLocked; then nothing is written.
         """
 
     @abstractmethod
@@ -98,10 +110,25 @@ class ClusteredJournal(SqlJournal):
                     statuses |= written
                 except InvalidRecord as error:
                     parts += split_rejected(part, error)
+                except RowLocked:
+                    locked = await self._locked_xids(part)
+                    statuses |= dict.fromkeys(locked, WriteStatus.LOCKED)
+                    rest = [row for row in part if row.xid not in locked]
+                    # No query finds an uncommitted insert, so halving isolates its record.
+                    parts += filter(None, [rest] if locked else [rest[::2], rest[1::2]])
             if not time:
                 await self._reconnect_if_lost()
                 time = (await self._writer.run_named("now"))[0][0]
         return append_result(batch, statuses, time)
+
+    async def _locked_xids(self, rows: Sequence[Row]) -> set[str]:
+        """Return the xids of a part that has raised RowLocked whose rows are seen to be locked."""
+        xids = [row.xid for row in rows]
+        if len(xids) == 1:
+            return set(xids)
+        stored = {xid for xid, version in await self._stored_versions(xids) if version}
+        free = await self._writer.run_named("unlocked_xids", **self._xids(xids))
+        return stored.difference(row[0] for row in free)
 
     def _on_flushed(self, rows: Sequence[Row], statuses: dict[str, WriteStatus]) -> None:
         """Remember the records of a flushed commit, which flushes all earlier commits too."""
@@ -128,15 +155,25 @@ class ClusteredJournal(SqlJournal):
         await self._reconnect_if_lost()
         try:
             return await write()
+        except RowLocked:
+            raise
         except JournalUnavailable as error:
             log.warning("journal write interrupted; repeating it", error=str(error))
         await self._reconnect_if_lost()
         return await write()
 
+    @property
+    def _is_checked(self) -> bool:
+        return self._writer.is_connected and not self._must_check
+
     async def _reconnect_if_lost(self) -> None:
         """Restore a lost connection, and check that the database has all earlier writes."""
-        self._must_check = await self._writer.reconnect_if_lost() or self._must_check
-        if self._must_check:
+        if self._is_checked:
+            return
+        async with self._heartbeat_lock:
+            self._must_check = True
+            if not self._writer.is_connected:
+                await self._writer.reconnect()
             await self._require_own_writes(True)
             await self._writer.confirm_history()
             await self._rewrite_unflushed()
@@ -197,15 +234,29 @@ class ClusteredJournal(SqlJournal):
                 returned = len(await self._writer.run_named(query, **parameters))
             return returned, await self._add_audit([*filter(None, audit)])
 
-        async with self.connected_writer() as writer:
-            returned, added = await writer.with_lease(run_all)
+        returned, added = await self._when_unlocked(lambda: self._writer.with_lease(run_all))
         self._audit_chain.confirm(added)
         return returned
 
     async def run_with_lease(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         """Reserve the writer, and call its `run_with_lease`."""
-        async with self.connected_writer() as writer:
-            return await writer.run_with_lease(query, parameters)
+        return await self._when_unlocked(lambda: self._writer.run_with_lease(query, parameters))
+
+    async def _when_unlocked(self, write: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
+        """Repeat a commit while its row is locked, and release the writer between the attempts."""
+        deadline = monotonic() + _LOCKED_S_MAX
+        while True:
+            async with self.connected_writer():
+                began_at = monotonic()
+                try:
+                    return await write()
+                except RowLocked:
+                    if began_at > deadline:
+                        raise
+            await asyncio.sleep(min(_LOCKED_PAUSE_FACTOR * (monotonic() - began_at), _LOCKED_S_MAX))
+
+    async def report_loss(self, found: str) -> None:
+        await self.commit([("wait_for_locks", {}), ("report_loss", loss_parameters(found))])
 
     @asynccontextmanager
     async def connected_writer(self) -> AsyncIterator[Writer]:
@@ -216,6 +267,18 @@ class ClusteredJournal(SqlJournal):
                 yield self._writer
             except InvalidRecord as error:
                 raise JournalUnavailable(f"{self._database.product}: {error}") from error
+
+    @asynccontextmanager
+    async def renewing(self) -> AsyncIterator[None]:
+        """Reserve the connection of the heartbeats. It waits for a batch only after a fault."""
+        if self._writer.suspects_loss or not self._is_checked:
+            async with self.connected_writer() as writer:
+                if writer.suspects_loss:
+                    await writer.check_suspicion()
+        async with self._heartbeat_lock:
+            if self._must_check:
+                raise JournalUnavailable("the connection to the journal was lost")
+            yield
 
     # ------------------------------------------------------------ reading
 

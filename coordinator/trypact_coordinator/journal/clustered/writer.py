@@ -2,6 +2,9 @@
 
 The lease is a row, which each write locks. When the connection is lost, a repeated write therefore
 waits for the result of the first one.
+
+Heartbeats have a second connection, so that they wait for no batch. Both connections are replaced
+together before the history is checked, because a heartbeat on an unchecked server may hide a loss.
 """
 
 import asyncio
@@ -19,7 +22,13 @@ from msgspec.structs import asdict
 from trypact.protocol import limits
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
-from trypact_coordinator.journal.clustered.database import Connection, Database, InvalidRecord, Row
+from trypact_coordinator.journal.clustered.database import (
+    Connection,
+    Database,
+    InvalidRecord,
+    Row,
+    RowLocked,
+)
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.sql_journal import loss_parameters
 from trypact_coordinator.ports import Member, Term
@@ -56,6 +65,7 @@ class Writer(ABC):
         self._exclusive = exclusive
         # The last session that may have written; None while the journal is closed.
         self._connection: Connection | None = None
+        self._heartbeats: Connection | None = None
         # The number of connections so far.
         self.sessions = 0
         self._owner = ""
@@ -132,6 +142,7 @@ class Writer(ABC):
         try:
             self._connection = connection = await self._connect()
             async with self._starting(connection) as current:
+                await self._connect_heartbeats()
                 found = await connection.run_named("read_location")
                 stored = Location(*found[0]) if found else None
                 require_location(stored, current, moved=self._moved)
@@ -175,6 +186,15 @@ class Writer(ABC):
         held = [shard for (shard,) in await self.run_named("held_shards")]
         shards = tuple(dict.fromkeys([*self.new_shards, *held]))
         return Term(self._owner, self.epoch, self._incarnation, time, self.batch, shards, *loss)
+
+    async def renew(self, number: int, health: bytes) -> Sequence[Row]:
+        """Commit a heartbeat, even during a batch; return the rows of the members."""
+        if self._heartbeats is None:
+            raise JournalUnavailable("the journal is closed")
+        async with self._heartbeats.closed_on_error():
+            return await self._heartbeats.run_named(
+                "renew", lease_epoch=self.epoch, last=self.batch, number=number, health=health
+            )
 
     def on_heartbeats(self, batch: int, members: Sequence[Member]) -> None:
         """Remember the numbers of a successful heartbeat and of those of all coordinators."""
@@ -276,8 +296,10 @@ class Writer(ABC):
         await self.run_named("report_loss", **parameters)
 
     async def close(self) -> None:
-        """End the lease, release the lock and close the connection."""
+        """End the lease, release the lock and close the connections."""
         connection, self._connection = self._connection, None
+        if self._heartbeats is not None:
+            await self._heartbeats.close()
         if connection is not None:
             with suppress(InvalidRecord, JournalUnavailable, TimeoutError):
                 if not connection.is_usable:
@@ -291,33 +313,37 @@ class Writer(ABC):
             await connection.close()
         await self._database.close()
 
-    async def reconnect_if_lost(self) -> bool:
-        """Restore a lost connection; return whether it was lost.
+    @property
+    def is_connected(self) -> bool:
+        """Whether both connections are usable."""
+        return all(each and each.is_usable for each in (self._connection, self._heartbeats))
+
+    async def reconnect(self) -> None:
+        """Replace both connections, while neither is in use.
 
         Raises OwnershipLost if the lease has ended, JournalUnavailable.
         """
         lost = self._current()
-        if lost.is_usable:
-            return False
         connection = await self._connect(lost)
         async with connection.closed_on_error():
             if self._connection is not lost:
                 raise JournalUnavailable("the journal is closed")
             self._connection = connection
             await self._lock_again(connection)
+            await self._connect_heartbeats()
             if not await self._check_history():
                 raise OwnershipLost
         log.info("journal connection restored", epoch=self.epoch)
-        return True
 
     async def run(self, query: bytes, parameters: Mapping[str, Any] | None) -> Sequence[Row]:
-        """Run one query, after `reconnect_if_lost`. Raises InvalidRecord, JournalUnavailable."""
+        """Run one query. Raises InvalidRecord, JournalUnavailable."""
         connection = self._current()
         try:
             return await connection.run(query, parameters)
-        except JournalUnavailable:
+        except JournalUnavailable as error:
             # The session may be unusable, so the next statement uses a new one.
-            await connection.close()
+            if not isinstance(error, RowLocked):
+                await connection.close()
             raise
 
     async def run_named(self, query: str, /, **parameters: Any) -> Sequence[Row]:
@@ -339,6 +365,15 @@ class Writer(ABC):
             async with connection.closed_on_error():
                 await self._end_session(connection, lost)
         return connection
+
+    async def _connect_heartbeats(self) -> None:
+        if self._heartbeats is not None:
+            await self._heartbeats.close()
+        self._heartbeats = await self._database.connect("trypact heartbeats", self.settings)
+        # A connection to another server marks the first connection as lost.
+        if not self.is_connected:
+            await self._heartbeats.close()
+            raise JournalUnavailable("the journal was closed, or has moved to another server")
 
     async def _check_history(self) -> bool:
         """Compare the journal with the last heartbeats; return whether the lease continues.

@@ -1,21 +1,15 @@
 """The parts of a Cluster that only MySQL has."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec import msgpack
 
-from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.clustered.cluster import SqlCluster, instance_changes
-from trypact_coordinator.journal.mysql.connection import ROW_LOCKED, error_code
+from trypact_coordinator.journal.clustered.database import RowLocked
 from trypact_coordinator.journal.mysql.writer import MysqlWriter
-from trypact_coordinator.ports import (
-    DatabaseStatus,
-    Heartbeat,
-    InstanceChanges,
-    Member,
-    instance_key,
-)
+from trypact_coordinator.ports import DatabaseStatus, Heartbeat, InstanceChanges, instance_key
 
 # The key of the object that changes whenever an instance is removed.
 _REMOVAL = ""
@@ -30,22 +24,12 @@ class MysqlCluster(SqlCluster):
     _writer: MysqlWriter
     # The writer's session at the last exchange, and the (content, heartbeat) of each key.
     _exchanged: tuple[int, dict[str, tuple[Any, Any]]] = (0, {})
+    # The number of the writer's commits after the last exchange.
+    _commits = 0
 
     async def read_status(self) -> DatabaseStatus:
         ((time, loss),) = await self._fetch("read_status", {})
         return DatabaseStatus(time, loss=loss)
-
-    async def locked_tables(self) -> Sequence[str]:
-        """Return none: a write that waits for a table has locked its lease, which cannot end."""
-        return ()
-
-    async def end_lease(self, member: Member) -> bool:
-        try:
-            return await super().end_lease(member)
-        except JournalUnavailable as error:
-            if error_code(error.__cause__) not in ROW_LOCKED:
-                raise
-            return False
 
     async def _delete_empty_shards(self) -> Sequence[int]:
         taken = list(set(self._held_shards).difference(self._writer.new_shards))
@@ -57,6 +41,10 @@ class MysqlCluster(SqlCluster):
     async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
         """Read all rows, because MySQL cannot select them by commit; decode the changed ones."""
         await self._save_heartbeats(received)
+        if self._writer.commits == self._commits:
+            # An idle coordinator commits, which detects a restore and shows 0.1.0 that it runs.
+            await self._run_with_lease("now", {})
+        self._commits = self._writer.commits
         session, (last_session, last) = self._writer.sessions, self._exchanged
         rows = {row[0]: row[1:] for row in await self._fetch("instances", {})}
         self._exchanged = (session, rows)
@@ -71,8 +59,16 @@ class MysqlCluster(SqlCluster):
     async def _save_heartbeats(self, received: Sequence[Heartbeat]) -> None:
         for first in range(0, len(received), _HEARTBEATS_IN_QUERY):
             page = received[first : first + _HEARTBEATS_IN_QUERY]
-            parameters = {
-                "keys": [instance_key(each.participant, each.instance) for each in page],
-                "heartbeats": [msgpack.encode(each) for each in page],
-            }
-            await self._run_with_lease("save_heartbeats", parameters)
+            by_key = {instance_key(each.participant, each.instance): each for each in page}
+            async with self._connected_writer() as writer:
+                try:
+                    await self._save_page(by_key)
+                except RowLocked:
+                    free = await writer.run_named("unlocked_instances", keys=list(by_key))
+                    # If a further row is locked by now, the next heartbeats replace these.
+                    with suppress(RowLocked):
+                        await self._save_page({key: by_key[key] for (key,) in free})
+
+    async def _save_page(self, page: dict[str, Heartbeat]) -> None:
+        parameters = {"keys": list(page), "heartbeats": list(map(msgpack.encode, page.values()))}
+        await self._writer.run_with_lease("save_heartbeats", parameters)

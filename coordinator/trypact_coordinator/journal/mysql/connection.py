@@ -18,7 +18,13 @@ from asyncmy.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 from asyncmy.errors import MySQLError
 
 from trypact_coordinator.core.errors import JournalUnavailable
-from trypact_coordinator.journal.clustered.database import TICK_S, Connection, InvalidRecord, Row
+from trypact_coordinator.journal.clustered.database import (
+    TICK_S,
+    Connection,
+    InvalidRecord,
+    Row,
+    RowLocked,
+)
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.schema import Migration
 from trypact_coordinator.text import one_line
@@ -27,7 +33,7 @@ IDLE_S_MAX = 3600
 # The server ends the session of a client that pauses within a commit, because the locked lease
 # could neither be used nor ended. MySQL has no timeout for transactions alone.
 _BEGIN = b"SET wait_timeout = 2; BEGIN"
-_END = b"SET wait_timeout = %d" % IDLE_S_MAX
+_END = b"SET wait_timeout = %d, innodb_lock_wait_timeout = DEFAULT" % IDLE_S_MAX
 _ROWS_IN_QUERY = 500
 _ATTEMPTS_MAX = 50
 _BACK_OFF_S = 0.001
@@ -39,8 +45,8 @@ _CONFLICTS = (1213, 1062)
 _INVALID_DATA = (1048, 1264, 1366, 1406, 3819, 4025)
 # A subquery has several rows; see `write_lease`.
 _NO_LEASE = 1242
-# NOWAIT in MariaDB and in MySQL.
-ROW_LOCKED = (1205, 3572)
+# A timeout, as which MariaDB also reports NOWAIT; NOWAIT in MySQL.
+_ROW_LOCKED = (1205, 3572)
 # KILL of a session that has ended.
 _NO_SESSION = 1094
 # A Galera node without a quorum, a shutdown, a killed or idle session, and errors of the client.
@@ -193,7 +199,9 @@ class MysqlConnection(Connection):
                 raise InvalidRecord(message) from error
             if code == _NO_LEASE:
                 raise NoLease from error
-            if code not in (*ROW_LOCKED, _NO_SESSION):
+            if code in _ROW_LOCKED:
+                raise RowLocked(f"MySQL: {message}") from error
+            if code != _NO_SESSION:
                 self._is_broken = code in _SERVER_GONE
                 await self.close()
             raise JournalUnavailable(f"MySQL: {message}") from error

@@ -38,7 +38,7 @@ class MysqlWriter(Writer):
     def __init__(self, database: MysqlDatabase, *, moved: bool, exclusive: bool) -> None:
         super().__init__(database, moved=moved, exclusive=exclusive)
         # The numbers of the last commit that was sent, and of the last one that has succeeded.
-        self._commits = self._acknowledged = 0
+        self.commits = self._acknowledged = 0
         self._lock = AsyncExitStack()
 
     @property
@@ -47,8 +47,8 @@ class MysqlWriter(Writer):
         return cast("MysqlConnection", self._current())
 
     async def with_lease(self, work: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
-        self._commits += 1
-        number, acknowledged = self._commits, self._acknowledged
+        self.commits += 1
+        number, acknowledged = self.commits, self._acknowledged
         parameters = {"lease_epoch": self.epoch, "number": number, "acknowledged": acknowledged}
         try:
             result = await self.connection.atomically(

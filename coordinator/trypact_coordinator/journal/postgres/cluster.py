@@ -18,9 +18,6 @@ class PostgresCluster(SqlCluster):
         ((time, standbys, loss),) = await self._fetch("read_status", {})
         return DatabaseStatus(time, tuple(standbys), loss)
 
-    async def locked_tables(self) -> Sequence[str]:
-        return [table for (table,) in await self._run_with_lease("locked_tables", {})]
-
     async def _delete_empty_shards(self) -> Sequence[int]:
         rows = await self._run_with_lease("delete_empty_shards", {"new": self._writer.new_shards})
         return [shard for (shard,) in rows]

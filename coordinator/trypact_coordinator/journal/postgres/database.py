@@ -22,6 +22,7 @@ from trypact_coordinator.journal.clustered.database import (
     Database,
     InvalidRecord,
     Row,
+    RowLocked,
     Server,
     joined,
 )
@@ -29,6 +30,7 @@ from trypact_coordinator.journal.schema import Migration, load_queries
 from trypact_coordinator.text import one_line
 
 SQL = {name: query.encode() for name, query in load_queries("postgres").items()}
+SQL = {name: query.replace(b"{lock_lease}", SQL["lock_lease"]) for name, query in SQL.items()}
 
 _CANCEL_TIMEOUT_S = 1.0
 _CONNECT: dict[str, Any] = {
@@ -289,7 +291,8 @@ def journal_error(error: psycopg.Error) -> InvalidRecord | JournalUnavailable:
         not state and isinstance(error, psycopg.DataError)
     ):
         return InvalidRecord(_message_of(error))
-    return JournalUnavailable(f"PostgreSQL: {_message_of(error)}")
+    kind = RowLocked if isinstance(error, psycopg.errors.LockNotAvailable) else JournalUnavailable
+    return kind(f"PostgreSQL: {_message_of(error)}")
 
 
 def _message_of(error: Exception) -> str:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 import psycopg
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable
-from trypact_coordinator.journal.clustered.database import Connection, Database, Row
+from trypact_coordinator.journal.clustered.database import Connection, Database, Row, RowLocked
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.postgres.database import PostgresConnection, journal_error
@@ -65,7 +65,7 @@ class PostgresWriter(Writer):
     async def append(
         self, statement: PreparedStatement, values: Mapping[str, Value]
     ) -> tuple[int, int]:
-        """Run the statement of a batch, after `reconnect_if_lost`.
+        """Run the statement of a batch.
 
         Returns the number of applied records and the database's time. Raises OwnershipLost without
         a lease, InvalidRecord, JournalUnavailable.
@@ -78,7 +78,7 @@ class PostgresWriter(Writer):
             row = await statement.run(connection, values)
         except psycopg.Error as error:
             converted = journal_error(error)
-            if isinstance(converted, JournalUnavailable):
+            if type(converted) is JournalUnavailable:
                 await connection.close()
             raise converted from error
         lease, applied, time = row
@@ -160,10 +160,8 @@ async def acquire_lock(connection: Connection, *, exclusive: bool) -> bool:
     await connection.run(f"SET lock_timeout = {_LOCK_WAIT_MS}".encode())
     try:
         await connection.run_named("acquire_lock" if exclusive else "share_lock", key=_LOCK_KEY)
-    except JournalUnavailable as error:
-        if isinstance(error.__cause__, psycopg.errors.LockNotAvailable):
-            return False
-        raise
+    except RowLocked:
+        return False
     await connection.run(b"SET lock_timeout = 0")
     return True
 

@@ -1,18 +1,23 @@
--- Only SQL that distributed databases have too: no writing CTE, trigger, sequence, stored routine
--- or SKIP LOCKED, and large tables are joined only by xid.
+-- Only SQL that distributed databases have: no writing CTE, trigger, sequence or stored routine,
+-- and large tables are joined only by xid. SKIP LOCKED is used only after a row was found locked.
 -- A query may have several statements, and returns the rows of the last one. A statement that
 -- changes rows returns an empty row for each, as with RETURNING.
 -- Statements name their index, because a scan of a small table would lock the rows of others.
 
 -- name: write_lease
--- Begins every commit of a coordinator. It writes the row, because Galera compares only written
+-- Begins every commit except heartbeats. It writes the row, because Galera compares only written
 -- rows with the commits of other nodes, and ignores locks. The number keeps a commit from being
 -- applied twice, or after a later one. A former primary that is read-only still accepts the writes
 -- of an administrator. The subquery fails without a changed row, which ends the query.
+-- The rest of the commit waits only briefly for a row, because all other writes wait behind it.
 UPDATE coordinators SET writes = %(number)s
 WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s
     AND concat(@@read_only) IN ('0', 'OFF');
-SET @lease = (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0);
+SET @lease = (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0),
+    innodb_lock_wait_timeout = 1;
+
+-- name: wait_for_locks
+SET innodb_lock_wait_timeout = DEFAULT;
 
 -- name: lacks_commit
 -- A restore, or a proxy that moves the session to a replica, need not close the connection.
@@ -20,10 +25,13 @@ SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s AND writes < %(acknowle
 
 -- name: stored_writes
 SELECT xid, version, epoch, write_id FROM transactions FORCE INDEX (PRIMARY)
-WHERE xid IN (%(xids)s) FOR UPDATE;
+WHERE xid IN (%(xids)s) FOR UPDATE NOWAIT;
+
+-- name: unlocked_xids
+SELECT xid FROM transactions FORCE INDEX (PRIMARY) WHERE xid IN (%(xids)s) FOR UPDATE SKIP LOCKED;
 
 -- name: pruned_xids
--- After `stored_writes`, which waits for a commit that replaces a transaction with its outcome.
+-- After `stored_writes`, which fails during a commit that replaces a transaction with its outcome.
 SELECT xid FROM outcomes WHERE xid IN (%(first_xids)s);
 
 -- name: insert_transactions
@@ -102,7 +110,8 @@ INSERT INTO shards (id, holder) VALUES %(shards)s;
 -- name: lock_users
 -- The command that has the journal's lock, and the coordinators, with numbers that they increase.
 SELECT locked_by, lock_renewals FROM term WHERE locked_by <> ''
-UNION ALL SELECT name, writes FROM coordinators WHERE %(exclusive)s AND writes IS NOT NULL;
+UNION ALL SELECT name, writes + number FROM coordinators JOIN heartbeats USING (epoch)
+WHERE %(exclusive)s AND writes IS NOT NULL;
 
 -- name: lock_term
 SELECT 1 FROM term WHERE id = 1 FOR UPDATE;
@@ -137,7 +146,12 @@ UPDATE term SET incarnation = %(incarnation)s, loss = %(loss)s, lost_epoch = epo
 UPDATE term SET loss = '' WHERE id = 1;
 
 -- name: save_heartbeat
-UPDATE heartbeats SET number = %(number)s, health = %(health)s WHERE epoch = %(lease_epoch)s;
+-- It only reads the lease, which a batch may have locked, so `end_lease` writes this row too. A
+-- heartbeat replaces neither a later one, nor an earlier one that shows a loss.
+UPDATE heartbeats SET number = %(number)s, health = %(health)s
+WHERE epoch = %(lease_epoch)s AND number BETWEEN %(last)s AND %(number)s
+    AND concat(@@read_only) IN ('0', 'OFF')
+    AND (SELECT writes FROM coordinators WHERE epoch = %(lease_epoch)s) IS NOT NULL;
 
 -- name: read_members
 -- Members without a name are coordinators whose lease has ended and whose shards have no holder.
@@ -153,9 +167,11 @@ ORDER BY 1;
 SELECT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)), loss FROM term WHERE id = 1;
 
 -- name: end_lease
--- A locked row has a batch that is being written on this node. A batch on another node conflicts
--- with the deletion, so that only one of them commits.
+-- A locked row has a batch or a heartbeat that is being written on this node. On another node they
+-- conflict with these changes, so that only one side commits.
 SELECT 1 FROM coordinators WHERE epoch = %(member)s FOR UPDATE NOWAIT;
+SELECT 1 FROM heartbeats WHERE epoch = %(member)s FOR UPDATE NOWAIT;
+UPDATE heartbeats SET health = '' WHERE epoch = %(member)s AND number = %(heartbeat)s;
 DELETE FROM coordinators
 WHERE epoch = %(member)s
     AND %(heartbeat)s = (SELECT number FROM heartbeats WHERE epoch = %(member)s);
@@ -337,7 +353,13 @@ REPLACE INTO objects (kind, "key", content)
 SELECT 'removal', '', uuid() FROM DUAL WHERE %(kind)s = 'instance';
 DELETE FROM objects WHERE kind = %(kind)s AND "key" = %(key)s AND content = %(content)s;
 
+-- name: unlocked_instances
+SELECT "key" FROM objects FORCE INDEX (PRIMARY)
+WHERE kind = 'instance' AND "key" IN (%(keys)s) FOR UPDATE SKIP LOCKED;
+
 -- name: save_heartbeats
+SELECT count(*) FROM objects FORCE INDEX (PRIMARY)
+WHERE kind = 'instance' AND "key" IN (%(keys)s) FOR UPDATE NOWAIT;
 UPDATE objects FORCE INDEX (PRIMARY) SET heartbeat = elt(field("key", %(keys)s), %(heartbeats)s)
 WHERE kind = 'instance' AND "key" IN (%(keys)s);
 

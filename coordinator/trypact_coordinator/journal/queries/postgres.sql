@@ -13,7 +13,7 @@
 -- finds all its records. A repeated batch waits for the first one, whose reply was lost.
 lease AS (
     SELECT epoch, set_config('synchronous_commit', %(synchronous_commit)s, true)
-    FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+    FROM ({lock_lease}) AS locked
 );
 
 -- name: inserted
@@ -65,7 +65,17 @@ updated AS (
 );
 
 -- name: lock_lease
-SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE;
+-- The rest of the commit waits only briefly for a row, because all other writes wait behind it.
+SELECT epoch, set_config('lock_timeout', '20ms', true)
+FROM (SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE) AS own;
+
+-- name: wait_for_locks
+SET LOCAL lock_timeout = 0;
+
+-- name: unlocked_xids
+SELECT xid, set_config('synchronous_commit', 'off', true) FROM transactions
+WHERE xid = ANY (ARRAY(SELECT json_array_elements_text(%(xids)s::json)))
+FOR NO KEY UPDATE SKIP LOCKED;
 
 -- name: stored_writes
 -- Identifies the last write of each row, to recognise a write that was repeated.
@@ -151,19 +161,25 @@ SELECT unnest(%(shards)s::bigint[]), %(epoch)s;
 
 -- name: renew
 -- Members without a name are coordinators whose lease has ended and whose shards have no holder.
+-- This lock keeps the lease from ending, but waits for no batch. A heartbeat replaces neither
+-- a later one, nor an earlier one that shows a loss.
 WITH lease AS (
-    SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+    SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR KEY SHARE
 ), renewed AS (
     UPDATE heartbeats h SET number = %(number)s, health = %(health)b, is_synchronous = DEFAULT
     FROM lease
-    WHERE h.epoch = lease.epoch
+    WHERE h.epoch = lease.epoch AND h.number BETWEEN %(last)s AND %(number)s
         AND h.number = (SELECT max(number) FROM heartbeats WHERE epoch = %(lease_epoch)s)
+    RETURNING h.epoch, h.number
 ), held AS (
     SELECT holder, count(*) AS shards FROM shards GROUP BY holder
 )
 SELECT
     c.epoch, c.id, c.name, c.address,
-    coalesce((SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch), 0),
+    coalesce(
+        (SELECT number FROM renewed WHERE epoch = c.epoch),
+        (SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch), 0
+    ),
     coalesce((SELECT shards FROM held WHERE holder = c.epoch), 0), c.is_confirmed,
     (SELECT health FROM heartbeats h WHERE h.epoch = c.epoch ORDER BY number DESC LIMIT 1)
 FROM lease, coordinators c
@@ -185,15 +201,6 @@ FULL JOIN (SELECT holder, count(*) AS shards FROM shards GROUP BY holder) held
     ON held.holder = c.epoch
 ORDER BY 1;
 
--- name: locked_tables
--- The modes are those that conflict with the lock of INSERT, UPDATE and DELETE.
-SELECT DISTINCT c.relname::text FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
-WHERE l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
-    AND c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
-    AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
-    AND l.locktype = 'relation'
-ORDER BY 1;
-
 -- name: read_status
 -- Any role can read these columns, unlike `sync_state`. The writer sets `synchronous_commit`,
 -- so its commits wait for a standby whenever `synchronous_standby_names` is set. A slot without a
@@ -209,10 +216,8 @@ SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, ARRAY(
 ), (SELECT loss FROM term WHERE id = 1);
 
 -- name: end_lease
--- A locked row has a batch that is being written.
-WITH lease AS (
-    SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), failed AS (
+-- A locked row has a batch or a heartbeat that is being written.
+WITH lease AS ({lock_lease}), failed AS (
     SELECT c.epoch FROM lease, coordinators c
     WHERE c.epoch = %(member)s
         AND %(heartbeat)s = (SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch)
@@ -229,9 +234,7 @@ DELETE FROM coordinators WHERE epoch = %(lease_epoch)s AND id = %(id)s;
 
 -- name: take_over_shards
 -- The condition on `holder` is checked again when another coordinator has just taken the shard.
-WITH lease AS (
-    SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), free AS (
+WITH lease AS ({lock_lease}), free AS (
     SELECT s.id FROM lease, shards s
     WHERE s.holder = ANY (ARRAY(SELECT holder FROM shards EXCEPT SELECT epoch FROM coordinators))
     ORDER BY s.id LIMIT %(limit)s FOR UPDATE OF s SKIP LOCKED
@@ -245,9 +248,7 @@ SELECT id FROM shards WHERE holder = %(lease_epoch)s ORDER BY id;
 SELECT id FROM shards WHERE id = ANY(%(shards)s::bigint[]) AND holder <> %(lease_epoch)s;
 
 -- name: delete_empty_shards
-WITH lease AS (
-    SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
+WITH lease AS ({lock_lease})
 DELETE FROM shards s USING lease
 WHERE s.holder = lease.epoch AND s.id <> ALL (%(new)s::bigint[])
     AND (SELECT min(due_at) FROM transactions WHERE shard = s.id) IS NULL
@@ -281,9 +282,7 @@ FROM wanted, outcomes WHERE xid = ANY (xids);
 -- name: read_flushed
 -- The lock is a write, without which the commit would flush nothing. Returns no row without a
 -- lease, and a row of NULLs for an empty result.
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
+WITH lease AS ({lock_lease})
 SELECT found.* FROM lease LEFT JOIN ({query}) AS found ON true;
 
 -- name: in_flight
@@ -395,9 +394,7 @@ SELECT created_at, xid, spec, progress FROM (
 ) AS page WHERE bytes_before < %(bytes_max)s;
 
 -- name: save_outcomes
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
+WITH lease AS ({lock_lease})
 INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, progress)
 SELECT o.* FROM lease, unnest(
     %(outcome_xid)s::text[], %(state)s::smallint[], %(settled_at)s::bigint[], %(initiator)s::text[],
@@ -406,9 +403,7 @@ SELECT o.* FROM lease, unnest(
 ON CONFLICT (xid) DO NOTHING;
 
 -- name: prune
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), deleted AS (
+WITH lease AS ({lock_lease}), deleted AS (
     DELETE FROM transactions t USING lease
     WHERE t.xid = ANY(%(xids)s::text[]) AND coalesce(t.due_at IS NULL, false)
 )
@@ -421,9 +416,7 @@ WHERE settled_at >= %(since)s AND settled_at < %(before)s
 ORDER BY settled_at, xid LIMIT %(limit)s;
 
 -- name: delete_outcomes
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), deleted AS (
+WITH lease AS ({lock_lease}), deleted AS (
     DELETE FROM outcomes o USING lease
     WHERE o.xid = ANY (ARRAY(SELECT json_array_elements_text(%(xids)s::json)))
 )
@@ -431,18 +424,14 @@ SELECT count(*) FROM lease;
 
 -- name: add_object_with_lease
 -- This and the next query return whether there is a lease, and the number of changed rows.
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), changed AS (
+WITH lease AS ({lock_lease}), changed AS (
     INSERT INTO objects (kind, key, content) SELECT %(kind)s, %(key)s, %(content)s FROM lease
     ON CONFLICT DO NOTHING RETURNING 1
 )
 SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM changed);
 
 -- name: replace_object_with_lease
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), changed AS (
+WITH lease AS ({lock_lease}), changed AS (
     UPDATE objects SET content = %(content)s FROM lease
     WHERE kind = %(kind)s AND key = %(key)s AND content = %(previous)s RETURNING 1
 )
@@ -453,7 +442,7 @@ SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM changed);
 -- heartbeats of the same instances.
 WITH lease AS (
     SELECT set_config('synchronous_commit', 'off', true)
-    FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+    FROM ({lock_lease}) AS locked
 )
 INSERT INTO objects (kind, content, key, heartbeat)
 SELECT 'instance', '', r.*

@@ -14,8 +14,8 @@ class FailureDetector:
 
     Args:
         lease_s: the time without a changed heartbeat after which a coordinator has failed.
-        gap_s: after a longer time between two observations, all leases start again. The heartbeats
-            may have changed meanwhile, or the journal may have been unavailable.
+        gap_s: a longer time between two observations counts as only this long, because a journal
+            that is slow for the observer also delays the heartbeats of the others.
     """
 
     def __init__(self, lease_s: float, gap_s: float) -> None:
@@ -34,7 +34,7 @@ class FailureDetector:
             members: all members, just read from the journal.
             now: a monotonic time in seconds.
         """
-        previous = self._heartbeats if now - self._observed_at <= self._gap_s else {}
+        previous, excess_s = self._heartbeats, max(0.0, now - self._observed_at - self._gap_s)
         self._observed_at = now
         self._heartbeats = {}
         failed = []
@@ -42,6 +42,7 @@ class FailureDetector:
             if not member.has_lease:
                 continue
             heartbeat, since = previous.get(member.epoch, (-1, now))
+            since += excess_s
             if heartbeat != member.heartbeat:
                 since = now
             elif now - since >= self._lease_s:
@@ -54,20 +55,9 @@ class FailureDetector:
         _, since = self._heartbeats.get(epoch, (0, now))
         return now - since
 
-    def has_late_heartbeat(self) -> bool:
-        """Return whether a heartbeat had not changed for `gap_s` at the last observation."""
-        late_before = self._observed_at - self._gap_s
-        return any(since <= late_before for _, since in self._heartbeats.values())
-
     def restart(self) -> None:
-        """Start all leases again, because the journal may have blocked the heartbeats."""
-        for epoch, (heartbeat, _) in self._heartbeats.items():
-            self._heartbeats[epoch] = (heartbeat, self._observed_at)
-
-    def defer(self, member: Member) -> None:
-        """Wait for another `gap_s`, because the journal processes a batch of the coordinator."""
-        since = self._observed_at - self._lease_s + self._gap_s
-        self._heartbeats[member.epoch] = (member.heartbeat, since)
+        """Start all leases again, because the others may need time to reconnect after an outage."""
+        self._heartbeats = {}
 
     def shards_to_take_over(self, members: Sequence[Member]) -> int:
         """Return how many shards without a holder to take over now.
@@ -80,4 +70,4 @@ class FailureDetector:
         without_holder = sum(ended.values())
         if self._ended <= previous:
             return without_holder
-        return -(-without_holder // (len(members) - len(ended)))
+        return -(-without_holder // max(1, len(members) - len(ended)))

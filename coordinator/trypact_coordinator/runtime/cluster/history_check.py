@@ -162,13 +162,13 @@ class HistoryCheck:
             self._suspend_deadlines(NEVER)
             await self._journal.report_loss(self._found)
             raise OwnershipLost(self._found, after_loss=True)
-        if self._term is None or self._is_shared:
-            return
         if self._missing and any(member.is_confirmed for member in running):
             self._finish()
-        if not self._missing:
-            if cluster := self._journal.cluster:
-                await cluster.confirm_history()
+
+    async def share(self) -> None:
+        """Show the other coordinators once that the history is confirmed. Raises JournalError."""
+        if self._journal.cluster and not (self._is_shared or self._missing or self._found):
+            await self._journal.cluster.confirm_history()
             self._is_shared = True
 
     def precedes_loss(self, epoch: int) -> bool:

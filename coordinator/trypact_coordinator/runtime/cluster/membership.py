@@ -20,6 +20,8 @@ log = structlog.get_logger(__name__)
 
 # The minimum number of heartbeats in the duration of a lease.
 _HEARTBEATS = 6
+# A commit without an error may take this many leases, because a busy disk is slow but works.
+_SLOW_COMMIT_LEASES = 10
 # Replaces the heartbeat of a coordinator after a warning.
 _WARNED = -1
 # The coordinators follow the journal's clock only as exactly as their queries are fast.
@@ -27,11 +29,11 @@ _CLOCK_ERROR_US = 100_000
 
 
 class Lease:
-    """The time until which this coordinator certainly has its lease.
+    """The time until which this coordinator assumes that it has its lease.
 
     Only the journal decides whether a coordinator may write. This time additionally keeps one from
-    sending calls that it decided on before a long pause. It ends one heartbeat before other
-    coordinators can end the lease.
+    sending calls that it decided on before a long pause. It ends less than a lease after the
+    journal has last shown the lease. See docs/decisions/0045.
 
     Args:
         settings: the duration of a lease.
@@ -43,6 +45,7 @@ class Lease:
         self.interval_s = min(
             self.duration_s / _HEARTBEATS, settings.renewal_interval_max_ms / 1000
         )
+        self.commit_s_max = _SLOW_COMMIT_LEASES * self.duration_s
         self.elapsed = elapsed
         # The coordinator's epoch.
         self.epoch = 0
@@ -51,8 +54,8 @@ class Lease:
         self._valid_until = 0.0
 
     def renewed(self, began_at: float) -> None:
-        """Extend the time after a heartbeat whose write began at an instant."""
-        self._valid_until = began_at + self.duration_s - self.interval_s
+        """Extend the time after a statement that began at an instant has found the lease."""
+        self._valid_until = max(self._valid_until, began_at + self.duration_s - self.interval_s)
 
     def is_valid(self) -> bool:
         """Return whether calls may be sent; if not, renew the lease at once."""
@@ -95,12 +98,14 @@ class Membership:
         self.members: Sequence[Member] = ()
         # The error of the last heartbeat; "" if it succeeded.
         self.renewal_error = ""
-        # Set while this coordinator stops: it takes over no further shards.
-        self.is_stopping = False
+        # When the last heartbeat began, and the heartbeats of each epoch that were read since then.
+        self._renewing_since = lease.elapsed()
+        self._seen: dict[int, set[int]] = {}
+        # Set by each heartbeat, with the coordinators that have failed.
+        self._observed = asyncio.Event()
+        self._failed: Sequence[Member] = ()
         # The result of the last takeover is unknown.
         self._takeover_failed = False
-        # The last tables whose locks have deferred a takeover.
-        self._locked_tables: Sequence[str] = ()
         # Epoch of another coordinator with the address of this one -> its first known heartbeat.
         self._same_address: dict[int, int] = {}
 
@@ -109,6 +114,7 @@ class Membership:
         self._lease.epoch = term.epoch
         if self._cluster is None:
             self.members = (Member(term.epoch, term_id, term.owner, address, 0, len(term.shards)),)
+        self._lease.renewed(self._lease.elapsed())
         self.members = await self.read_members()
 
     async def read_members(self) -> Sequence[Member]:
@@ -170,33 +176,61 @@ class Membership:
         """Take over shards without a holder at once, because a request needs one."""
         self._lease.wake.set()
 
+    @property
+    def is_renewing(self) -> bool:
+        """Whether the heartbeats are at worst slow: the last one has neither failed nor stalled."""
+        waited_s = self._lease.elapsed() - self._renewing_since
+        return not self.renewal_error and waited_s < self._lease.commit_s_max
+
     async def renew(self) -> None:
-        """Send a heartbeat, and take over the shards of failed coordinators."""
-        began_at = self._lease.elapsed()
+        """Send a heartbeat, and find the coordinators that have failed."""
+        self._renewing_since = began_at = self._lease.elapsed()
+        self._seen = {}
         if self._cluster:
             try:
                 self.members = await self._cluster.renew(self._health())
             except JournalUnavailable as error:
                 self.renewal_error = str(error)
                 raise
+            if self.renewal_error or not self._lease.is_valid():
+                self._detector.restart()
             self.renewal_error = ""
+            self._failed = self._detector.observe(self.members, self._lease.elapsed())
+            self._warn_of_same_address()
         self._lease.renewed(began_at)
         await self._on_renewed(self.members)
-        if self._cluster and not self.is_stopping:
-            await self._take_over(self._cluster, self.members)
+        self._observed.set()
 
-    async def _take_over(self, cluster: Cluster, members: Sequence[Member]) -> None:
-        """End the leases of failed coordinators, and take over shards without a holder."""
-        self._warn_of_same_address()
-        for member in await self._failed(cluster, members):
+    async def read_lease(self) -> None:
+        """Extend the lease by a read while a heartbeat is slow, whose commit keeps it from ending.
+
+        The journal is not the cause if another coordinator sends many heartbeats meanwhile.
+        """
+        lease, began_at = self._lease, self._lease.elapsed()
+        if began_at - self._renewing_since < 1.5 * lease.interval_s or not self.is_renewing:
+            return
+        lease.wake.set()
+        members = {each.epoch: each for each in await self.read_members() if each.has_lease}
+        for epoch, member in members.items():
+            self._seen.setdefault(epoch, set()).add(member.heartbeat)
+        if lease.epoch in members and max(map(len, self._seen.values())) < _HEARTBEATS:
+            lease.renewed(began_at)
+
+    async def take_over(self) -> None:
+        """After a heartbeat, end the leases of failed coordinators, and take over free shards."""
+        await self._observed.wait()
+        self._observed.clear()
+        if (cluster := self._cluster) is None:
+            return
+        members = self.members
+        for member in self._failed:
             if await cluster.end_lease(member):
                 log.warning(
                     "coordinator has failed; its transactions are taken over",
                     name=member.name,
                     epoch=member.epoch,
                 )
-            else:
-                self._detector.defer(member)
+                members = await cluster.read_members()
         limit = self._detector.shards_to_take_over(members) if self._takes_shards() else 0
         if limit or self._takeover_failed:
             self._takeover_failed = True
@@ -205,25 +239,6 @@ class Membership:
             if shards:
                 log.info("shards taken over", shards=len(shards))
                 self._on_taken_over(shards)
-
-    async def _failed(self, cluster: Cluster, members: Sequence[Member]) -> list[Member]:
-        """Return the coordinators without heartbeats, unless a table lock may be the cause.
-
-        The heartbeats of a coordinator wait behind its blocked write, whereas those of an idle
-        coordinator continue.
-        """
-        failed = self._detector.observe(members, self._lease.elapsed())
-        if not self._detector.has_late_heartbeat():
-            return failed
-        logged, self._locked_tables = self._locked_tables, await cluster.locked_tables()
-        if not self._locked_tables:
-            return failed
-        if self._locked_tables != logged:
-            log.warning(
-                "no lease ends while a table of the journal is locked", tables=self._locked_tables
-            )
-        self._detector.restart()
-        return []
 
     def _warn_of_same_address(self) -> None:
         """Log once that another running coordinator has the address of this one.

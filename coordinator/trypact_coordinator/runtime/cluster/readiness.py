@@ -28,8 +28,6 @@ from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
 
 log = structlog.get_logger(__name__)
 
-# A write without an error may take this many leases, because a busy disk is slow but works.
-_SLOW_WRITE_LEASES = 3
 _NO_RESPONSE = "no response; the database may wait for a synchronous standby or for a lock"
 
 
@@ -89,7 +87,7 @@ class Readiness:
         """Return what the other coordinators compare with their own health."""
         return Health(
             can_read=not self._read_error(),
-            can_write=self._writer.stalled_for() is None,
+            can_write=not self._write_problem(errors_s_max=0),
             batches=self._stats.batch_records.count,
             unreachable=self.reachability.unreachable,
             reached=self.reachability.reached,
@@ -168,7 +166,7 @@ class Readiness:
         """Update `problem`, and end the term if others can continue; return whether it changed."""
         rule, before = self._rule, self.problem
         self._compare()
-        self._update(self._lease_problem() or self._write_problem())
+        self._update(self._lease_problem() or self._write_problem(self._lease.duration_s))
         self._was_ready |= not self.problem
         may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
         if rule.successor and may_have_transactions and not self._has_handed_over:
@@ -192,13 +190,16 @@ class Readiness:
         had_expired, self._lease_had_expired = self._lease_had_expired, not self._lease.is_valid()
         if not (had_expired and self._lease_had_expired):
             return ""
+        # The clients of a lone coordinator gain nothing from a rejection.
+        if self._membership.is_renewing and not self._membership.has_others():
+            return ""
         return f"cannot renew its lease ({self._membership.renewal_error or _NO_RESPONSE})"
 
-    def _write_problem(self) -> str:
+    def _write_problem(self, errors_s_max: float) -> str:
         seconds, error = self._writer.stalled_for() or (0.0, "")
-        if error and seconds >= self._lease.duration_s:
+        if error and seconds >= errors_s_max:
             return f"cannot write to the journal ({error})"
-        if seconds >= _SLOW_WRITE_LEASES * self._lease.duration_s:
+        if seconds >= self._lease.commit_s_max:
             return "cannot write to the journal (no response)"
         return ""
 

@@ -3,6 +3,8 @@
 One batch is written at a time, and the next one collects records meanwhile. A forced record, for
 which a call or a reply waits, is written as soon as the previous batch is. A lazy record waits up
 to `LAZY_DELAY` for a forced one, because sharing its commit costs nearly nothing.
+
+A record whose row another session has locked is set aside and repeated, so that it delays no other.
 """
 
 import asyncio
@@ -33,6 +35,7 @@ LAZY_DELAY = 0.01
 STALL_SECONDS = 1.0
 
 _RETRY_SECONDS_FIRST = 0.05
+_LOCKED_RETRY_SECONDS = 0.5
 
 WriteResult = WriteStatus | JournalError
 WriteCallback = Callable[[WriteResult], None]
@@ -80,8 +83,11 @@ class GroupCommit:
         self._queue: deque[Submission] = deque()
         # Ends the delay of the lazy records in the queue.
         self._lazy_timer: asyncio.TimerHandle | None = None
-        # The xids in the queue and in the current batch.
+        # The xids of all records without a result.
         self._pending_xids: set[str] = set()
+        # The records that are set aside, and the xids whose locks were logged and have not ended.
+        self._locked: list[Submission] = []
+        self._locked_xids: set[str] = set()
         self._ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         # The id of the last submitted record, and of the last one whose callback was called.
@@ -124,7 +130,7 @@ class GroupCommit:
             return
         self._submitted_id += 1
         self._pending_xids.add(xid)
-        self._load.records_in_flight = len(self._pending_xids)
+        self._load.records_in_flight = len(self._pending_xids) - len(self._locked_xids)
         self._queue.append(Submission(Write(record, self._submitted_id), callback))
         if record.forced:
             self._end_lazy_delay()
@@ -140,7 +146,7 @@ class GroupCommit:
             self._ready.set()
 
     async def flush(self) -> None:
-        """Return once the callbacks of all records submitted before have been called."""
+        """Return once all records submitted before have had their callbacks or are locked."""
         self._end_lazy_delay()
         last_id = self._submitted_id
         while self._notified_id < last_id:
@@ -166,7 +172,7 @@ class GroupCommit:
         except Exception as error:  # a bug: stop writing, and fail all pending records
             log.critical("group commit failed", exc_info=error)
             self._failure = JournalError(f"{type(error).__name__}: {error}")
-            failed = [*batch, *self._queue]
+            failed = [*batch, *self._queue, *self._locked]
             self._queue.clear()
             self._pending_xids.clear()
             self._load.records_in_flight = 0
@@ -176,22 +182,41 @@ class GroupCommit:
         if not self._queue:
             self._ready.clear()
         results = await self._write([submission.write for submission in batch])
-        for submission in batch:
-            self._pending_xids.discard(submission.write.record.transaction.xid)
-        self._load.records_in_flight = len(self._pending_xids)
+        for submission, result in zip(batch, results, strict=True):
+            xid = submission.write.record.transaction.xid
+            if result is WriteStatus.LOCKED:
+                self._set_aside(xid, submission)
+            else:
+                self._pending_xids.discard(xid)
+                self._locked_xids.discard(xid)
+        self._load.records_in_flight = len(self._pending_xids) - len(self._locked_xids)
         # In a later turn, so that the write of the next batch starts first.
         self._loop.call_soon(self._notify, batch, results)
+
+    def _set_aside(self, xid: str, submission: Submission) -> None:
+        if xid not in self._locked_xids:
+            self._locked_xids.add(xid)
+            log.warning("transaction waits for a session that has locked its journal row", xid=xid)
+        if not self._locked:
+            self._loop.call_later(_LOCKED_RETRY_SECONDS, self._retry_locked)
+        self._locked.append(submission)
+
+    def _retry_locked(self) -> None:
+        self._queue += self._locked
+        self._locked.clear()
+        self._end_lazy_delay()
 
     def _notify(self, batch: list[Submission], results: Sequence[WriteResult]) -> None:
         for (write, callback), result in zip(batch, results, strict=True):
             try:
-                callback(result)
+                if result is not WriteStatus.LOCKED:
+                    callback(result)
             except Exception as error:  # a bug in one callback must not affect the others
                 xid = write.record.transaction.xid
                 log.critical("callback of a written record failed", xid=xid, exc_info=error)
         if batch:
             # After a bug, the failed records can be notified before the previous batch.
-            self._notified_id = max(self._notified_id, batch[-1].write.write_id)
+            self._notified_id = max(self._notified_id, *(each.write.write_id for each in batch))
         self._notified.set()
 
     def _next_batch(self) -> list[Submission]:

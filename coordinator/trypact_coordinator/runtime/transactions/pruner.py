@@ -24,7 +24,7 @@ _SPEED_MIN = 2
 # The largest page, in pages of the sweeper. Pages grow while pruning is too slow, because under
 # full load each page waits for batches of records with up to 3,000 transactions.
 _PAGE_FACTOR_MAX = 32
-# Pages that take longer than this part of a lease shrink, because heartbeats wait behind them.
+# Pages that take longer than this part of a lease shrink, because batches wait behind them.
 _LEASE_SHARE_MAX = 0.3
 # A short retention is checked this many times within its duration.
 _RESTARTS_IN_RETENTION = 10
