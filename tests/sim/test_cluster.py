@@ -145,5 +145,5 @@ def test_simulator_detects_missing_failure_detection(monkeypatch: pytest.MonkeyP
 
 
 def test_simulator_detects_shards_that_are_not_taken_over(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(FailureDetector, "shards_to_take_over", lambda self, members: 0)
+    monkeypatch.setattr(FaultyCluster, "take_over", lambda self, limit: asyncio.sleep(0, []))
     assert_detected("L5", simulation=ClusterSimulation)

@@ -24,10 +24,6 @@ def member(epoch: int, heartbeat: int, shards: int = 16) -> Member:
     return Member(epoch, "", f"c{epoch}", "", heartbeat, shards)
 
 
-def ended(epoch: int, shards: int = 16) -> Member:
-    return Member(epoch, "", "", "", 0, shards)
-
-
 @pytest.fixture
 def detector() -> FailureDetector:
     return FailureDetector(lease_s=3, gap_s=1)
@@ -50,16 +46,6 @@ def test_detector_counts_a_slow_observation_as_one_gap(detector: FailureDetector
     assert detector.observe(members, 115) == members
     detector.restart()
     assert detector.observe(members, 116) == []
-
-
-def test_coordinator_first_takes_over_its_share_of_the_shards(detector: FailureDetector) -> None:
-    living = [member(1, 1), member(2, 1), member(3, 1)]
-    assert detector.shards_to_take_over(living) == 0
-    assert detector.shards_to_take_over([*living, ended(4)]) == 6
-    # The others have not taken over theirs.
-    assert detector.shards_to_take_over([*living, ended(4, shards=10)]) == 10
-    assert detector.shards_to_take_over([*living, ended(5, shards=3), ended(4, shards=1)]) == 2
-    assert detector.shards_to_take_over(living) == 0
 
 
 async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one() -> None:

@@ -1,6 +1,5 @@
 """The writer of a MySQL journal. Each of its commits first writes the row of the lease."""
 
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -78,9 +77,7 @@ class MysqlWriter(Writer):
             await self.with_lease(partial(self._take_free_shards, limit))
 
     async def _take_free_shards(self, limit: int | None) -> None:
-        free = list(await self.run_named("free_shards"))
-        # Otherwise all coordinators would try to take the same shards.
-        random.shuffle(free)
+        free = await self.run_named("free_shards")
         if taken := free[:limit]:
             shards, holders = map(list, zip(*taken, strict=True))
             await self.run_named("take_over_shards", shards=shards, holders=holders)

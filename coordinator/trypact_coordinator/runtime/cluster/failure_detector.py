@@ -1,4 +1,4 @@
-"""Decides which coordinators have failed, and how many of their shards to take over.
+"""Decides which coordinators have failed.
 
 Clocks of different machines are never compared. A coordinator has failed when its heartbeat has not
 changed for the duration of a lease, measured by the clock of the observer.
@@ -24,8 +24,6 @@ class FailureDetector:
         self._observed_at = 0.0
         # Epoch -> the last heartbeat, and when it was first observed.
         self._heartbeats: dict[int, tuple[int, float]] = {}
-        # The coordinators without a lease whose shards had no holder at the last observation.
-        self._ended: set[int] = set()
 
     def observe(self, members: Sequence[Member], now: float) -> list[Member]:
         """Return the coordinators that have failed.
@@ -58,16 +56,3 @@ class FailureDetector:
     def restart(self) -> None:
         """Start all leases again, because the others may need time to reconnect after an outage."""
         self._heartbeats = {}
-
-    def shards_to_take_over(self, members: Sequence[Member]) -> int:
-        """Return how many shards without a holder to take over now.
-
-        At first this is an equal share for each coordinator. After the next observation it is all
-        shards that still have no holder.
-        """
-        ended = {member.epoch: member.shards for member in members if not member.has_lease}
-        previous, self._ended = self._ended, set(ended)
-        without_holder = sum(ended.values())
-        if self._ended <= previous:
-            return without_holder
-        return -(-without_holder // max(1, len(members) - len(ended)))

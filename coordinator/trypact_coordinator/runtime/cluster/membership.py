@@ -231,7 +231,8 @@ class Membership:
                     epoch=member.epoch,
                 )
                 members = await cluster.read_members()
-        limit = self._detector.shards_to_take_over(members) if self._takes_shards() else 0
+        free = sum(member.shards for member in members if not member.has_lease)
+        limit = free if self._takes_shards() else 0
         if limit or self._takeover_failed:
             self._takeover_failed = True
             shards = await cluster.take_over(limit)

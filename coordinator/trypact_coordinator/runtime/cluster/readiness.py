@@ -76,7 +76,6 @@ class Readiness:
         self.problem = ""
         self.lacks_journal = False
         self._not_ready_since = 0.0
-        self._was_ready = False
         self._has_handed_over = False
         # Whether the lease was not valid at the last check.
         self._lease_had_expired = False
@@ -167,9 +166,7 @@ class Readiness:
         rule, before = self._rule, self.problem
         self._compare()
         self._update(self._lease_problem() or self._write_problem(self._lease.duration_s))
-        self._was_ready |= not self.problem
-        may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
-        if rule.successor and may_have_transactions and not self._has_handed_over:
+        if rule.successor and not self._has_handed_over:
             self._hand_over()
         return self.problem != before
 

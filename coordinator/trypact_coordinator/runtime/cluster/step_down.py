@@ -73,7 +73,7 @@ class StepDownRule:
         self._participants = _Debounced(delay_s)
         self.successor = ""
         self.blamed: set[str] = set()
-        # As of the last comparison: the other coordinators that use the journal, the best first.
+        # As of the last comparison: the other coordinators that use the journal.
         self._working: list[Member] = []
         self._own = Health()
         self._is_best = False
@@ -103,8 +103,7 @@ class StepDownRule:
             others: the other coordinators whose heartbeats arrive.
             now: a monotonic time in seconds.
         """
-        working = [other for other in others if other.health.uses_journal]
-        self._own, self._working = own, sorted(working, key=lambda m: len(m.health.unreachable))
+        self._own, self._working = own, [other for other in others if other.health.uses_journal]
         self.successor, self.blamed = "", set()
         self._compare_participants(own, epoch, now)
         self._compare_journal(own, now)
@@ -139,7 +138,6 @@ class StepDownRule:
                 if other.health.batches
                 > self._batches.setdefault(other.epoch, other.health.batches)
             ]
-        self._journal.holds &= not own.uses_journal
         self._journal.observe(bool(better), now)
         if better and self.lacks_journal:
             self.successor, self.blamed = better[0].name, set()
@@ -154,7 +152,6 @@ class StepDownRule:
             and (other.epoch > epoch or not other.health.awaited)
             and not any(_reaches_more(third.health, other.health) for third in working)
         ]
-        self._participants.holds &= bool(own.unreachable)
         self._participants.observe(bool(better), now)
         # Without a delay, because otherwise a flapping participant could leave no best coordinator.
         missed = set(own.unreachable)
