@@ -14,13 +14,14 @@ from tests.support.routines import OK, SERVERS, Session, body, installed, instan
 
 IDLE = "idle_in_transaction_session_timeout"
 TIMEOUTS = f"SELECT current_setting('{IDLE}'), current_setting('lock_timeout')"
+SHORTER = ("4500ms", "900ms")
 LOCK = "UPDATE effects SET operation = 'locked'"
 # A routine with its arguments, and the timeouts of a pause and of a lock wait after it.
 CALLS = {
-    "try": (("enter", body("try", timeout_ms=5000)), ("1min", "15s")),
-    "slow try": (("enter", body("try", timeout_ms=3_600_000)), ("4h", "1h")),
-    "field of the payload": (("enter", body("try", "x", '{"timeout_ms": 99000}')), ("1min", "15s")),
-    "confirm": (("enter", body("confirm", "tried", timeout_ms=20_000)), ("80s", "20s")),
+    "try": (("enter", body("try", timeout_ms=5000)), ("1min", "1s")),
+    "slow try": (("enter", body("try", timeout_ms=3_600_000)), ("4h", "12min")),
+    "field of the payload": (("enter", body("try", "x", '{"timeout_ms": 99000}')), ("1min", "1s")),
+    "confirm": (("enter", body("confirm", "tried", timeout_ms=20_000)), ("80s", "4s")),
     "completion": (("complete", "pending", "b", "try", OK), ("1min", "15s")),
     "duplicate": (("enter", body("try", "tried")), ("5s", "15s")),
     "late try": (("enter", body("try", not_after=instant(1))), ("5s", "15s")),
@@ -41,14 +42,30 @@ def url(postgres_server: PostgresServer) -> Iterator[str]:
         yield url
 
 
-@pytest.mark.parametrize("own", ["0", "1d", "4500ms"])
+@pytest.mark.parametrize("own", [("0", "0"), ("1d", "1d"), SHORTER], ids=str)
 @pytest.mark.parametrize("case", CALLS)
-def test_routine_lowers_the_timeouts_but_never_raises_them(url: str, case: str, own: str) -> None:
+def test_routine_lowers_the_timeouts_but_never_raises_them(
+    url: str, case: str, own: tuple[str, str]
+) -> None:
     call, limits = CALLS[case]
-    with closing(Session(url, options=f"-c {IDLE}={own} -c lock_timeout={own}")) as session:
+    with closing(Session(url, options=f"-c {IDLE}={own[0]} -c lock_timeout={own[1]}")) as session:
         session.call(*call)
 
-        assert session.execute(TIMEOUTS) == [(own, own) if own == "4500ms" else limits]
+        assert session.execute(TIMEOUTS) == [own if own == SHORTER else limits]
+
+
+def test_only_two_repeated_calls_at_a_time_get_a_long_lock_wait(url: str) -> None:
+    def lock_wait(session: Session, xid: str) -> Any:
+        session.call("enter", body("try", xid, attempt=2))
+        return session.execute("SHOW lock_timeout")[0][0]
+
+    with ExitStack() as stack:
+        a, b, c, d = (stack.enter_context(closing(Session(url))) for _ in range(4))
+        assert [lock_wait(a, "a"), lock_wait(b, "b"), lock_wait(c, "c")] == ["2s", "2s", "100ms"]
+
+        a.execute("ROLLBACK")
+
+        assert lock_wait(d, "d") == "2s"
 
 
 def settings_of(session: Session) -> dict[str, Any]:
