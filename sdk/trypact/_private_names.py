@@ -3,11 +3,16 @@
 `tests/repo_rules/private_names.toml` lists all private names that trypact uses.
 """
 
+import gc
 import logging
+import sys
+import threading
 from functools import cache
+from types import FrameType
 from typing import Any
 
 logger = logging.getLogger("trypact")
+_reading_frames = threading.Lock()
 
 
 def private_attribute(owner: object, name: str, consequence: str) -> Any:
@@ -18,6 +23,19 @@ def private_attribute(owner: object, name: str, consequence: str) -> Any:
         kind = type(owner)
         _warn(getattr(owner, "__name__", f"{kind.__module__}.{kind.__name__}"), name, consequence)
         return None
+
+
+def frame_of(thread: int) -> FrameType | None:
+    """Return the innermost frame of a thread."""
+    # A garbage collection within this call can deadlock the process (CPython issue 106883).
+    with _reading_frames:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames().get(thread)  # noqa: SLF001 (a documented function)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 @cache

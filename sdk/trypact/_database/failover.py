@@ -12,21 +12,19 @@ import logging
 import math
 import os
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
-from types import FrameType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trypact._database.errors import driver_message, is_lock_wait
 from trypact._database.outage_log import OutageLog
 from trypact._database.time_limits import TimeLimits, note_failure
-from trypact._private_names import private_attribute
+from trypact._private_names import frame_of, private_attribute
 from trypact.errors import FenceUnavailable
 
 logger = logging.getLogger("trypact.database")
@@ -159,10 +157,7 @@ class Watch:
         No pool has a timeout or an event for its test, so the stack is the only way to find the
         connection without replacing a method of the pool.
         """
-        frames = sys._current_frames()  # noqa: SLF001 (a documented function)
-        frame: FrameType | None = (
-            frames.get(self.thread) if self.greenlet is None else self.greenlet.gr_frame
-        )
+        frame = frame_of(self.thread) if self.greenlet is None else self.greenlet.gr_frame
         while frame and frame.f_code.co_name not in _PINGS:
             frame = frame.f_back
         return frame and _PINGS[frame.f_code.co_name](frame.f_locals)
