@@ -216,7 +216,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
                 for verb, kinds in view.actions
             ],
             instances=[_instance(row, view) for row in view.instances],
-            breaker="CIRCUIT_STATE_OPEN" if queue.is_unresponsive else "CIRCUIT_STATE_CLOSED",
+            breaker=registry_pb2.CIRCUIT_STATE_OPEN
+            if queue.is_unresponsive
+            else registry_pb2.CIRCUIT_STATE_CLOSED,
             calls_in_flight=queue.in_flight,
             calls_queued=queue.queued,
             orphaned_xids=view.orphaned_xids,

@@ -8,7 +8,7 @@ Other changes need their own migration step here. Alembic finds the same differe
 from collections.abc import Callable, Collection
 from typing import Any
 
-from sqlalchemy import Dialect, Table, inspect
+from sqlalchemy import Dialect, MetaData, Table, inspect
 from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
 from trypact._database import django
@@ -24,13 +24,14 @@ def create_table(connection: Any, table: Table) -> None:
     if django.is_django_connection(connection):
         _create_with_django(connection, table)
         return
-    inspector = inspect(connection)
-    if not inspector.has_table(table.name, table.schema):
+    inspector, schema = inspect(connection), connection.schema_for_object(table)
+    if not inspector.has_table(table.name, schema):
         # Also runs the table's listeners, which the user may have added.
         table.create(connection)
         return
-    columns = {each["name"] for each in inspector.get_columns(table.name, table.schema)}
-    complete_table(table, columns, connection.dialect, connection.exec_driver_sql)
+    columns = {each["name"] for each in inspector.get_columns(table.name, schema)}
+    translated = table.to_metadata(MetaData(), schema)
+    complete_table(translated, columns, connection.dialect, connection.exec_driver_sql)
     for index in table.indexes:
         index.create(connection, checkfirst=True)
 

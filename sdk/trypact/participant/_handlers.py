@@ -10,7 +10,6 @@ occupies a worker until the process ends.
 
 import logging
 import math
-import sys
 import threading
 import time
 import traceback
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeGuard, TypeVar
 from trypact._database.handlers.running import running_transaction
 from trypact._database.loaded_types import is_loaded_type
 from trypact._numbers import after_try
+from trypact._private_names import frame_of
 from trypact.call import (
     Call,
     FenceRequest,
@@ -204,6 +204,8 @@ class RunningHandlers:
 
 def _handling(calls: Sequence[Call[Any]]) -> AbstractContextManager[None]:
     origin = (calls[0].xid, calls[0].branch_id, calls[0].operation) if len(calls) == 1 else ()
+    if calls and calls[0].database and (transaction := running_transaction()):
+        transaction.is_tenant = True
     return handling(*origin, is_replay=any(call.is_replay for call in calls))
 
 
@@ -213,7 +215,7 @@ def _name(call: Call[Any] | FenceRequest) -> str:
 
 def _stack(thread: int) -> str:
     """Return the innermost frames of a handler's thread; nothing for async handlers."""
-    frame = sys._current_frames().get(thread)  # noqa: SLF001 (a documented function)
+    frame = frame_of(thread)
     if frame is None or thread == threading.get_ident():
         return ""
     return ":\n" + "".join(traceback.format_stack(frame, limit=8)).rstrip()

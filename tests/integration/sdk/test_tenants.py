@@ -58,6 +58,8 @@ class Bank:
         def run(call: Any, connection: Any) -> Any:
             if call.request == "pending":
                 return trypact.PENDING
+            if call.request == "stray":
+                self.execute("a", statement)
             if call.request == "hang":
                 self.hanging.append(call.database)
                 self.released.wait()
@@ -150,7 +152,30 @@ async def test_second_name_of_a_database_is_rejected_until_it_is_accepted(bank: 
     fence_id = bank.execute("a", "SELECT reason FROM trypact_fence WHERE xid = ''")
     await bank.site.command(f"participant accept-fence bank/c {fence_id} --reason renamed")
     await debit
+    former = asyncio.create_task(bank.debit("a", xid="y"))
+    await until(lambda: bank.shows("y", "which is that of bank/c"))
+    former.cancel()
     assert bank.free("a") == [980]
+
+
+async def test_handler_cannot_write_to_another_tenant(bank: Bank) -> None:
+    with pytest.raises(trypact.TransactionFailed):
+        await bank.debit("b", "stray")
+
+    assert bank.free("a", "b") == [1000, 1000]
+
+
+def test_fence_creates_its_table_in_a_translated_schema(postgres_url: str) -> None:
+    url = postgres_url.replace(":", "+psycopg:", 1)
+    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    execute(url, "CREATE SCHEMA acme")
+
+    for schema in ("public", "acme", "acme"):
+        SqlAlchemyFence(
+            engine.execution_options(schema_translate_map={None: schema})
+        ).create_tables()
+
+    assert execute(url, "SELECT count(*) FROM acme.trypact_fence") == 0
 
 
 async def test_copy_of_a_database_gets_an_id_of_its_own(bank: Bank) -> None:
@@ -260,6 +285,7 @@ async def test_guide_serves_tenants_on_few_connections_and_restores_one(
     urls = {name: url.replace(":", "+psycopg:", 1) for name, url in plain.items()}
     for url in urls.values():
         execute(url, OPEN_ACCOUNT)
+        guide["fence_at"](url).create_tables()
     bank = guide["create_bank"]({name: guide["fence_at"](url) for name, url in urls.items()})
     counts: list[Any] = []
 

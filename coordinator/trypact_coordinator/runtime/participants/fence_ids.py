@@ -140,16 +140,18 @@ class FenceIds:
         how = f"which is that of {twin.key}" if twin else f"and not {self._id_of(name)}"
         error = (
             f"an instance of {name} has the fence {found}, {how}; connect it to the right "
-            f"database, or if the fence is {'copied' if twin else 'new'} on purpose, run "
+            f"database, or if the fence is {'renamed' if twin else 'new'} on purpose, run "
             f"`trypact participant accept-fence {name} {found} --reason TEXT`"
         )
+        error += "; a copy needs an id of its own, see docs/how-to/tenants.md" if twin else ""
         if self._logged.get(name) != found:
             self._logged[name] = found
             log.error("an instance has another fence", endpoint=endpoint.address, error=error)
         return Unknown(error, Failure.PARTICIPANT_ERROR, fence_id=found)
 
     async def _load(self, prefix: str = "") -> None:
-        self._known |= {each.key: each for each in await self._objects.all(KnownFence, prefix)}
+        loaded = {each.key: each for each in await self._objects.all(KnownFence, prefix)}
+        self._known = {k: v for k, v in self._known.items() if not k.startswith(prefix)} | loaded
 
     async def refresh(self) -> None:
         """Load the fences that other coordinators have accepted. Raises JournalError."""
@@ -176,6 +178,8 @@ class FenceIds:
             detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
             await self._objects.save(new, replace(audit, detail=detail))
             self._known[name] = new
+            if twin and twin.key != name:
+                await self._objects.delete(self._known.pop(twin.key))
 
     async def close(self) -> None:
         """Close the transport, and drop the calls that wait for the journal."""

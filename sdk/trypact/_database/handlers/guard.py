@@ -103,6 +103,8 @@ class SqlTransaction(SqlConnection):
     _remedy = "the connection that the handler receives"
     # The name of the fence's table, without its schema.
     fence_table = ""
+    # Whether the participant has several databases, so that any other one may be a tenant's.
+    is_tenant = False
 
     def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
         super().__init__(handle, dialect, schemas)

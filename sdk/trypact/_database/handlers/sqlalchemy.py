@@ -174,7 +174,7 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     def covers(self, engine: Engine) -> bool:
         """Whether a handler would expect its writes through an engine to be in this transaction."""
-        return _address(engine) in map(_address, self.engines)
+        return self.is_tenant or _address(engine) in map(_address, self.engines)
 
     @property
     def psycopg(self) -> Any:
