@@ -120,7 +120,7 @@ class Coordinator:
         self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
         self.registry_exchange = self._create_registry_exchange(settings)
-        self._admission = AdmissionController(load, settings, self._dispatcher)
+        self._admission = AdmissionController(load, settings, self._dispatcher, clock.elapsed)
         self.writer = GroupCommit(journal, self._observe_time, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)

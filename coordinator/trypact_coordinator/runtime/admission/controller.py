@@ -5,6 +5,9 @@ is also rejected if one of its Tries would wait too long in the dispatcher's que
 existing transactions are not subject to admission control.
 """
 
+import math
+from collections.abc import Callable
+
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.transaction import BranchSpec, Spec
@@ -14,6 +17,8 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
+# An overload has ended after this time without a rejection.
+CALM_SECONDS = 1.0
 # The queued work of an action. It keeps the participant busy until rejected clients retry.
 WAIT_MS_MAX = 1_000
 # The sweeper resumes one page for each pass through the queue of records. With a full queue, that
@@ -29,12 +34,21 @@ class AdmissionController:
         load: current number of transactions and records.
         settings: the limits.
         dispatcher: has the queues of the participants.
+        elapsed: a monotonic clock in seconds.
     """
 
-    def __init__(self, load: Load, settings: RuntimeSettings, dispatcher: Dispatcher) -> None:
+    def __init__(
+        self,
+        load: Load,
+        settings: RuntimeSettings,
+        dispatcher: Dispatcher,
+        elapsed: Callable[[], float],
+    ) -> None:
         self._load = load
         self._settings = settings
         self._dispatcher = dispatcher
+        self._elapsed = elapsed
+        self._rejected_at = -math.inf
 
     def overload(self) -> Overloaded | None:
         """Return the error for all new transactions, or None while they are admitted."""
@@ -44,7 +58,9 @@ class AdmissionController:
         elif load.active_bytes >= settings.active_bytes_max:
             mebibytes = settings.active_bytes_max >> 20
             reason = f"The payloads of the active transactions exceed {mebibytes} MiB"
-        elif load.records_in_flight >= settings.records_in_flight_max:
+        elif (
+            load.records_in_flight >= settings.records_in_batch_max and self._has_too_many_records()
+        ):
             if load.sweeper_is_behind:
                 load.sweeper_priority_pages = SWEEPER_PRIORITY_PAGES
             reason = "The coordinator is overloaded"
@@ -53,6 +69,15 @@ class AdmissionController:
         else:
             return None
         return _overloaded(reason, RETRY_AFTER_MS)
+
+    def _has_too_many_records(self) -> bool:
+        """Allow a burst several batches, but only one while the CPU stays overloaded."""
+        load, now = self._load, self._elapsed()
+        continues = now < min(self._rejected_at, load.lacked_cpu_at) + CALM_SECONDS
+        if continues or load.records_in_flight >= self._settings.records_in_flight_max:
+            self._rejected_at = now
+            return True
+        return False
 
     def check_participants(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> None:
         """Raise Overloaded if a Try of a new transaction would wait too long."""

@@ -5,6 +5,9 @@ which a call or a reply waits, is written as soon as the previous batch is. A la
 to `LAZY_DELAY` for a forced one, because sharing its commit costs nearly nothing.
 
 A record whose row another session has locked is set aside and repeated, so that it delays no other.
+
+The callbacks of written records run a few in each turn of the event loop. A stream is read once in
+a turn, so long turns would keep even a rejection waiting for seconds; see docs/decisions/0044.
 """
 
 import asyncio
@@ -34,6 +37,7 @@ LAZY_DELAY = 0.01
 # `stalled_for` reports a journal that has not written a batch for this long.
 STALL_SECONDS = 1.0
 
+_CALLBACKS_IN_TURN = 64
 _RETRY_SECONDS_FIRST = 0.05
 _LOCKED_RETRY_SECONDS = 0.5
 
@@ -57,7 +61,7 @@ class GroupCommit:
         settings: the maximum number of records in a batch, and of the bytes of their payloads and
             results. A single record may be larger.
         stats: counts commits.
-        load: its `records_in_flight` is updated.
+        load: its `records_in_flight` and `lacked_cpu_at` are updated.
         elapsed: a monotonic clock in seconds.
     """
 
@@ -88,6 +92,8 @@ class GroupCommit:
         # The records that are set aside, and the xids whose locks were logged and have not ended.
         self._locked: list[Submission] = []
         self._locked_xids: set[str] = set()
+        # The written records whose callbacks are still to run.
+        self._written: deque[tuple[Submission, WriteResult]] = deque()
         self._ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         # The id of the last submitted record, and of the last one whose callback was called.
@@ -130,7 +136,7 @@ class GroupCommit:
             return
         self._submitted_id += 1
         self._pending_xids.add(xid)
-        self._load.records_in_flight = len(self._pending_xids) - len(self._locked_xids)
+        self._count_records()
         self._queue.append(Submission(Write(record, self._submitted_id), callback))
         if record.forced:
             self._end_lazy_delay()
@@ -175,7 +181,7 @@ class GroupCommit:
             failed = [*batch, *self._queue, *self._locked]
             self._queue.clear()
             self._pending_xids.clear()
-            self._load.records_in_flight = 0
+            self._locked_xids.clear()
             self._notify(failed, [self._failure] * len(failed))
 
     async def _commit(self, batch: list[Submission]) -> None:
@@ -189,9 +195,11 @@ class GroupCommit:
             else:
                 self._pending_xids.discard(xid)
                 self._locked_xids.discard(xid)
-        self._load.records_in_flight = len(self._pending_xids) - len(self._locked_xids)
-        # In a later turn, so that the write of the next batch starts first.
-        self._loop.call_soon(self._notify, batch, results)
+        self._notify(batch, results)
+
+    def _count_records(self) -> None:
+        unwritten = len(self._pending_xids) - len(self._locked_xids)
+        self._load.records_in_flight = unwritten + len(self._written)
 
     def _set_aside(self, xid: str, submission: Submission) -> None:
         if xid not in self._locked_xids:
@@ -207,16 +215,28 @@ class GroupCommit:
         self._end_lazy_delay()
 
     def _notify(self, batch: list[Submission], results: Sequence[WriteResult]) -> None:
-        for (write, callback), result in zip(batch, results, strict=True):
+        if self._written:
+            self._load.lacked_cpu_at = self._elapsed()
+        else:
+            # In a later turn, so that the write of the next batch starts first.
+            self._loop.call_soon(self._run_callbacks)
+        self._written += zip(batch, results, strict=True)
+        self._count_records()
+
+    def _run_callbacks(self) -> None:
+        written = self._written
+        for _ in range(min(len(written), _CALLBACKS_IN_TURN)):
+            (write, callback), result = written.popleft()
+            self._notified_id = max(self._notified_id, write.write_id)
             try:
                 if result is not WriteStatus.LOCKED:
                     callback(result)
             except Exception as error:  # a bug in one callback must not affect the others
                 xid = write.record.transaction.xid
                 log.critical("callback of a written record failed", xid=xid, exc_info=error)
-        if batch:
-            # After a bug, the failed records can be notified before the previous batch.
-            self._notified_id = max(self._notified_id, *(each.write.write_id for each in batch))
+        if written:
+            self._loop.call_soon(self._run_callbacks)
+        self._count_records()
         self._notified.set()
 
     def _next_batch(self) -> list[Submission]:
