@@ -225,11 +225,13 @@ class Oracle:
             spec, trying = branch.spec, branch.state is BranchState.TRYING and not tx.decided
             if branch.in_flight or tx.paused or branch.pending or not branch.reason:
                 continue
+            if branch.failure is Failure.QUEUE_FULL:
+                continue
             most, spent = spec.attempts_max if trying else 0, branch.failures
             if branch.state is BranchState.DELIVERING and spec.kind is Kind.NOTICE:
                 most = spec.attempts_max or (0 if spec.retry_for_ms else self.notice_attempts)
                 spent = branch.attempt
-            left = not most or spent < most or branch.failure is Failure.QUEUE_FULL
+            left = not most or spent < most
             self.check(left, "budget", f"{tx.xid}/{spec.id} schedules call {branch.attempt + 1}")
             late = 0 < branch.retry_until <= branch.due_at and (trying or most)
             self.check(not late, "budget", f"{tx.xid}/{spec.id} schedules a call too late")

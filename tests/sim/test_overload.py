@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.events import (
     Answer,
@@ -24,7 +25,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
-from tests.sim.one_coordinator import BOOK, hangs, run
+from tests.sim.one_coordinator import BOOK, NOTE, hangs, run
 from tests.sim.slow_participants import SlowInstance
 
 pytestmark = pytest.mark.usefixtures("silent_log")
@@ -260,3 +261,57 @@ def test_time_in_the_queue_does_not_count_against_a_call() -> None:
     once = BranchSpec("book", Kind.TCC, "bank.book", attempts_max=1)
 
     assert Initiators(branch=once).offer(slow, 2000, 0.5).outcomes() == {"CONFIRM": 1000}
+
+
+def test_sporadic_errors_cause_no_rejections() -> None:
+    draw = random.Random(1).random
+
+    load = Initiators().offer(failing(lambda _: draw() < 0.02, is_down), 200, 10)
+
+    assert load.outcomes() == {"CONFIRM": 2000}
+
+
+def test_slow_tenant_causes_no_rejections_for_the_others() -> None:
+    slow = with_capacity(2)
+
+    async def answer(call: Call) -> Answer:
+        return await slow(call) if call.database == "0" else Ok()
+
+    assert Initiators().offer(with_tenants(2, answer), 10, 20).outcomes() == {"CONFIRM": 200}
+
+
+def test_backlog_of_messages_delays_no_interactive_transaction_of_their_participant() -> None:
+    async def scenario(coordinator: Coordinator) -> None:
+        for number in range(600):
+            spec = Spec(str(number), "order", 60_000, b"content")
+            await coordinator.initiators.execute(spec, (NOTE,), WaitUntil.DECIDED)
+        await asyncio.sleep(2)
+
+        async with asyncio.timeout(0.1):
+            spec = Spec("x", "order", 60_000, b"content", interactive=True)
+            assert (await coordinator.initiators.try_branch("x", spec, BOOK)).tried
+
+    run(scenario, failing(lambda call: call.branch == NOTE, hangs), SETTINGS)
+
+
+def test_notices_keep_their_attempts_while_they_wait_in_the_journal() -> None:
+    calls, notice = Counter[str](), BranchSpec("note", Kind.NOTICE, "bank.note", attempts_max=2)
+
+    async def fails_once(call: Call) -> Answer:
+        calls[call.xid] += 1
+        await asyncio.sleep(1)
+        return Ok() if calls[call.xid] > 1 else Retry(0)
+
+    async def scenario(coordinator: Coordinator) -> None:
+        for number in range(100):
+            spec = Spec(str(number), "order", 60_000, b"content")
+            await coordinator.initiators.execute(spec, (notice,), WaitUntil.DECIDED)
+        await asyncio.sleep(300)
+
+    run(
+        scenario,
+        fails_once,
+        replace(SETTINGS, participant_concurrency=4, max_active_transactions=100),
+    )
+
+    assert list(calls.values()) == [2] * 100

@@ -265,7 +265,10 @@ def _schedule_retry(
         stuck=stuck,
         failures=failures,
     )
-    if branch.role is Role.NOTICE or (cancellable and failed and not superseded):
+    if branch.failure is Failure.QUEUE_FULL:
+        # The call has only waited in the coordinator, which costs no attempt and no budget.
+        waiting = replace(waiting, attempt=branch.attempt - 1)
+    elif branch.role is Role.NOTICE or (cancellable and failed and not superseded):
         waiting = replace(
             waiting, retry_until=waiting.retry_until or _budget_ends_at(draft, branch)
         )
@@ -307,8 +310,7 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
             entry.branch_id == spec.id and entry.failure is Failure.HANDLER_FAILED
             for entry in draft.current().timeline
         )
-    # A notice is not given up because of a call that the coordinator has not sent.
-    if calls_max and calls >= calls_max and branch.failure is not Failure.QUEUE_FULL:
+    if calls_max and calls >= calls_max:
         return True
     return 0 < branch.retry_until <= branch.due_at
 

@@ -79,8 +79,8 @@ class _AnswerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AnswerKind
     ANSWER_KIND_FAILED: _AnswerKind.ValueType  # 3
     """Refused because the participant cannot process the call."""
     ANSWER_KIND_RETRY: _AnswerKind.ValueType  # 4
-    """The participant returned RETRY, or the coordinator did not send the call. A call that an open
-    circuit breaker defers has the failure that opened the circuit.
+    """The participant returned RETRY, or the coordinator did not send the call. A call that is
+    deferred during an outage has the failure of the last call that was sent.
     """
     ANSWER_KIND_PENDING: _AnswerKind.ValueType  # 5
     ANSWER_KIND_UNKNOWN: _AnswerKind.ValueType  # 6
@@ -96,8 +96,8 @@ ANSWER_KIND_REFUSED: AnswerKind.ValueType  # 2
 ANSWER_KIND_FAILED: AnswerKind.ValueType  # 3
 """Refused because the participant cannot process the call."""
 ANSWER_KIND_RETRY: AnswerKind.ValueType  # 4
-"""The participant returned RETRY, or the coordinator did not send the call. A call that an open
-circuit breaker defers has the failure that opened the circuit.
+"""The participant returned RETRY, or the coordinator did not send the call. A call that is
+deferred during an outage has the failure of the last call that was sent.
 """
 ANSWER_KIND_PENDING: AnswerKind.ValueType  # 5
 ANSWER_KIND_UNKNOWN: AnswerKind.ValueType  # 6

@@ -541,6 +541,9 @@ class Participant(_message.Message):
     MORE_ORPHANED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     breaker: Global___CircuitState.ValueType
+    """OPEN if the last 8 calls of an action had no response, otherwise CLOSED. The name is from
+    release 0.1.0, which had a circuit breaker.
+    """
     calls_in_flight: _builtins.int
     calls_queued: _builtins.int
     more_orphaned: _builtins.int

@@ -201,7 +201,10 @@ async def test_databases_that_hang_do_not_stop_the_others(bank: Bank) -> None:
     assert bank.free("a", "b", "c") == [970, 970, 900]
 
 
-async def test_reconcile_repairs_one_database_while_another_fails(bank: Bank) -> None:
+async def test_reconcile_repairs_one_database_while_another_fails(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact_coordinator.cli.connection.RETRY_AFTER_S", 0)
     await asyncio.gather(bank.debit("a"), bank.debit("b"))
     await bank.site.client.decision("written", cancel_if_unknown=True)
     bank.execute("a", "DROP TABLE trypact_fence")

@@ -32,7 +32,7 @@ def request_to_hanging(number: int, timeout_ms: int) -> initiator_pb2.ExecuteReq
 
 
 async def test_hanging_participant_does_not_delay_others() -> None:
-    concurrency = SETTINGS.participant_concurrency
+    concurrency = SETTINGS.participant_concurrency * 7 // 8
     policy = replace(POLICY, call_timeout_ms=100_000)
     async with run_harness(policy=policy) as harness, ScriptedParticipant() as hanging:
         await harness.register(hanging.endpoint, "coupon")

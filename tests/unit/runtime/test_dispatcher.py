@@ -289,7 +289,7 @@ def test_calls_skip_an_instance_at_its_limit() -> None:
     assert sorted(bench.transport.endpoints) == ["i:1", "i:2"]
     assert bench.dispatcher.queue_status("inventory").queued == 1
     limits["i:2"].calls = 2
-    bench.dispatcher._send_queued(bench.dispatcher._participant("inventory"))
+    bench.dispatcher.resume()
     assert bench.transport.endpoints[-1] == "i:2"
 
 
@@ -437,3 +437,15 @@ def test_dispatcher_defers_deliveries_behind_a_long_queue_when_memory_is_scarce(
     assert bench.dispatcher.queue_status("inventory").queued == queued
     deferred = [Retry(10_000, "the participant's queue is full", Failure.QUEUE_FULL)] * (3 - queued)
     assert [each.answer for each in bench.answers] == deferred
+
+
+def test_new_instance_gets_the_calls_that_wait_for_a_hung_one() -> None:
+    bench = Bench()
+    for number in range(5):
+        bench.dispatch(Operation.CONFIRM, f"b{number}")
+    route = bench.routes.routes["inventory"]
+    route.endpoints, route.live_count = ["i:1", "i:2"], 2
+
+    bench.dispatcher.resume()
+
+    assert bench.transport.endpoints == ["i:1"] * 4 + ["i:2"]

@@ -20,7 +20,7 @@ def test_limit_returns_from_its_minimum_at_once_only_after_quick_responses(
 ) -> None:
     limit = InFlightLimit(256)
     for now in range(20):
-        limit.on_failure(now, now, 256, is_overload=False)
+        limit.on_failure(now, now, 256, is_overload=True)
     assert limit.calls == CALLS_MIN
 
     for _ in range(600):

@@ -99,9 +99,11 @@ UNRESPONSIVE_FAILURES = 8
 
 # From this share of the memory for transactions on, a backlog waits in the journal.
 BACKLOG_MEMORY_SHARE = 0.25
-# The delay for each attempt so far, which lets the transaction leave memory, and its maximum.
+# The shortest delay there lets a transaction leave memory. It grows with the time since the
+# decision, so that a large backlog is not loaded again and again.
 BACKLOG_DEFERRAL_MS = 10_000
 BACKLOG_DEFERRAL_MS_MAX = 60_000
+_QUICK_US = SECOND // 2
 # So many queued Tries show which interactive transactions call an action.
 _NAMES_SAMPLED = 32
 
@@ -170,8 +172,9 @@ class ActionQueue:
         self.new: deque[Call] = deque()
         # Whether only the end of one of its own calls, or a new call, can let it continue.
         self.is_blocked = False
-        self.responded_at = 0
-        # The number of calls without a response since then, and the last one's error.
+        # When a call last had a response within `_QUICK_US`.
+        self.quick_at = 0
+        # The number of consecutive calls without a response, and the last one's error.
         self.failures = 0
         self.last_error = Unknown("")
 
@@ -179,6 +182,14 @@ class ActionQueue:
     def length(self) -> int:
         """The number of queued calls."""
         return len(self.retries) + len(self.decided) + len(self.new)
+
+    @property
+    def ahead(self) -> int:
+        """The number of queued calls that would delay a new transaction."""
+        if not self.database:
+            return self.length - len(self.retries)
+        # The retries of many databases fill the workers that they share, unless they are down.
+        return 0 if self.failures else self.length
 
     @property
     def is_unresponsive(self) -> bool:
@@ -281,7 +292,6 @@ class Dispatcher:
                 queue = self._add_queue(call.branch.action, call.database)
             if not (may_send and not queue.participant.waiting and self._send(queue, call, now)):
                 self._enqueue(queue, call, now)
-                self._send_queued(queue.participant)
 
     def _enqueue(self, queue: ActionQueue, call: Call, now: int) -> None:
         """Queue a call, or move it to the journal if admission control cannot limit its queue."""
@@ -298,20 +308,29 @@ class Dispatcher:
             if queue.is_unresponsive:
                 why = f"{why}; last error: {queue.last_error.error}"
                 failure = queue.last_error.failure
-            after_ms = min((call.attempt - 1 or 1) * BACKLOG_DEFERRAL_MS, BACKLOG_DEFERRAL_MS_MAX)
+            tx = self._peek(call.xid)
+            waited_ms = (now - tx.decided_at) // MILLISECOND if tx and tx.decided else 0
+            after_ms = (waited_ms - call.branch.delay_ms) // 4
+            after_ms = min(max(after_ms, BACKLOG_DEFERRAL_MS), BACKLOG_DEFERRAL_MS_MAX)
             self._defer_call(queue.participant, call, Retry(after_ms, why, failure))
             return
         if not queue.length:
             queue.participant.waiting.append(queue)
         queue.backlog.on_queued(now, is_first=not queue.length)
-        queue.is_blocked = False
         lane.append(call)
+        if len(lane) == 1:
+            queue.is_blocked = False
+            self._send_queued(queue.participant)
 
     def resume(self) -> None:
-        """Send the calls that were queued because `may_send` was false."""
-        if self._is_paused:
-            self._is_paused = False
-            for participant in self._participants.values():
+        """Send the queued calls that a renewed lease or a new instance allows."""
+        self._is_paused = False
+        for participant in self._participants.values():
+            if participant.waiting:
+                live = participant.route.live(self._clock.now()) if participant.route else ()
+                participant.instances = len(live) or 1
+                for queue in participant.waiting:
+                    queue.is_blocked = False
                 self._send_queued(participant)
 
     def overloaded_action(self, actions: Iterable[str], wait_us: int) -> str:
@@ -322,9 +341,10 @@ class Dispatcher:
             if first is None or not first.participant.waiting or self._is_paused:
                 continue
             now = self._clock.now()
-            # A database that has stopped must not cause rejections for the others.
-            counted = (q for q in queues if not q.database or now - q.responded_at < WINDOW_US)
-            if first.backlog.exceeds(wait_us, sum(q.length - len(q.retries) for q in counted), now):
+            # One slow database must not cause rejections for the others.
+            if any(q.database and not q.length and now < q.quick_at + WINDOW_US for q in queues):
+                continue
+            if first.backlog.exceeds(wait_us, sum(queue.ahead for queue in queues), now):
                 return action
         return ""
 
@@ -335,7 +355,7 @@ class Dispatcher:
             for participant in self._participants.values()
             for queue in participant.waiting
             if any(
-                call.transaction_name == transaction_name
+                call.transaction_name == transaction_name and not call.branch.is_delivery
                 for call in islice(queue.new or queue.decided, _NAMES_SAMPLED)
             )
         ]
@@ -445,6 +465,7 @@ class Dispatcher:
         for counts in (participant, instance):
             counts.in_flight += 1
             counts.retries_in_flight += is_retry
+        queue.is_blocked = participant.instances == 1 and instance.in_flight >= instance.limit.calls
         if call.operation is TRY:
             call = replace(call, not_after=now + call.timeout_ms * MILLISECOND)
         done = partial(self._on_sent_answer, instance, now, is_retry)
@@ -478,8 +499,9 @@ class Dispatcher:
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
         if len(queue.instances) >= INSTANCES_MAX:
             queue.instances = {k: each for k, each in queue.instances.items() if each.in_flight}
-        # A database that hangs must leave capacity for the others.
-        concurrency = (self._concurrency // 4 or 1) if queue.database else self._concurrency
+        # A database or an action that hangs must leave capacity for the others.
+        calls = self._concurrency
+        concurrency = (calls // 4 or 1) if queue.database else calls - calls // 8
         instance = InstanceCalls(endpoint, queue, concurrency)
         queue.instances[endpoint] = instance
         return instance
@@ -557,7 +579,9 @@ class Dispatcher:
                 if other.database == queue.database:
                     other.failures = 0
             self._on_reconnect(participant.name)
-        queue.responded_at, queue.failures = now, 0
+        queue.failures = 0
+        if now < sent_at + _QUICK_US:
+            queue.quick_at = now
         queue.backlog.responses += type(answer) is not DatabaseChosen
         return True
 

@@ -17,16 +17,19 @@ CALLS_MIN = 4
 QUICK_SHARE = 0.25
 # The weight of the latest response in that average.
 _WEIGHT = 0.1
+# Fewer consecutive errors, such as the 502s of a proxy, are no sign of an outage.
+_ERRORS_MIN = 3
 
 
 class InFlightLimit:
     """The limit for one action at one instance."""
 
-    __slots__ = ("_answered_until", "_calls_max", "_reduced_at", "_timeout_share", "calls")
-
     def __init__(self, calls_max: int) -> None:
         self._calls_max = calls_max
+        self._errors = 0
         self._reduced_at = 0
+        # Whether errors have caused the last reduction, and not the load.
+        self._was_down = False
         # When the newest call with a response was sent.
         self._answered_until = 0
         self._timeout_share = 0.0
@@ -37,8 +40,10 @@ class InFlightLimit:
         """Raise the limit in each round of responses: by one call, or by half if all is well."""
         self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
         self._answered_until = max(self._answered_until, sent_at)
+        self._errors = 0
         if self.calls < self._calls_max:
-            is_well = self._timeout_share < QUICK_SHARE and now > self._reduced_at + SECOND
+            has_room = self._was_down or self._timeout_share < QUICK_SHARE
+            is_well = has_room and now > self._reduced_at + SECOND
             self.calls = min(self.calls + (0.5 if is_well else 1 / self.calls), self._calls_max)
 
     def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
@@ -50,6 +55,10 @@ class InFlightLimit:
             in_flight: the number of calls in flight.
             is_overload: whether the instance has answered so.
         """
+        is_error = not is_overload and now <= sent_at + SECOND
+        self._errors += is_error
+        if is_error and self._errors < _ERRORS_MIN:
+            return
         was_overtaken = self._answered_until > sent_at + SECOND and not is_overload
         # Only this call was slow, perhaps because it has waited for a lock.
         if sent_at < self._reduced_at or (was_overtaken and self._timeout_share < QUICK_SHARE):
@@ -57,4 +66,4 @@ class InFlightLimit:
         # A slow instance is overloaded long before its calls reach the limit.
         was_queued = now > sent_at + SECOND and not was_overtaken
         self.calls = max(min(self.calls, in_flight if was_queued else self.calls) / 2, CALLS_MIN)
-        self._reduced_at = now
+        self._reduced_at, self._was_down = now, is_error

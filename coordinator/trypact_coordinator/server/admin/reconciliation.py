@@ -57,7 +57,7 @@ class ReconciliationMethods:
                     participant=participant,
                     failure=wire.number(why.failure),
                     error=why.error,
-                    is_transient=why.is_transient,
+                    is_transient=why.is_transient and participant not in request.skipped,
                 )
                 for participant, why in found.errors.items()
             ],
