@@ -375,6 +375,9 @@ class Simulation:
 
     async def _check_closed_reported(self) -> None:
         """Check that every transaction is reported as closed."""
+        if not any(process.alive for process in self.processes):
+            # The last fault was a crash, after the last transaction had closed.
+            await asyncio.sleep(5)
         alive = [process for process in self.processes if process.alive]
         for process in alive:
             # Lazy records may still be in the writer's queue.

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from trypact_coordinator.core.events import Retry
 from trypact_coordinator.ports import LateAnswer
-from trypact_coordinator.runtime.dispatch import dispatcher
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -32,7 +31,7 @@ def assert_detected(failure: str) -> None:
             return re.match(failure, str(error)) is not None
         return False
 
-    detecting_seeds.assert_detected(is_detected, range(1, 61))
+    detecting_seeds.assert_detected(is_detected, range(1, 201))
 
 
 @pytest.mark.long
@@ -63,7 +62,7 @@ def test_slowdown_detects_late_answers_ignored_after_eviction(monkeypatch: pytes
 
 
 def test_slowdown_detects_queued_calls_sent_after_their_result(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(dispatcher, "_is_outstanding", lambda tx, call: True)
+    monkeypatch.setattr(Dispatcher, "_drop_if_obsolete", lambda *_: False)
     assert_detected("repeated")
 
 

@@ -144,8 +144,7 @@ def list_(output: Format, server: str, timeout: int) -> None:
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
         ("LIVE", lambda row: _live(row, now)),
-        ("RESPONDS", lambda row: "no" if row.breaker == registry_pb2.CIRCUIT_STATE_OPEN else "yes"),
-        ("CALLS", lambda row: f"{row.calls_in_flight} in flight, {row.calls_queued} queued"),
+        ("CALLS", _calls),
         ("ACTIONS", _actions),
     ]
     wide: list[Column] = [("LAPSED", _lapsed), ("INSTANCES", lambda row: _instances(row, now))]
@@ -157,6 +156,11 @@ def list_(output: Format, server: str, timeout: int) -> None:
         id_of=lambda row: str(row.name),
         empty="No participant is registered.",
     )
+
+
+def _calls(row: Any) -> str:
+    failing = ", no response" if row.breaker == registry_pb2.CIRCUIT_STATE_OPEN else ""
+    return f"{row.calls_in_flight} in flight, {row.calls_queued} queued{failing}"
 
 
 def _live(row: Any, now: int) -> str:

@@ -330,7 +330,9 @@ async def test_participant_list_and_ping(harness: Harness) -> None:
     request = registry_pb2.DeregisterRequest(participant="inventory", instance=instance)
     await harness.registry.Deregister(request)
     gone = await run("participant", "list", server=server)
-    assert re.search(r"inventory +0, deregistered, last heartbeat \d+\w+ ago +CLOSED", gone.out)
+    assert re.search(
+        r"inventory +0, deregistered, last heartbeat \d+\w+ ago +0 in flight", gone.out
+    )
     assert unknown.code == 4
     assert "no participant 'nobody' is registered" in unknown.error
 

@@ -290,7 +290,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         async with asyncio.timeout(SECONDS_MAX):
             while not (await coordinator.initiators.get("x")).branches[0].stuck:
                 await last_for(0.01)
-        assert (await deployment.json("participant list"))[0]["breaker"] == "OPEN"
+        assert "no response" in (await deployment.command("participant list")).out
         assert "no connection" in (await deployment.command("participant ping limits", code=1)).out
         await fail_a_ping(service.port)
 
