@@ -139,6 +139,9 @@ class Simulation:
 
     async def _end(self) -> None:
         """Cancel all tasks, including those of crashed processes."""
+        # Otherwise each cancelled call would make room for a queued one.
+        for process in self.processes:
+            process.crash("at the end of the run")
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()

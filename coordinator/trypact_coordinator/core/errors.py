@@ -300,6 +300,10 @@ class JournalUnavailable(JournalError):
     """The journal is unavailable. The request may have been applied; retry with the same xid."""
 
 
+class RowLocked(JournalUnavailable):
+    """A statement was rolled back because another session has locked a row that it needs."""
+
+
 class JournalLocked(JournalError):
     """Another coordinator uses this journal. Stop it, or use another journal."""
 

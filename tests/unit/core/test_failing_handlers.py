@@ -32,7 +32,8 @@ def run(branch: BranchSpec, answers: list[Answer]) -> Transaction:
 @pytest.mark.parametrize("kind", [Kind.TCC, Kind.SAGA])
 def test_try_is_given_up_at_the_fifth_failure_of_its_handler(kind: Kind):
     branch = replace(STEP, kind=kind)
-    others = [Unknown("?", each) for each in Failure if each is not Failure.HANDLER_FAILED]
+    left_out = (Failure.HANDLER_FAILED, Failure.QUEUE_FULL)
+    others = [Unknown("?", each) for each in Failure if each not in left_out]
     tolerated = [*[RAISED] * (TRY_HANDLER_FAILURES_MAX - 1), *others, Retry(1)]
 
     assert run(branch, tolerated).state is State.TRYING

@@ -9,8 +9,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from trypact_coordinator.core.errors import JournalUnavailable
-from trypact_coordinator.journal.clustered.database import RowLocked
+from trypact_coordinator.core.errors import JournalUnavailable, RowLocked
 from trypact_coordinator.journal.clustered.journal import ClusteredJournal
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.ports import Health, Heartbeat, Instance, InstanceChanges, Member

@@ -40,10 +40,6 @@ class InvalidRecord(Exception):
     """The database rejected a statement's data. A retry would fail too."""
 
 
-class RowLocked(JournalUnavailable):
-    """A statement was rolled back because another session has locked a row that it needs."""
-
-
 class Server(NamedTuple):
     """The server of a connection. All nodes of a Galera cluster count as one server."""
 

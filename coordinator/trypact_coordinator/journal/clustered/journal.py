@@ -10,13 +10,12 @@ from typing import Any, TypeVar
 import structlog
 
 from trypact_coordinator.audit import RECENT_ROWS, AuditEntry, AuditRow
-from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
+from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, RowLocked
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.clustered.database import (
     Database,
     InvalidRecord,
     ReaderPool,
-    RowLocked,
 )
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.codec import decode

@@ -21,13 +21,12 @@ import structlog
 from msgspec.structs import asdict
 from trypact.protocol import limits
 
-from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
+from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
 from trypact_coordinator.journal.clustered.database import (
     Connection,
     Database,
     InvalidRecord,
     Row,
-    RowLocked,
 )
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.sql_journal import loss_parameters

@@ -6,8 +6,8 @@ from typing import Any
 
 from msgspec import msgpack
 
+from trypact_coordinator.core.errors import RowLocked
 from trypact_coordinator.journal.clustered.cluster import SqlCluster, instance_changes
-from trypact_coordinator.journal.clustered.database import RowLocked
 from trypact_coordinator.journal.mysql.writer import MysqlWriter
 from trypact_coordinator.ports import DatabaseStatus, Heartbeat, InstanceChanges, instance_key
 

@@ -17,13 +17,12 @@ from typing import Any, TypeVar
 from asyncmy.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 from asyncmy.errors import MySQLError
 
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, RowLocked
 from trypact_coordinator.journal.clustered.database import (
     TICK_S,
     Connection,
     InvalidRecord,
     Row,
-    RowLocked,
 )
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.schema import Migration

@@ -12,7 +12,7 @@ from psycopg.abc import PQGen
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict, make_conninfo
 from psycopg.waiting import wait_async
 
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, RowLocked
 from trypact_coordinator.journal.clustered.database import (
     CONNECT_TIMEOUT_S,
     RETRY_S,
@@ -22,7 +22,6 @@ from trypact_coordinator.journal.clustered.database import (
     Database,
     InvalidRecord,
     Row,
-    RowLocked,
     Server,
     joined,
 )

@@ -10,8 +10,8 @@ from typing import Any, TypeVar, cast
 
 import psycopg
 
-from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable
-from trypact_coordinator.journal.clustered.database import Connection, Database, Row, RowLocked
+from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable, RowLocked
+from trypact_coordinator.journal.clustered.database import Connection, Database, Row
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.postgres.database import PostgresConnection, journal_error
