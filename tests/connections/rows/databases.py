@@ -185,6 +185,14 @@ class DatabaseWork(Connection):
                 Outbox().create_tables(connection)
                 Inbox("shop").create_tables(connection)
                 connection.execute(text("CREATE TABLE effects (name VARCHAR(64))"))
+        # The servers stand for replicas of one database, whose fences have one id.
+        for server in servers.own:
+            fence: Any = (
+                fences.SqlAlchemyFence(self.direct[server])
+                if server in self.direct
+                else fences.RedisFence(Redis.from_url(server.url))
+            )
+            fence.local.store.identity("0" * 32)
 
     async def inject(self) -> None:
         await self.servers.inject()
