@@ -160,11 +160,12 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
     """List stuck transactions, paused ones, and those with repeatedly failing calls."""
     with connected(server, timeout) as client:
+        # In this order, so that a transaction that becomes stuck meanwhile is found.
+        called = search(client, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
         stuck_rows = search(client, "stuck=true").rows
         paused_rows = search(client, "paused=true AND open=true").rows
-        called = search(client, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
     failing_rows = [row for row in called.rows if row.waiting_for.attempts > 1]
-    found = {row.xid: row for row in (*stuck_rows, *paused_rows, *failing_rows)}
+    found = {row.xid: row for row in (*failing_rows, *stuck_rows, *paused_rows)}
     if limit is None and output in (Format.TABLE, Format.WIDE):
         limit = _TABLE_ROWS
     rows = sorted(found.values(), key=_urgency)[:limit]
