@@ -86,6 +86,9 @@ class FenceTable:
                 if found:
                     self._use(self.table.to_metadata(MetaData(), schema=found[0][0]))
             yield transaction
+            if options.get("read_only") and self._dialect == "postgresql":
+                # After a rollback, psycopg would deallocate all prepared statements.
+                transaction.commit()
 
     @contextmanager
     def begin(
