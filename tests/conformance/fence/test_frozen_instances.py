@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 from trypact._database import failover, time_limits
-from trypact._database.handlers.psycopg import run_pipeline
+from trypact._database.pipeline import run_pipeline
 from trypact._database.transactions import LocalDatabase
 from trypact.call import PENDING, Ok
 from trypact.errors import FenceUnavailable

@@ -71,6 +71,11 @@ class SqlConnection(ABC):
     def send(self, text: str, parameters: Parameters | None = None) -> Result:
         """Run an SQL text with parameters in the driver's style. Raises the library's errors."""
         with self.wrapped_errors(text):
+            if parameters is not None and is_sync_psycopg(self.dialect):
+                from trypact._database.pipeline import can_skip_cursors, run_pipeline
+
+                if can_skip_cursors(driver := self.psycopg):
+                    return run_pipeline(driver, [(text, parameters)])[0]
             cursor = self._cursor()
             try:
                 cursor.execute(text) if parameters is None else cursor.execute(text, parameters)
@@ -401,7 +406,7 @@ def send_together(
     driver = connection.psycopg
     if driver is None or len(statements) == 1:
         return [connection.send(*statement) for statement in statements]
-    from trypact._database.handlers.psycopg import run_pipeline
+    from trypact._database.pipeline import run_pipeline
 
     with connection.wrapped_errors(statements[0][0]):
         return run_pipeline(driver, statements)

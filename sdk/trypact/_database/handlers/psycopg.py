@@ -1,20 +1,18 @@
 """Local transactions of psycopg 3."""
 
 import threading
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Any, Self
 
 import psycopg
-from psycopg import AsyncConnection, Connection, sql
+from psycopg import Connection, sql
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy import Table
-from sqlalchemy.util import await_only
 
-from trypact._database.compiled import Parameters, dialect_named
+from trypact._database.compiled import dialect_named
 from trypact._database.errors import (
     BEGIN_FIRST,
     ErrorClass,
@@ -27,7 +25,6 @@ from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.handlers.running import running_transaction
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
-from trypact._database.queries import Result, result_of
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
@@ -289,90 +286,3 @@ def _classify(error: Exception) -> ErrorClass:
     # The client library's own errors, for example a lost connection, have no SQLSTATE.
     lost = isinstance(error, psycopg.OperationalError) and not error.sqlstate
     return classify(error, operational=lost)
-
-
-def run_pipeline(
-    connection: Any, statements: Sequence[tuple[str, Parameters | None]]
-) -> list[Result]:
-    """Send all statements before waiting for a result. An async connection needs a greenlet."""
-    if isinstance(connection, AsyncConnection):
-        return await_only(_run_pipeline_async(connection, statements))
-    cursors: list[psycopg.Cursor[Any]] = []
-    with (
-        _first_error() as errors,
-        connection.pipeline() as pipeline,
-        _recorded(errors),
-        _SingleWrite(pipeline),
-    ):
-        cursors += (
-            psycopg.Cursor(connection, row_factory=tuple_row).execute(*s) for s in statements
-        )
-    return list(map(result_of, cursors))
-
-
-async def _run_pipeline_async(
-    connection: "AsyncConnection[Any]", statements: Sequence[tuple[str, Parameters | None]]
-) -> list[Result]:
-    cursors: list[psycopg.AsyncCursor[Any]] = []
-    with _first_error() as errors:
-        async with connection.pipeline() as pipeline:
-            with _recorded(errors), _SingleWrite(pipeline):
-                cursors += [await connection.execute(*each) for each in statements]
-    return [
-        Result(await each.fetchall(), each.rowcount, each.description)
-        if each.description
-        else Result([], each.rowcount)
-        for each in cursors
-    ]
-
-
-class _SingleWrite(deque[Callable[[], None]]):
-    """The queue of trypact's own pipeline, which sends a block's commands with the final Sync.
-
-    PostgreSQL does not count a session as idle before the Sync. If the statements were sent one by
-    one, a process that froze between them would keep its locks despite the idle timeout.
-    """
-
-    def __init__(self, pipeline: Any) -> None:
-        self._held: deque[Callable[[], None]] = deque()
-        self._is_holding = False
-        pipeline.command_queue = self
-        # A Flush after the Sync would stop the server's timer again.
-        fetch = pipeline._fetch_gen  # noqa: SLF001
-        pipeline._fetch_gen = lambda flush: fetch(flush=flush and bool(self._held))  # noqa: SLF001
-
-    def __enter__(self) -> None:
-        self._is_holding = True
-
-    def __exit__(self, *_: object) -> None:
-        self._is_holding = False
-
-    def append(self, command: Callable[[], None], /) -> None:
-        self._held.append(command)
-        if not self._is_holding:
-            super().append(self._send)
-
-    def _send(self) -> None:
-        while self._held:
-            self._held.popleft()()
-
-
-# An error that leaves the block of a pipeline makes psycopg log a warning about the statements that
-# it has aborted. These two functions raise it after the block instead.
-
-
-@contextmanager
-def _recorded(errors: list[Exception]) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        errors.append(error)
-
-
-@contextmanager
-def _first_error() -> Iterator[list[Exception]]:
-    errors: list[Exception] = []
-    with _recorded(errors):
-        yield errors
-    if errors:
-        raise errors[0]

@@ -1,0 +1,80 @@
+"""trypact's pipeline shares a connection, and its prepared statements, with psycopg's cursors."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import errors
+from trypact._database.pipeline import run_pipeline
+
+Connection = psycopg.Connection[Any]
+ADD = "INSERT INTO number VALUES (%s) RETURNING n"
+
+
+@pytest.fixture
+def connection(postgres_address: str) -> Iterator[Connection]:
+    with psycopg.connect(postgres_address, autocommit=True) as connection:
+        connection.execute("CREATE TEMPORARY TABLE number (n int UNIQUE INITIALLY DEFERRED)")
+        yield connection
+
+
+def prepared(connection: Connection) -> int:
+    return connection.execute("TABLE pg_prepared_statements", prepare=False).rowcount
+
+
+def test_pipeline_begins_with_the_settings_of_the_connection(connection: Connection) -> None:
+    connection.autocommit = False
+    connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+
+    results = run_pipeline(connection, [(ADD, [1]), ("SHOW transaction_isolation", None)])
+    connection.rollback()
+
+    assert [result.rows for result in results] == [[(1,)], [("serializable",)]]
+    assert connection.execute("TABLE number").fetchall() == []
+
+
+@pytest.mark.parametrize("position", range(9))
+def test_statement_stays_usable_when_a_pipeline_fails_around_its_preparation(
+    connection: Connection, position: int
+) -> None:
+    adds = [(ADD, [n]) for n in range(8)]
+    with pytest.raises(errors.DivisionByZero):
+        run_pipeline(connection, [*adds[:position], ("SELECT 1 / %s", [0]), *adds[position:]])
+
+    assert [result.changed for result in run_pipeline(connection, adds)] == [1] * 8
+    assert connection.execute(ADD, [8]).fetchall() == [(8,)]
+    assert prepared(connection) == 1
+
+
+@pytest.mark.parametrize(("threshold", "expected"), [(0, 3), (None, 0)])
+def test_pipeline_obeys_the_limits_of_prepared_statements(
+    connection: Connection, threshold: int | None, expected: int
+) -> None:
+    connection.prepare_threshold, connection.prepared_max = threshold, 3
+
+    run_pipeline(connection, [(f"SELECT {n} + %s", [1]) for n in range(9)])
+
+    assert prepared(connection) == expected
+
+
+def test_pipeline_raises_the_error_of_its_implicit_commit(connection: Connection) -> None:
+    with pytest.raises(errors.UniqueViolation):
+        run_pipeline(connection, [(ADD, [1]), (ADD, [1])])
+
+    assert run_pipeline(connection, [(ADD, [1])])[0].changed == 1
+
+
+def test_pipeline_raises_the_reason_for_a_closed_connection(connection: Connection) -> None:
+    with pytest.raises(errors.AdminShutdown):
+        run_pipeline(connection, [("SELECT pg_terminate_backend(pg_backend_pid())", [])] * 2)
+
+    assert connection.broken
+
+
+def test_pipeline_exchanges_more_than_the_socket_buffers_hold(connection: Connection) -> None:
+    value = "x" * 500_000
+
+    results = run_pipeline(connection, [("SELECT CAST(%s AS text)", [value])] * 40)
+
+    assert [result.rows for result in results] == [[(value,)]] * 40
