@@ -169,7 +169,7 @@ class HttpTransport:
             headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
             connector = host.connector(most)
             async with asyncio.timeout(timeout_ms / 1000), connector:
-                response = await host.exchange(connector, body, headers, most)
+                response = await host.exchange(connector, body, headers)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
         return inspection.page_of_response(query, response, self._now_s())
@@ -310,7 +310,7 @@ class _Pool:
             may_reuse = host.has_responded
             try:
                 return await host.post(self._connector, body, headers)
-            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
+            except aiohttp.ClientConnectionError as error:
                 if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
                     raise
             # The server may have closed an idle connection while the request was sent. A duplicate
@@ -350,6 +350,7 @@ class _Host(AbstractResolver):
     def connector(self, body_bytes_max: int = http_wire.ANSWER_BYTES_MAX) -> LimitedConnector:
         """Return a pool without connections."""
         return LimitedConnector(
+            self._url,
             body_bytes_max,
             resolver=self,
             ssl=self._tls() if self._url.scheme == "https" else False,
@@ -362,27 +363,19 @@ class _Host(AbstractResolver):
         self, connector: LimitedConnector, body: bytes, headers: dict[str, str]
     ) -> Answer:
         """Send a request and convert its response. Raises NoTarget and the errors of aiohttp."""
-        response = await self.exchange(connector, body, headers, http_wire.ANSWER_BYTES_MAX)
+        response = await self.exchange(connector, body, headers)
         return http_wire.answer_of(*response, self.now_s())
 
     async def exchange(
-        self, connector: LimitedConnector, body: bytes, headers: dict[str, str], body_bytes_max: int
+        self, connector: LimitedConnector, body: bytes, headers: dict[str, str]
     ) -> http_wire.Response:
         """Send a request, and read its response until it exceeds a size. Raises as `post` does."""
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
             await self.addresses()
-        response = await connector.post(self._url, body, _HEADERS | headers)
-        try:
-            self.has_responded = True
-            content = bytearray()
-            while len(content) <= body_bytes_max and not response.content.at_eof():
-                content += await response.content.readany()
-            content_type = response.headers.get("content-type", "")
-            retry_after = response.headers.get("retry-after", "")
-            return http_wire.Response(response.status, content_type, retry_after, bytes(content))
-        finally:
-            response.release()
+        response = await connector.post(body, _HEADERS | headers)
+        self.has_responded = True
+        return response
 
     async def addresses(self) -> list[IpAddress]:
         """Return the addresses that may be called. Raises NoTarget."""
@@ -439,7 +432,7 @@ class _Host(AbstractResolver):
                 return Unknown(f"no connection: {why}", Failure.UNREACHABLE)
             case aiohttp.ClientConnectionError() | aiohttp.ClientPayloadError():
                 return Unknown("the connection has ended during the call", Failure.UNREACHABLE)
-            case aiohttp.ClientResponseError() | aiohttp.http.HttpProcessingError():
+            case aiohttp.http.HttpProcessingError():
                 why = "the response is not valid HTTP"
                 return Unknown(why, Failure.INVALID_ANSWER, is_undecodable=True)
         return Unknown(f"the request has failed with {type(error).__name__}")

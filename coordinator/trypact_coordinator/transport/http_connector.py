@@ -6,44 +6,60 @@ of either would keep the event loop busy, and a surplus response would answer th
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import closing
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
-from aiohttp.http import HttpProcessingError
+from aiohttp.http import HttpProcessingError, StreamWriter
 from yarl import URL
+
+from trypact_coordinator.transport.http_wire import Response
 
 _NO_TIMEOUT = aiohttp.ClientTimeout()
 
 
 class LimitedConnector(aiohttp.TCPConnector):
-    """Limits the bytes that a connection receives for each request."""
+    """The connections to one URL, with a limit on the bytes of each response."""
 
-    def __init__(self, body_bytes_max: int, **options: Any) -> None:
+    def __init__(self, url: URL, body_bytes_max: int, **options: Any) -> None:
         super().__init__(**options)
+        self._request = aiohttp.ClientRequest("POST", url, loop=asyncio.get_running_loop())
+        self._request_line = f"POST {url.raw_path_qs} HTTP/1.1"
+        self._body_bytes_max = body_bytes_max
         # With room for headers and for the sizes of chunks.
         self._response_bytes_max = 3 * body_bytes_max
 
-    async def post(
-        self, url: URL, body: bytes, headers: Mapping[str, str]
-    ) -> aiohttp.ClientResponse:
-        """Send a request, and return its response with an unread body. The caller releases it.
+    async def post(self, body: bytes, headers: Mapping[str, str]) -> Response:
+        """Send a request, and read its response until the body exceeds its limit.
 
         A ClientSession would add cookies, proxies, redirects and timeouts, which calls must not
-        have. Even without them, it took 8 % of the coordinator's CPU in the transfer benchmark.
+        have. Its request and response objects took a sixth of the coordinator's CPU.
         """
-        loop = asyncio.get_running_loop()
-        request = aiohttp.ClientRequest("POST", url, headers=headers, data=body, loop=loop)
-        connection = await self.connect(request, [], _NO_TIMEOUT)
-        # Closing the response closes its connection, and also stops the sending of the body.
-        opened: Connection | aiohttp.ClientResponse = connection
-        try:
-            opened = response = await request.send(connection)
-            return await response.start(connection)
-        except BaseException:
-            opened.close()
-            raise
+        fields = self._request.headers.copy()
+        fields.update({**headers, "content-length": str(len(body))})
+        connection = await self.connect(self._request, [], _NO_TIMEOUT)
+        handler: Any = connection.protocol
+        # Closing has no effect after the release.
+        with closing(connection):
+            writer = StreamWriter(handler, self._request.loop)
+            await writer.write_headers(self._request_line, fields)
+            await writer.write(body, drain=False)
+            head, stream = await handler.read()
+            while 100 <= head.code < 200 and head.code != HTTPStatus.SWITCHING_PROTOCOLS:
+                head, stream = await handler.read()
+            content = bytearray()
+            while len(content) <= self._body_bytes_max and not stream.at_eof():
+                content += await stream.readany()
+            # A server may answer without reading the whole request.
+            if connection.transport and not connection.transport.get_write_buffer_size():
+                connection.release()
+        field = head.headers.get
+        return Response(
+            head.code, field("content-type", ""), field("retry-after", ""), bytes(content)
+        )
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         """Return a connection without unread data, for one request."""
