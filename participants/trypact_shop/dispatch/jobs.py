@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, bindparam, select
-from trypact import Action, message
+from trypact import Action, Branch, message
 from trypact.outbox import Delivered, PublishResult
 
 from trypact_shop.contracts import warehouse
@@ -22,6 +22,7 @@ from trypact_shop.contracts.warehouse import (
 )
 from trypact_shop.dispatch.splitting import Destination, split
 from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_order
+from trypact_shop.flows.flow import IDS_IN_LABEL_MAX
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import in_thread
 from trypact_shop.runtime.grouping import Grouped
@@ -29,6 +30,8 @@ from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
 
 _TIMEOUT_S = 5.0
+# Under load, orders are split this often in seconds. Each split needs a dozen queries.
+_PAUSE_S = 0.5
 # The name of the transactions.
 _NAME = "order.dispatch"
 
@@ -77,8 +80,8 @@ class DispatchPublisher(TopicPublisher):
         self, action: Action[ParcelsRequest, None]
     ) -> Callable[[Any], Awaitable[PublishResult]]:
         """Return a function that calls an action of the warehouse with the parcels of orders."""
-        # The orders of a batch share their queries. Each has a transaction, for its label.
-        grouped = Grouped[int, None](partial(self._dispatch, action), size=250)
+        # The orders of a batch share their queries.
+        grouped = Grouped[int, None](partial(self._dispatch, action), size=250, pause_s=_PAUSE_S)
 
         async def dispatch(request: dict[str, Any]) -> PublishResult:
             await asyncio.gather(*map(grouped, request["order_ids"]))
@@ -89,21 +92,25 @@ class DispatchPublisher(TopicPublisher):
     async def _dispatch(
         self, action: Action[ParcelsRequest, None], order_ids: Sequence[int]
     ) -> Sequence[None]:
-        """Split orders, and call the action. The warehouse ignores repeated calls."""
-        parcels: dict[int, list[Parcel]] = {}
-        for parcel in await self._split(order_ids):
-            parcels.setdefault(parcel.order_id, []).append(parcel)
-        await asyncio.gather(
-            *(
-                self._start(order_id, message(action, ParcelsRequest(of_order)))
-                for order_id, of_order in parcels.items()
-            )
-        )
+        """Split orders, and call the action. The warehouse ignores repeated calls.
+
+        As many orders share a transaction as its label can name, because a transaction for each
+        order would add two journal records to the three of its submission.
+        """
+        parcels = await self._split(sorted(set(order_ids)))
+        with_parcels = sorted({parcel.order_id for parcel in parcels})
+
+        async def start(first: int) -> None:
+            these = with_parcels[first : first + IDS_IN_LABEL_MAX]
+            request = ParcelsRequest([each for each in parcels if each.order_id in these])
+            await self._start(these, message(action, request))
+
+        await asyncio.gather(*map(start, range(0, len(with_parcels), IDS_IN_LABEL_MAX)))
         return [None] * len(order_ids)
 
-    async def _start(self, order_id: int, branch: trypact.Branch, xid: str | None = None) -> None:
-        """Start a transaction with the label of its order."""
-        labels = {"order": str(order_id)}
+    async def _start(self, order_ids: list[int], branch: Branch, xid: str | None = None) -> None:
+        """Start a transaction that a search for any of its orders finds."""
+        labels = {"order": ",".join(map(str, order_ids))}
         await self._client.execute(_NAME, [branch], xid=xid, labels=labels, wait_until="begun")
 
     async def _put_back(self, request: dict[str, Any]) -> PublishResult:
@@ -112,7 +119,7 @@ class DispatchPublisher(TopicPublisher):
         if lines and await self._split([order_id]):
             branch = message(warehouse.PUT_BACK, PutBackRequest(order_id, lines))
             await self._start(
-                order_id, branch, xid=f"dispatch-{order_id}-put-back-{request['version']}"
+                [order_id], branch, xid=f"dispatch-{order_id}-put-back-{request['version']}"
             )
         return Delivered()
 
@@ -120,7 +127,7 @@ class DispatchPublisher(TopicPublisher):
         """Let the warehouse record that the parcels of a shop's order have left."""
         if parcels := await self._split([request["order_id"]]):
             branch = message(warehouse.SHIP, ShipParcelsRequest(request["shop_order_id"], parcels))
-            await self._start(request["order_id"], branch)
+            await self._start([request["order_id"]], branch)
         return Delivered()
 
     async def _split(self, order_ids: Sequence[int]) -> list[Parcel]:

@@ -18,9 +18,8 @@ from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 
 _REQUEST_TIMEOUT_S = 5.0
-# After a crash, claimed messages are published again after twice the timeout. A message has the
-# orders of a whole batch of calls.
-_REQUESTS = RelayConfig(batch_size=20, publish_timeout=15.0, retry_max=30.0)
+# After a crash, claimed messages are published again after twice the timeout.
+_REQUESTS = RelayConfig(publish_timeout=15.0, retry_max=30.0)
 
 
 @asynccontextmanager

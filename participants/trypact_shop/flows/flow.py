@@ -16,6 +16,8 @@ TIMEOUT_S = 10.0
 BACKGROUND_TIMEOUT_S = 86_400.0
 # A call of `run` starts at most this many transactions.
 TRANSACTIONS_MAX = 3
+# The value of a label has at most 256 bytes, and an order number has 16 digits.
+IDS_IN_LABEL_MAX = 15
 
 
 @dataclass(frozen=True, slots=True)

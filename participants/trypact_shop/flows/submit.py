@@ -12,12 +12,10 @@ from trypact import Branch, Client, message, notice, tcc
 from trypact_shop.contracts import balance, checkout, coupon, dispatch, notification, order, topics
 from trypact_shop.contracts.business import GOODS, STOCK, GoodsRequest, Sale
 from trypact_shop.contracts.inventory import Line
-from trypact_shop.flows.flow import TIMEOUT_S, labels
+from trypact_shop.flows.flow import IDS_IN_LABEL_MAX, TIMEOUT_S, labels
 from trypact_shop.flows.pay import points
 
 NAME = "order.submit"
-# The value of a label has at most 256 bytes, and an order number has 16 digits.
-_IDS_IN_LABEL_MAX = 15
 
 
 def xid_of(order_id: int) -> str:
@@ -76,9 +74,9 @@ class Submit:
     def _labels(self) -> dict[str, str]:
         """Add the numbers of the shops' orders, so that the console finds the order by each."""
         found = labels(self.create.order_id, self.create.buyer_user_id)
-        for first in range(0, len(self.shop_order_ids), _IDS_IN_LABEL_MAX):
+        for first in range(0, len(self.shop_order_ids), IDS_IN_LABEL_MAX):
             key = f"shop_orders_from_{first + 1}" if first else "shop_orders"
-            found[key] = ",".join(map(str, self.shop_order_ids[first : first + _IDS_IN_LABEL_MAX]))
+            found[key] = ",".join(map(str, self.shop_order_ids[first : first + IDS_IN_LABEL_MAX]))
         return found
 
     async def execute_interactively(

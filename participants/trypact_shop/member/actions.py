@@ -23,12 +23,6 @@ UNKNOWN_RETRY_S = 0.5
 _EARNED = select(points_log.c.order_id).where(
     points_log.c.order_id.in_(bindparam("order_ids", expanding=True))
 )
-_LOCK = (
-    select(member.c.user_id)
-    .where(member.c.user_id.in_(bindparam("users", expanding=True)))
-    .order_by(member.c.user_id)
-    .with_for_update()
-)
 _CREDIT = (
     update(member)
     .where(member.c.user_id == bindparam("user"))
@@ -101,20 +95,7 @@ def _credit(connection: Connection, added: list[AddPointsRequest]) -> None:
         points[request.user_id] += request.points
         growth[request.user_id] += request.growth
     users = sorted(points)
-    known = set(connection.scalars(_LOCK, {"users": users}))
-    credited = (
-        {"user": user, "more_points": points[user], "more_growth": growth[user]}
-        for user in users
-        if user in known
-    )
-    change_all(connection, _CREDIT, credited, "member {user}")
-    # Of two concurrent first deliveries the second violates the key and is retried.
-    insert_all(
-        connection,
-        member,
-        (
-            {"user_id": user, "points": points[user], "growth": growth[user]}
-            for user in users
-            if user not in known
-        ),
-    )
+    new = ({"user_id": user, "points": 0, "growth": 0} for user in users)
+    insert_all(connection, member, new, skip_existing=True)
+    rows = ({"user": id_, "more_points": points[id_], "more_growth": growth[id_]} for id_ in users)
+    change_all(connection, _CREDIT, rows, "member {user}")

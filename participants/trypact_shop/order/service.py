@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import trypact
@@ -17,6 +18,7 @@ from trypact_shop.contracts.errors import (
     Invalid,
     NotAnswering,
     NotFound,
+    ShopError,
 )
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import ClientType, Recipient
@@ -60,9 +62,10 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         self._client = client
         self._prices = prices
         # Concurrent orders share their queries.
-        self._find = Grouped[OrderRequest, Submission | None](self._find_many)
         self._record = Grouped[tuple[OrderRequest, PricedOrder], Submission](self._record_many)
-        self._get = Grouped[int, order_pb2.Order](self._get_many)
+        self._get = Grouped[int, order_pb2.Order](
+            partial(in_thread, self._reading, queries.get_orders)
+        )
         self.changes = OrderChanges(engine, client, self._get, prices.commission_bp, terms)
 
     async def SubmitOrder(
@@ -154,12 +157,8 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return _answer(order_pb2.RedeemCodeResponse, await self.changes.redeem(request.code))
 
     async def _submit(self, request: OrderRequest) -> order_pb2.Order:
-        known = await self._find(request)
-        if known is None:
-            priced = await self._price(request)
-            _check_extra(request, priced)
-            known = await self._record((request, priced))
-        else:
+        known = await self._submission(request)
+        if known.is_repeated:
             order = await self._get(known.order_id)
             if queries.is_settled(order):
                 return order
@@ -174,6 +173,18 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
                 submission.record_refusal, self._engine, known.order_id, refused
             )
         return await self._get(known.order_id)
+
+    async def _submission(self, request: OrderRequest) -> Submission:
+        """Price and record a request, or return the submission that has its request id."""
+        try:
+            priced = await self._price(request)
+            _check_extra(request, priced)
+            return await self._record((request, priced))
+        except ShopError:
+            # A repeated request keeps its order, even if a new order would be rejected now.
+            if known := await in_thread(self._reading, submission.find, request):
+                return known
+            raise
 
     async def _price(self, request: OrderRequest) -> PricedOrder:
         return await submission.price(request, self._prices, self._business, self._pay_within_s)
@@ -194,17 +205,13 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         except trypact.TrypactError as error:
             raise NotAnswering(f"the actions of order type {business.type}: {error}") from error
 
-    def _find_many(
-        self, requests: Sequence[OrderRequest]
-    ) -> Sequence[Submission | Conflict | None]:
-        with self._reading.connect() as connection:
-            return submission.find_many(connection, requests)
-
-    def _record_many(
+    async def _record_many(
         self, orders: Sequence[tuple[OrderRequest, PricedOrder]]
     ) -> Sequence[Submission | Conflict]:
         today = datetime.fromtimestamp(now_us() / 1e6, UTC).date()
-        return submission.record_many(self._engine, self._numbers, today, orders)
+        return await asyncio.to_thread(
+            submission.record_many, self._engine, self._numbers, today, orders
+        )
 
     async def _find_order(self, number: int) -> order_pb2.Order:
         """Return the payment order of any of its numbers. Raises NotFound, or Forbidden."""
@@ -215,10 +222,6 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
                 return await self.changes.order_of_shop(number)
             except NotFound:
                 raise unknown from None
-
-    def _get_many(self, order_ids: Sequence[int]) -> Sequence[order_pb2.Order | NotFound]:
-        with self._reading.connect() as connection:
-            return queries.get_orders(connection, order_ids)
 
     @threaded
     def GetShopOrders(

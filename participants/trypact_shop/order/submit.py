@@ -126,6 +126,8 @@ class Submission:
     order_id: int
     request: OrderRequest
     priced: PricedOrder
+    # Whether an earlier request has recorded it.
+    is_repeated: bool = field(default=False, compare=False)
 
     def create(self, coupons: Sequence[Coupon]) -> CreateRequest:
         """Return the order; raises Invalid if the balance would pay more than it costs."""
@@ -198,15 +200,13 @@ _SUBMISSIONS = select(
 ).where(order_submission.c.request_id.in_(bindparam("request_ids", expanding=True)))
 
 
-def find_many(
-    connection: Connection, requests: Sequence[OrderRequest]
-) -> list[Submission | Conflict | None]:
-    """Return the submission of each request id, if any; a Conflict for other content."""
-    found = _read(connection, requests)
-    return [
-        _submission(found[request.request_id], request) if request.request_id in found else None
-        for request in requests
-    ]
+def find(connection: Connection, request: OrderRequest) -> Submission | None:
+    """Return the submission of a request id, if any. Raises Conflict for other content."""
+    row = _read(connection, [request]).get(request.request_id)
+    found = None if row is None else _submission(row, request)
+    if isinstance(found, Conflict):
+        raise found
+    return found
 
 
 def record_many(
@@ -215,7 +215,7 @@ def record_many(
     day: date,
     orders: Sequence[tuple[OrderRequest, PricedOrder]],
 ) -> list[Submission | Conflict]:
-    """Assign an order number to each request, unless a concurrent request has the same id.
+    """Assign an order number to each request, unless another request has the same id.
 
     Return the recorded submissions, and a Conflict for a request with other content. Raises
     NotAnswering if the numbers of the day are used up.
@@ -255,7 +255,8 @@ def _read(connection: Connection, requests: Sequence[OrderRequest]) -> dict[str,
 def _submission(row: Row[Any], request: OrderRequest) -> Submission | Conflict:
     if row.request != payload.encode(request).decode():
         return Conflict(f"request {request.request_id} was used for another order: {row.order_id}")
-    return Submission(row.order_id, request, payload.decode(row.priced.encode(), PricedOrder))
+    priced = payload.decode(row.priced.encode(), PricedOrder)
+    return Submission(row.order_id, request, priced, is_repeated=True)
 
 
 def record_refusal(engine: Engine, order_id: int, refused: Refused) -> None:

@@ -7,10 +7,8 @@ requests that arrive while a query runs, and handles them all with the next quer
 
 import asyncio
 from asyncio import Future, Task
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from inspect import iscoroutinefunction
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import Generic, TypeVar
 
 # How long queued items wait for the running group before the next one starts beside it.
 GROUP_WAIT_MAX_S = 0.2
@@ -19,11 +17,6 @@ ACCUMULATION_MAX_S = 0.05
 
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
-
-
-class _Queued(NamedTuple, Generic[ItemT, ResultT]):
-    item: ItemT
-    result: "Future[ResultT]"
 
 
 class Grouped(Generic[ItemT, ResultT]):
@@ -35,112 +28,71 @@ class Grouped(Generic[ItemT, ResultT]):
 
     Args:
         function: receives the items of a group, and returns a result or an exception for each, in
-            the same order. A plain function runs on a thread. If it raises, it is called again for
-            each item alone, so that one item cannot fail the others. A call that raises must
-            therefore have no effect, so write in a single database transaction.
+            the same order. If it raises, it is called again for each item alone, so that one item
+            cannot fail the others. A call that raises must therefore have no effect, so write in a
+            single database transaction.
         size: the maximum number of items in a group.
+        pause_s: added to the time for collecting, for work that no user waits for.
 
     Use an instance in one event loop only.
     """
 
     def __init__(
         self,
-        function: Callable[
-            [Sequence[ItemT]],
-            Sequence[ResultT | Exception] | Awaitable[Sequence[ResultT | Exception]],
-        ],
+        function: Callable[[Sequence[ItemT]], Awaitable[Sequence[ResultT | Exception]]],
         *,
         size: int = 64,
+        pause_s: float = 0.0,
     ) -> None:
-        if size < 1:
-            raise ValueError(f"size: is {size}; allowed: 1 or more")
         self._function = function
-        self._is_async = iscoroutinefunction(function)
         self._size = size
-        self._queued: deque[_Queued[ItemT, ResultT]] = deque()
-        self._tasks: set[Task[None]] = set()
-        # The group that the next one waits for.
-        self._blocking: Task[None] | None = None
-        # Set while the next group waits for more items.
-        self._accumulation: asyncio.TimerHandle | None = None
+        self._pause_s = pause_s
+        self._queued: list[tuple[ItemT, Future[ResultT]]] = []
+        self._starter: Task[None] | None = None
+        self._running: set[Task[None]] = set()
 
     async def __call__(self, item: ItemT) -> ResultT:
         """Return the function's result for this item, or raise its exception."""
         result: Future[ResultT] = asyncio.get_running_loop().create_future()
-        self._queued.append(_Queued(item, result))
-        self._start()
+        self._queued.append((item, result))
+        if self._starter is None or self._starter.done():
+            # The task starts in the next iteration of the loop, so that a burst forms one group.
+            self._starter = asyncio.create_task(self._start_groups())
         return await result
 
-    def _start(self) -> None:
-        """Start the next group, unless one runs, nothing is queued, or it waits for more items."""
-        if self._blocking is not None or not self._queued:
-            return
-        if self._accumulation is not None:
-            if len(self._queued) < self._size:
-                return
-            self._accumulation.cancel()
-            self._accumulation = None
-        loop = asyncio.get_running_loop()
-        # The task starts in the next iteration of the loop, so that a burst forms one group.
-        task = self._blocking = loop.create_task(self._run())
-        self._tasks.add(task)
-        timer = loop.call_later(GROUP_WAIT_MAX_S, self._unblock, task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: timer.cancel())
+    async def _start_groups(self) -> None:
+        """Start one group after another until no item is queued."""
+        now = asyncio.get_running_loop().time
+        while self._queued:
+            group, self._queued = self._queued[: self._size], self._queued[self._size :]
+            started_at, task = now(), asyncio.create_task(self._answer(group))
+            self._running.add(task)
+            task.add_done_callback(self._running.discard)
+            await asyncio.wait([task], timeout=GROUP_WAIT_MAX_S)
+            if len(group) > 1 and len(self._queued) < self._size:
+                await asyncio.sleep(self._pause_s + min(now() - started_at, ACCUMULATION_MAX_S))
 
-    def _end_accumulation(self) -> None:
-        self._accumulation = None
-        self._start()
-
-    def _unblock(self, task: "Task[None] | None") -> None:
-        if task is self._blocking:
-            self._blocking = None
-            self._start()
-
-    async def _run(self) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        started_at = loop.time()
-        count = min(len(self._queued), self._size)
-        group = [self._queued.popleft() for _ in range(count)]
+    async def _answer(self, group: Sequence[tuple[ItemT, Future[ResultT]]]) -> None:
+        items, futures = zip(*group, strict=True)
         try:
-            failed = await self._answer(group)
-            if count > 1 and task is self._blocking:
-                delay_s = min(loop.time() - started_at, ACCUMULATION_MAX_S)
-                self._accumulation = loop.call_later(delay_s, self._end_accumulation)
-            self._unblock(task)
-            await asyncio.gather(*(self._answer([queued]) for queued in failed))
+            for future, result in zip(futures, await self._results(items), strict=True):
+                if future.done():
+                    # Its caller was cancelled.
+                    continue
+                if isinstance(result, Exception):
+                    future.set_exception(result)
+                else:
+                    future.set_result(result)
         finally:
             # After a cancellation, for example when the event loop ends.
-            for queued in group:
-                queued.result.cancel()
-            self._unblock(task)
+            for future in futures:
+                future.cancel()
 
-    async def _answer(
-        self, group: Sequence[_Queued[ItemT, ResultT]]
-    ) -> Sequence[_Queued[ItemT, ResultT]]:
-        """Answer a group; return the items that have to run alone."""
-        results: Sequence[ResultT | Exception]
+    async def _results(self, items: Sequence[ItemT]) -> Sequence[ResultT | Exception]:
         try:
-            results = await self._call([queued.item for queued in group])
-            if len(results) != len(group):
-                raise ValueError(f"the function returned {len(results)} results for {len(group)}")
+            return await self._function(items)
         except Exception as error:
-            if len(group) > 1:
-                return group
-            results = [error]
-        for queued, result in zip(group, results, strict=True):
-            if queued.result.done():
-                # Its caller was cancelled.
-                continue
-            if isinstance(result, Exception):
-                queued.result.set_exception(result)
-            else:
-                queued.result.set_result(result)
-        return ()
-
-    async def _call(self, items: Sequence[ItemT]) -> Sequence[ResultT | Exception]:
-        if self._is_async:
-            return await cast("Awaitable[Sequence[ResultT | Exception]]", self._function(items))
-        return await asyncio.to_thread(
-            cast("Callable[..., Sequence[ResultT | Exception]]", self._function), items
-        )
+            if len(items) == 1:
+                return [error]
+        alone = await asyncio.gather(*(self._results([item]) for item in items))
+        return [result for (result,) in alone]

@@ -56,6 +56,8 @@ def set_state(
 
 def deduct(connection: Connection, parcels: Sequence[Row[Any]]) -> None:
     """Deduct the pieces of locked parcels that were paid. They can be packed then."""
+    if not parcels:
+        return
     set_state(connection, parcels, State.OPEN, deduct_time=now_us() // 1_000_000)
     _move_pieces(connection, parcels, local_stock.c.locked, local_stock.c.deducted)
 

@@ -20,7 +20,7 @@ from trypact_shop.inventory.queries import InventoryService
 from trypact_shop.inventory.tables import metadata as inventory_tables
 from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.price_lookup import Offer, Prices
-from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission, find_many, record_many
+from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission, find, record_many
 from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
@@ -57,7 +57,7 @@ def test_equal_request_ids_in_one_group_get_one_order(engine: Engine) -> None:
     assert record_many(engine, numbers, DAY, orders) == [first, other, again]
     with engine.connect() as connection:
         requests = [order_request("new"), order_request("a")]
-        assert find_many(connection, requests) == [None, other]
+        assert [find(connection, each) for each in requests] == [None, other]
 
 
 def test_equal_request_id_with_other_content_is_a_conflict(engine: Engine) -> None:

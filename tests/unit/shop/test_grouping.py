@@ -1,7 +1,6 @@
 """`Grouped`: which items run together, and what a failing item does to the others."""
 
 import asyncio
-import threading
 from collections.abc import Sequence
 
 import pytest
@@ -77,15 +76,6 @@ async def test_grouped_starts_full_group_without_accumulation(
     assert doubler.groups == [[1, 2], [3, 4]]
 
 
-async def test_grouped_runs_plain_function_on_a_thread() -> None:
-    def threads(items: Sequence[int]) -> list[int]:
-        return [threading.get_ident() for _ in items]
-
-    one, other = await asyncio.gather(*map(Grouped(threads), (1, 2)))
-
-    assert one == other != threading.get_ident()
-
-
 async def test_grouped_raises_returned_exception_for_its_item_only(doubler: Doubler) -> None:
     doubler.release.set()
     double = Grouped(doubler.double)
@@ -106,11 +96,6 @@ async def test_grouped_runs_items_of_failed_group_individually(doubler: Doubler)
     assert [results[0], results[2]] == [2, 4]
     assert isinstance(results[1], ZeroDivisionError)
     assert doubler.groups == [[1, 0, 2], [1], [0], [2]]
-
-
-async def test_grouped_raises_error_when_a_result_is_missing() -> None:
-    with pytest.raises(ValueError, match="the function returned 0 results for 1"):
-        await Grouped(lambda items: [])(1)
 
 
 async def test_grouped_starts_next_group_beside_a_slow_one(
@@ -148,8 +133,3 @@ async def test_grouped_cancels_callers_when_its_function_is_cancelled() -> None:
     for _ in range(2):
         with pytest.raises(asyncio.CancelledError):
             await call(1)
-
-
-def test_grouped_rejects_size_below_one() -> None:
-    with pytest.raises(ValueError, match="size: is 0; allowed: 1 or more"):
-        Grouped(lambda items: items, size=0)
