@@ -96,7 +96,7 @@ class Freeze:
             charged.add(request.order_id)
 
         results = decide_each(calls, freeze)
-        frozen = [request for request, _ in accepted(calls, results)]
+        frozen = accepted(calls, results)
         _move(connection, frozen, wallet.available, wallet.frozen)
         charges = (asdict(each) | {"asset": wallet.asset, "state": "frozen"} for each in frozen)
         insert_all(connection, charge, charges)

@@ -6,8 +6,7 @@ effect once. Rows are always locked in the order (sku, warehouse), to avoid dead
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 from sqlalchemy import Connection, Row, bindparam, func, select, text, update
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler, statement
@@ -21,24 +20,13 @@ from trypact_shop.contracts.inventory import (
     WRITE_OFF,
     OrderStockRequest,
     ReserveRequest,
-    ReserveResult,
     TakeBackRequest,
 )
-from trypact_shop.inventory.available_stock import AvailableStock
+from trypact_shop.inventory.available_stock import AvailableStock, Part
 from trypact_shop.inventory.tables import goods_log, stock_work_detail, stock_work_order
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import BUSY_RETRY_S
-
-
-class Part(NamedTuple):
-    """Pieces of an order in one warehouse."""
-
-    order_id: int
-    sku_id: int
-    warehouse_id: int
-    quantity: int
-
 
 NAME = "inventory"
 
@@ -104,25 +92,24 @@ class Reserve:
     @batch_handler
     def try_(
         self, calls: Sequence[Call[ReserveRequest]], connection: Connection
-    ) -> list[ReserveResult | Refuse]:
+    ) -> list[Refuse | None]:
         """Reserve the stock of each order; refuse it if a line is not available."""
         orders = [call.request.order_id for call in calls]
         known = set(connection.scalars(_KNOWN, {"order_ids": orders}))
         available = AvailableStock(
             connection, {line.sku_id for call in calls for line in call.request.lines}
         )
+        parts: list[Part] = []
 
-        def reserve(request: ReserveRequest) -> ReserveResult:
+        def reserve(request: ReserveRequest) -> None:
             if request.order_id in known:
                 raise Refuse("already_reserved", f"order {request.order_id} has a stock work order")
-            held = available.take(request.lines)
+            parts.extend(available.take(request.order_id, request.lines))
             known.add(request.order_id)
-            return ReserveResult(held)
 
         results = decide_each(calls, reserve)
-        held = {request.order_id: result.held for request, result in accepted(calls, results)}
-        parts = [Part(order_id, **asdict(each)) for order_id in held for each in held[order_id]]
-        insert_all(connection, stock_work_order, ({"order_id": order_id} for order_id in held))
+        work_orders = ({"order_id": request.order_id} for request in accepted(calls, results))
+        insert_all(connection, stock_work_order, work_orders)
         details = (part._asdict() | {"state": "reserved"} for part in parts)
         insert_all(connection, stock_work_detail, details)
         _move(connection, parts, "reserve")

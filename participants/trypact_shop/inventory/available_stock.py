@@ -1,11 +1,12 @@
 """Allocates the available stock of several warehouses to the orders of a batch."""
 
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from sqlalchemy import Connection, bindparam, select
 from trypact import Refuse
 
-from trypact_shop.contracts.inventory import Held, Line
+from trypact_shop.contracts.inventory import Line
 from trypact_shop.inventory.tables import goods, stock
 
 _AVAILABLE = (
@@ -15,6 +16,15 @@ _AVAILABLE = (
     .with_for_update()
 )
 _NAME = select(goods.c.goods_name).where(goods.c.sku_id == bindparam("sku_id"))
+
+
+class Part(NamedTuple):
+    """Pieces of an order in one warehouse."""
+
+    order_id: int
+    sku_id: int
+    warehouse_id: int
+    quantity: int
 
 
 class AvailableStock:
@@ -30,14 +40,15 @@ class AvailableStock:
         for row in connection.execute(_AVAILABLE, {"sku_ids": sorted(sku_ids)}):
             self._pieces.setdefault(row.sku_id, {})[row.warehouse_id] = row.available
 
-    def take(self, lines: Sequence[Line]) -> list[Held]:
+    def take(self, order_id: int, lines: Sequence[Line]) -> list[Part]:
         """Allocate all lines of an order, or none. Raises Refuse for the first unavailable line."""
-        held = [part for line in sorted(lines, key=_sku) for part in self._find(line)]
+        by_sku = sorted(lines, key=lambda line: line.sku_id)
+        held = [part for line in by_sku for part in self._find(order_id, line)]
         for part in held:
             self._pieces[part.sku_id][part.warehouse_id] -= part.quantity
         return held
 
-    def _find(self, line: Line) -> list[Held]:
+    def _find(self, order_id: int, line: Line) -> list[Part]:
         """Allocate a line from one warehouse if its stock suffices, else from several."""
         pieces = self._pieces.get(line.sku_id)
         if pieces is None:
@@ -53,10 +64,6 @@ class AvailableStock:
         for warehouse in whole[:1] or pieces:
             taken = min(missing, pieces[warehouse])
             if taken > 0:
-                found.append(Held(line.sku_id, warehouse, taken))
+                found.append(Part(order_id, line.sku_id, warehouse, taken))
                 missing -= taken
         return found
-
-
-def _sku(line: Line) -> int:
-    return line.sku_id

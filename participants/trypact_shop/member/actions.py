@@ -54,7 +54,7 @@ def add_points(
         earned.add(request.order_id)
 
     results = decide_each(calls, earn)
-    added = [request for request, _ in accepted(calls, results)]
+    added = accepted(calls, results)
     _credit(connection, added)
     insert_all(connection, points_log, map(asdict, added))
     return results

@@ -14,17 +14,16 @@ from trypact import Call, Refuse
 from trypact_shop.runtime.database import must_change
 
 RequestT = TypeVar("RequestT")
-ResultT = TypeVar("ResultT")
 
 # Under load, a batch collects calls for at most this many seconds.
 BATCH_DELAY_S = 0.05
 
 
 def decide_each(
-    calls: Sequence[Call[RequestT]], decide: Callable[[RequestT], ResultT]
-) -> list[ResultT | Refuse]:
-    """Return what `decide` returns for each request, or the Refuse that it raises."""
-    results: list[ResultT | Refuse] = []
+    calls: Sequence[Call[RequestT]], decide: Callable[[RequestT], None]
+) -> list[Refuse | None]:
+    """Return the Refuse that `decide` raises for each request, or None."""
+    results: list[Refuse | None] = []
     for call in calls:
         try:
             results.append(decide(call.request))
@@ -33,15 +32,9 @@ def decide_each(
     return results
 
 
-def accepted(
-    calls: Sequence[Call[RequestT]], results: Sequence[ResultT | Refuse]
-) -> list[tuple[RequestT, ResultT]]:
-    """Return the requests that were not refused, with their results."""
-    return [
-        (call.request, result)
-        for call, result in zip(calls, results, strict=True)
-        if not isinstance(result, Refuse)
-    ]
+def accepted(calls: Sequence[Call[RequestT]], results: Sequence[Refuse | None]) -> list[RequestT]:
+    """Return the requests that were not refused."""
+    return [call.request for call, refusal in zip(calls, results, strict=True) if refusal is None]
 
 
 def change_all(

@@ -7,8 +7,6 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 from trypact import Decision, Kind
 from trypact.call import Ok
-from trypact.payload import decode
-from trypact_shop.contracts.inventory import ReserveResult
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
@@ -45,8 +43,9 @@ def test_inventory_reserves_from_one_warehouse_when_possible(
     harness_of: HarnessOf, quantity: int, held: list[tuple[int, int]]
 ) -> None:
     harness = harness_of(harnesses.INVENTORY)
-    result = decode(harness.result_of("try", "reserve", _reserve(quantity)), ReserveResult)
-    assert [(part.warehouse_id, part.quantity) for part in result.held] == held
+    assert harness.call("try", "reserve", _reserve(quantity)) == Ok()
+    details = harness.rows()["stock_work_detail"]
+    assert sorted((row["warehouse_id"], row["quantity"]) for row in details) == held
     for warehouse_id, pieces in held:
         assert _places(harness)[warehouse_id - 1][1] == pieces
 

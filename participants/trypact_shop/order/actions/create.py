@@ -94,7 +94,7 @@ class Create:
             taken.add(request.order_id)
 
         results = decide_each(calls, create)
-        created = [request for request, _ in accepted(calls, results)]
+        created = accepted(calls, results)
         rows = [order_rows(request) for request in created]
         insert_all(connection, orders, (with_shard(row | _INIT) for order in rows for row in order))
         items = (
