@@ -4,33 +4,24 @@ from dataclasses import dataclass
 
 from trypact import Action
 
-from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.validation import Amount, Checked, Id
 
 
 @dataclass(frozen=True, slots=True)
-class FreezeRequest:
+class FreezeRequest(Checked):
     """Freeze an amount in a user's account for an order."""
 
-    order_id: int
-    user_id: int
-    amount: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("user_id", self.user_id)
-        checks.whole("amount", self.amount, 1, checks.CENTS_MAX)
+    order_id: Id
+    user_id: Id
+    amount: Amount
 
 
 @dataclass(frozen=True, slots=True)
-class RefundRequest:
+class RefundRequest(Checked):
     """Refund a part, or all, of an order's charge."""
 
-    order_id: int
-    amount: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.whole("amount", self.amount, 1, checks.CENTS_MAX)
+    order_id: Id
+    amount: Amount
 
 
 # For tcc branches.

@@ -17,6 +17,7 @@ from trypact_shop.contracts import inventory
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid, PreconditionFailed
 from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.validation import Checked, Id
 from trypact_shop.v1 import order_pb2
 
 _TYPE_MAX = 2**31 - 1
@@ -122,20 +123,18 @@ def business_of(order: order_pb2.Order) -> Business:
 
 
 @dataclass(frozen=True, slots=True)
-class GoodsRequest:
+class GoodsRequest(Checked):
     """The payload of all actions of a business."""
 
-    order_id: int
-    buyer_user_id: int
+    order_id: Id
+    buyer_user_id: Id
     lines: list[Line]
     # The text that the buyer has entered, such as a phone number.
     extra: str = ""
     # Whether the order is paid when it is placed. The Confirm of `reserve` then delivers.
     paid: bool = False
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("buyer_user_id", self.buyer_user_id)
+    def _check(self) -> None:
         # Empty for an order that does not exist yet; its own action refuses first.
         checks.whole("lines (how many)", len(self.lines), 0, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])

@@ -6,19 +6,18 @@ from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.validation import Checked, Id
 
 
 @dataclass(frozen=True, slots=True)
-class ClearCartRequest:
+class ClearCartRequest(Checked):
     """Remove the items of an order from its buyer's cart."""
 
-    order_id: int
-    buyer_user_id: int
+    order_id: Id
+    buyer_user_id: Id
     lines: list[Line]
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("buyer_user_id", self.buyer_user_id)
+    def _check(self) -> None:
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
 
 

@@ -4,24 +4,18 @@ from dataclasses import dataclass
 
 from trypact import Action
 
-from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.validation import Cents, Checked, Id
 
 
 @dataclass(frozen=True, slots=True)
-class UseRequest:
+class UseRequest(Checked):
     """Use a user's coupon for an order."""
 
-    order_id: int
-    user_id: int
-    coupon_id: int
+    order_id: Id
+    user_id: Id
+    coupon_id: Id
     # The price of the goods that the coupon applies to.
-    price_cents: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("user_id", self.user_id)
-        checks.identity("coupon_id", self.coupon_id)
-        checks.cents("price_cents", self.price_cents, least=0)
+    price_cents: Cents
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,15 +26,11 @@ class UseResult:
 
 
 @dataclass(frozen=True, slots=True)
-class GiveBackRequest:
+class GiveBackRequest(Checked):
     """Give a used coupon back to its owner."""
 
-    order_id: int
-    coupon_id: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("coupon_id", self.coupon_id)
+    order_id: Id
+    coupon_id: Id
 
 
 # For tcc branches.

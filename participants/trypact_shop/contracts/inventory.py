@@ -5,76 +5,52 @@ from dataclasses import dataclass
 from trypact import Action
 
 from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.validation import Checked, Id, Quantity
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class Line(Checked):
     """A quantity of one sku."""
 
-    sku_id: int
-    quantity: int
-
-    def __post_init__(self) -> None:
-        checks.identity("sku_id", self.sku_id)
-        checks.quantity("quantity", self.quantity)
+    sku_id: Id
+    quantity: Quantity
 
 
 @dataclass(frozen=True, slots=True)
-class ReserveRequest:
+class ReserveRequest(Checked):
     """Freeze these pieces for an order; all of them or none."""
 
-    order_id: int
+    order_id: Id
     lines: list[Line]
     # The order is paid when it is placed, so Confirm sells the pieces instead of locking them.
     paid: bool = False
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    def _check(self) -> None:
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """Pieces held for an order in one warehouse."""
-
-    sku_id: int
-    warehouse_id: int
-    quantity: int
-
-
-@dataclass(frozen=True, slots=True)
-class ReserveResult:
-    """The warehouses that the pieces are taken from."""
-
-    held: list[Held]
-
-
-@dataclass(frozen=True, slots=True)
-class OrderStockRequest:
+class OrderStockRequest(Checked):
     """Move the stock that is locked for an order."""
 
-    order_id: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    order_id: Id
 
 
 @dataclass(frozen=True, slots=True)
-class TakeBackRequest:
+class TakeBackRequest(Checked):
     """Take sold pieces of an order back into the stock, or write them off."""
 
-    order_id: int
+    order_id: Id
     lines: list[Line]
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    def _check(self) -> None:
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 
 # For tcc branches.
-RESERVE = Action("inventory.reserve", request=ReserveRequest, result=ReserveResult)
+RESERVE = Action("inventory.reserve", request=ReserveRequest)
 DEDUCT = Action("inventory.deduct", request=OrderStockRequest)
 RELEASE = Action("inventory.release", request=OrderStockRequest)
 RETURN = Action("inventory.return", request=TakeBackRequest)

@@ -4,39 +4,28 @@ from dataclasses import dataclass
 
 from trypact import Action
 
-from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import GoodsRequest
+from trypact_shop.contracts.validation import Checked, Count, Id, Version
 
 
 @dataclass(frozen=True, slots=True)
-class TakePointsRequest:
+class TakePointsRequest(Checked):
     """Take back points that an order earned, and as much growth."""
 
-    order_id: int
+    order_id: Id
     # The version of the order that was refunded; it identifies the refund.
-    version: int
-    points: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.whole("version", self.version, 0, checks.ID_MAX)
-        checks.whole("points", self.points, 0, checks.CENTS_MAX)
+    version: Version
+    points: Count
 
 
 @dataclass(frozen=True, slots=True)
-class AddPointsRequest:
+class AddPointsRequest(Checked):
     """Add the points and the growth that a user earned by an order."""
 
-    order_id: int
-    user_id: int
-    points: int
-    growth: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("user_id", self.user_id)
-        checks.whole("points", self.points, 0, checks.CENTS_MAX)
-        checks.whole("growth", self.growth, 0, checks.CENTS_MAX)
+    order_id: Id
+    user_id: Id
+    points: Count
+    growth: Count
 
 
 # For tcc branches.

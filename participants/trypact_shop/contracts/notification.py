@@ -4,21 +4,17 @@ from dataclasses import dataclass
 
 from trypact import Action
 
-from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.validation import Checked, Id
 
 
 @dataclass(frozen=True, slots=True)
-class SendRequest:
+class SendRequest(Checked):
     """Notify a user of the outcome of an order's transaction."""
 
-    order_id: int
-    user_id: int
+    order_id: Id
+    user_id: Id
     # The name of the transaction. A return adds its state: "order.return.agreed".
     flow: str = "order.submit"
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("user_id", self.user_id)
 
 
 # For notices.

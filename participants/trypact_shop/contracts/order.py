@@ -13,6 +13,15 @@ from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.business import Business, Delivery
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.prices import Cart, Line, Shop
+from trypact_shop.contracts.validation import (
+    Cents,
+    Checked,
+    Count,
+    Id,
+    PositiveCents,
+    Quantity,
+    Text,
+)
 
 # The code of a refusal after which the caller reads the order again, and repeats its request.
 ORDER_CHANGED = "order_changed"
@@ -30,22 +39,17 @@ class ClientType(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class Item(Checked):
     """A quantity of one sku, its shop, and the list price and price of one piece."""
 
-    shop_id: int
-    sku_id: int
-    title: str
-    quantity: int
-    price_cents: int
+    shop_id: Id
+    sku_id: Id
+    title: Text
+    quantity: Quantity
+    price_cents: Cents
     now_price_cents: int
 
-    def __post_init__(self) -> None:
-        checks.identity("shop_id", self.shop_id)
-        checks.identity("sku_id", self.sku_id)
-        checks.text("title", self.title)
-        checks.quantity("quantity", self.quantity)
-        checks.cents("price_cents", self.price_cents, least=0)
+    def _check(self) -> None:
         checks.cents("now_price_cents", self.now_price_cents, 0, self.price_cents)
 
     @property
@@ -55,17 +59,15 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True)
-class Coupon:
+class Coupon(Checked):
     """A coupon, the shop whose goods it applies to (0: all shops), and its discount."""
 
-    coupon_id: int
+    coupon_id: Id
     shop_id: int
-    discount_cents: int
+    discount_cents: Cents
 
-    def __post_init__(self) -> None:
-        checks.identity("coupon_id", self.coupon_id)
+    def _check(self) -> None:
         checks.whole("shop_id", self.shop_id, 0, checks.ID_MAX)
-        checks.cents("discount_cents", self.discount_cents, least=0)
 
 
 def apply_coupons(items: Sequence[Item], coupons: Sequence[Coupon]) -> list[tuple[Coupon, int]]:
@@ -86,15 +88,11 @@ def apply_coupons(items: Sequence[Item], coupons: Sequence[Coupon]) -> list[tupl
 
 
 @dataclass(frozen=True, slots=True)
-class ShippingFee:
+class ShippingFee(Checked):
     """The shipping fee of a shop."""
 
-    shop_id: int
-    ship_expense_cents: int
-
-    def __post_init__(self) -> None:
-        checks.identity("shop_id", self.shop_id)
-        checks.cents("ship_expense_cents", self.ship_expense_cents)
+    shop_id: Id
+    ship_expense_cents: PositiveCents
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,17 +129,17 @@ def full_address(recipient: Any) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class CreateRequest:
+class CreateRequest(Checked):
     """Create an order; the amounts must add up."""
 
-    order_id: int
-    buyer_user_id: int
+    order_id: Id
+    buyer_user_id: Id
     items: list[Item]
     # At most one of each shop, and one for all shops.
     coupons: list[Coupon]
     # The amount paid from the balance.
-    money_paid_cents: int
-    coins_paid: int = 0
+    money_paid_cents: Cents
+    coins_paid: Count = 0
     # Shops without a fee are omitted.
     shipping: list[ShippingFee] = field(default_factory=list)
     # None for goods from the stock.
@@ -156,16 +154,12 @@ class CreateRequest:
     # The time in seconds after which the order is cancelled if it is not paid.
     pay_within_s: float = 0
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("buyer_user_id", self.buyer_user_id)
+    def _check(self) -> None:
         checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
         checks.distinct("items.sku_id", [item.sku_id for item in self.items])
         if len({coupon.shop_id for coupon in self.coupons}) < len(self.coupons):
             allowed = "one coupon of each shop and one for all shops"
             raise Invalid("coupons", "they cannot be combined", allowed)
-        checks.cents("money_paid_cents", self.money_paid_cents, least=0)
-        checks.whole("coins_paid", self.coins_paid, 0, checks.CENTS_MAX)
         checks.distinct("shipping.shop_id", [fee.shop_id for fee in self.shipping])
         checks.order_total(
             sum(item.line_price_cents for item in self.items),
@@ -239,74 +233,55 @@ class CreateRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class PayRequest:
+class PayRequest(Checked):
     """Record the payment of an order's open amount."""
 
-    order_id: int
-    pay_id: int
-    amount_cents: int
+    order_id: Id
+    pay_id: Id
+    amount_cents: PositiveCents
     # The order's price after discounts, from which the points are calculated.
-    price_cents: int
+    price_cents: Cents
     delivery: Delivery = Delivery.PARCEL
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("pay_id", self.pay_id)
-        checks.cents("amount_cents", self.amount_cents)
-        checks.cents("price_cents", self.price_cents, least=0)
-
 
 @dataclass(frozen=True, slots=True)
-class OrderPrice:
+class OrderPrice(Checked):
     """The amounts of an order of any level; see `orders`."""
 
-    order_id: int
-    price_cents: int
-    promotion_amount_cents: int
-    cost_cents: int
-    ship_expense_cents: int
-    pay_amount_cents: int
-
-    def __post_init__(self) -> None:
-        checks.identity("prices.order_id", self.order_id)
-        for name in ("price", "promotion_amount", "cost", "ship_expense", "pay_amount"):
-            checks.cents(f"prices.{name}_cents", getattr(self, f"{name}_cents"), least=0)
+    order_id: Id
+    price_cents: Cents
+    promotion_amount_cents: Cents
+    cost_cents: Cents
+    ship_expense_cents: Cents
+    pay_amount_cents: Cents
 
 
 @dataclass(frozen=True, slots=True)
-class RepriceRequest:
+class RepriceRequest(Checked):
     """Change the prices of an unpaid order; they are valid for one version of the order."""
 
-    order_id: int
+    order_id: Id
     version: int
     # Of the orders of all levels.
     prices: list[OrderPrice]
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    def _check(self) -> None:
         checks.distinct("prices.order_id", [price.order_id for price in self.prices])
 
 
 @dataclass(frozen=True, slots=True)
-class ExpireRequest:
+class ExpireRequest(Checked):
     """Cancel an order if it is not paid yet."""
 
-    order_id: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    order_id: Id
 
 
 @dataclass(frozen=True, slots=True)
-class EndRequest:
+class EndRequest(Checked):
     """Cancel or close an order, with the reason."""
 
-    order_id: int
-    reason: str
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.text("reason", self.reason)
+    order_id: Id
+    reason: Text
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,30 +305,26 @@ class ItemRefund:
 
 
 @dataclass(frozen=True, slots=True)
-class RefundRequest:
+class RefundRequest(Checked):
     """Refund items of a payment order; the amounts are valid for one version of the order."""
 
-    order_id: int
+    order_id: Id
     version: int
-    reason: str
+    reason: Text
     items: list[ItemRefund]
     # The parts of the refund by means of payment.
-    coins: int
-    money_cents: int
-    pay_amount_cents: int
+    coins: Cents
+    money_cents: Cents
+    pay_amount_cents: Cents
     # The number of pieces that the buyer does not have after the refund.
     taken_back: int
     # Whether the coupons of the payment order and of the shops' orders go back.
     coupon_order_ids: list[int] = field(default_factory=list)
     return_id: int = 0
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.text("reason", self.reason)
+    def _check(self) -> None:
         checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
         checks.distinct("items.order_id", [item.order_id for item in self.items])
-        for name in ("coins", "money_cents", "pay_amount_cents"):
-            checks.cents(name, getattr(self, name), least=0)
         checks.whole("taken_back", self.taken_back, 0, self.quantity)
         if self.cents != self.coins + self.money_cents + self.pay_amount_cents:
             raise Invalid("items.cents", f"they add up to {self.cents}", "the sum of all parts")
@@ -370,25 +341,22 @@ class RefundRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class ReturnDueRequest:
+class ReturnDueRequest(Checked):
     """Continue a return that has not changed for too long."""
 
-    return_id: int
+    return_id: Id
     version: int
-
-    def __post_init__(self) -> None:
-        checks.identity("return_id", self.return_id)
 
 
 @dataclass(frozen=True, slots=True)
-class ShipRequest:
+class ShipRequest(Checked):
     """Record the parcel of a shop's order; `order_id` is its payment order.
 
     The seller accepts a booking without a parcel.
     """
 
-    order_id: int
-    shop_order_id: int
+    order_id: Id
+    shop_order_id: Id
     express_company: str = ""
     parcel_number: str = ""
     has_parcel: bool = True
@@ -397,41 +365,31 @@ class ShipRequest:
     # The time in seconds after which the parcel counts as received; 0 without a parcel.
     expires_after_s: float = 0
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
+    def _check(self) -> None:
         least = 1 if self.has_parcel else 0
         checks.text("express_company", self.express_company, least)
         checks.text("parcel_number", self.parcel_number, least)
 
 
 @dataclass(frozen=True, slots=True)
-class ReceiveRequest:
+class ReceiveRequest(Checked):
     """Record the receipt of a shop's order; `order_id` is its payment order."""
 
-    order_id: int
-    shop_order_id: int
+    order_id: Id
+    shop_order_id: Id
     # The code of a voucher or a booking; empty for a parcel.
     code: str = ""
     # The time in seconds after which the received order is settled.
     expires_after_s: float = 0
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
-
 
 @dataclass(frozen=True, slots=True)
-class SettleRequest:
+class SettleRequest(Checked):
     """Complete a received order of a shop; its amounts are valid for one version of the order."""
 
-    order_id: int
-    shop_order_id: int
+    order_id: Id
+    shop_order_id: Id
     version: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
 
 
 # For tcc branches.

@@ -6,57 +6,45 @@ from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.validation import Checked, Id, PositiveCents, Text
 
 
 @dataclass(frozen=True, slots=True)
-class CloseRequest:
+class CloseRequest(Checked):
     """Close the open payments of an order at the gateway."""
 
-    order_id: int
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    order_id: Id
 
 
 @dataclass(frozen=True, slots=True)
-class RefundOrderRequest:
+class RefundOrderRequest(Checked):
     """Refund a part, or all, of the payment of an order."""
 
-    order_id: int
-    amount_cents: int
-    reason: str
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.cents("amount_cents", self.amount_cents)
-        checks.text("reason", self.reason)
+    order_id: Id
+    amount_cents: PositiveCents
+    reason: Text
 
 
 @dataclass(frozen=True, slots=True)
-class RefundRequest:
+class RefundRequest(Checked):
     """Pay a refund at the gateway."""
 
-    refund_id: int
-
-    def __post_init__(self) -> None:
-        checks.identity("refund_id", self.refund_id)
+    refund_id: Id
 
 
 @dataclass(frozen=True, slots=True)
-class RecordSettlementRequest:
+class RecordSettlementRequest(Checked):
     """Record how the money for a shop's order is divided; the three amounts add up to 0."""
 
-    order_id: int
-    shop_order_id: int
+    order_id: Id
+    shop_order_id: Id
     buyer_user_id: int
     shop_id: int
     buyer_cents: int
     seller_cents: int
     platform_cents: int
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
+    def _check(self) -> None:
         for name in ("buyer_cents", "seller_cents", "platform_cents"):
             checks.whole(name, getattr(self, name), -checks.CENTS_MAX, checks.CENTS_MAX)
         total = self.buyer_cents + self.seller_cents + self.platform_cents

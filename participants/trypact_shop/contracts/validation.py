@@ -1,6 +1,8 @@
 """Validates requests; an error names the field, the reason and the allowed values."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Annotated, Any, get_type_hints
 
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.errors import Invalid, label
@@ -23,13 +25,15 @@ REQUEST_ID_CHARACTERS_MAX = 64
 TEXT_CHARACTERS_MAX = 255
 
 
-def whole(field: str, value: object, least: int, most: int) -> None:
+def whole(field: str, value: Any, least: int, most: int) -> None:
     """Raise Invalid unless the value is a whole number between `least` and `most`."""
+    is_whole = isinstance(value, int) and not isinstance(value, bool)
+    if is_whole and least <= value <= most:
+        return
     allowed = f"a whole number from {least} to {most}"
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise Invalid(field, f"{value!r} is not a whole number", allowed)
-    if not least <= value <= most:
+    if is_whole:
         raise _out_of_range(field, str(value), allowed)
+    raise Invalid(field, f"{value!r} is not a whole number", allowed)
 
 
 def _out_of_range(field: str, value: str, allowed: str) -> Invalid:
@@ -85,3 +89,36 @@ def request_id(value: str) -> None:
     text("request_id", value, most=REQUEST_ID_CHARACTERS_MAX)
     if not (value.isascii() and value.isprintable()) or value.isspace():
         raise Invalid("request_id", repr(value), "visible ASCII characters")
+
+
+# Types for the fields of a `Checked` dataclass.
+Id = Annotated[int, identity]
+Version = Annotated[int, partial(whole, least=0, most=ID_MAX)]
+Quantity = Annotated[int, quantity]
+Cents = Annotated[int, partial(cents, least=0)]
+PositiveCents = Annotated[int, cents]
+# Coins or points, and an amount that may be either cents or coins.
+Count = Annotated[int, partial(whole, least=0, most=CENTS_MAX)]
+Amount = Annotated[int, partial(whole, least=1, most=CENTS_MAX)]
+Text = Annotated[str, text]
+OptionalText = Annotated[str, partial(text, least=0)]
+
+
+class Checked:
+    """The base of dataclasses that raise Invalid unless each field passes the check of its type."""
+
+    __slots__ = ()
+
+    def __post_init__(self) -> None:
+        for field, check in _checks_of(type(self)):
+            check(field, getattr(self, field))
+        self._check()
+
+    def _check(self) -> None:
+        """Raise Invalid if a further rule of the subclass is violated."""
+
+
+@cache
+def _checks_of(kind: type) -> list[tuple[str, Callable[[str, Any], None]]]:
+    hints = get_type_hints(kind, include_extras=True)
+    return [(name, check) for name in hints for check in getattr(hints[name], "__metadata__", ())]

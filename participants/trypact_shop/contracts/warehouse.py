@@ -6,28 +6,23 @@ from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.validation import Checked, Id, Text
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class Parcel(Checked):
     """Pieces of one shop's order that leave one warehouse together."""
 
     # The dispatch order.
-    shipment_id: int
-    order_id: int
-    shop_order_id: int
-    warehouse_id: int
-    packing: str
-    express_company: str
+    shipment_id: Id
+    order_id: Id
+    shop_order_id: Id
+    warehouse_id: Id
+    packing: Text
+    express_company: Text
     lines: list[Line]
 
-    def __post_init__(self) -> None:
-        checks.identity("shipment_id", self.shipment_id)
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
-        checks.identity("warehouse_id", self.warehouse_id)
-        checks.text("packing", self.packing)
-        checks.text("express_company", self.express_company)
+    def _check(self) -> None:
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 
@@ -42,43 +37,37 @@ class ParcelsRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class ShipParcelsRequest:
+class ShipParcelsRequest(Checked):
     """Ship the parcels of a shop's order. `parcels` also has those of the order's other shops."""
 
-    shop_order_id: int
+    shop_order_id: Id
     parcels: list[Parcel]
 
-    def __post_init__(self) -> None:
-        checks.identity("shop_order_id", self.shop_order_id)
+    def _check(self) -> None:
         checks.distinct("parcels.shipment_id", [parcel.shipment_id for parcel in self.parcels])
 
 
 @dataclass(frozen=True, slots=True)
-class PutBackRequest:
+class PutBackRequest(Checked):
     """Take refunded pieces out of the parcels of an order."""
 
-    order_id: int
+    order_id: Id
     lines: list[Line]
 
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
+    def _check(self) -> None:
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
 
 
 @dataclass(frozen=True, slots=True)
-class OutboundRequest:
+class OutboundRequest(Checked):
     """Ship all parcels of a shop's order; `order_id` is its payment order."""
 
-    order_id: int
-    shop_order_id: int
+    order_id: Id
+    shop_order_id: Id
     # The number of pieces that are not refunded.
     pieces: int
     # The numbers of all parcels, as the order records them.
     parcel_number: str
-
-    def __post_init__(self) -> None:
-        checks.identity("order_id", self.order_id)
-        checks.identity("shop_order_id", self.shop_order_id)
 
 
 # For messages.

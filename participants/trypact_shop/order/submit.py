@@ -31,6 +31,7 @@ from trypact_shop.contracts.order import (
     ShippingFee,
     apply_coupons,
 )
+from trypact_shop.contracts.validation import Checked, Count, Id, OptionalText
 from trypact_shop.flows.flow import Refused, refusal
 from trypact_shop.flows.submit import Submit, xid_of
 from trypact_shop.order import events
@@ -48,34 +49,33 @@ _CANCEL_WAIT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class OrderRequest:
+class OrderRequest(Checked):
     """A buyer's order request."""
 
     request_id: str
-    buyer_user_id: int
+    buyer_user_id: Id
     lines: list[Line]
     coupon_ids: list[int]
     # None: the balance pays the rest.
     money_paid_cents: int | None
     interactive: bool
-    coins_paid: int = 0
+    coins_paid: Count = 0
     # The amount to pay that the buyer has seen; None accepts any.
     pay_amount_cents: int | None = None
     # Whether the confirmed order's items leave the buyer's cart.
     from_cart: bool = False
     # The text that the order type needs, such as a phone number.
-    extra: str = ""
+    extra: OptionalText = ""
     recipient: Recipient | None = None
-    buyer_comment: str = ""
+    buyer_comment: OptionalText = ""
     # The name on the invoice, if the buyer needs one.
-    invoice_title: str = ""
+    invoice_title: OptionalText = ""
     client_type: ClientType = ClientType.UNKNOWN
-    source: str = ""
+    source: OptionalText = ""
     marketplace: int = 0
 
-    def __post_init__(self) -> None:
+    def _check(self) -> None:
         checks.request_id(self.request_id)
-        checks.identity("buyer_user_id", self.buyer_user_id)
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
         checks.whole("coupon_ids (how many)", len(self.coupon_ids), 0, checks.LINES_MAX)
@@ -84,11 +84,6 @@ class OrderRequest:
             checks.identity("coupon_ids", coupon_id)
         if self.money_paid_cents is not None:
             checks.cents("money_paid_cents", self.money_paid_cents, least=0)
-        checks.whole("coins_paid", self.coins_paid, 0, checks.CENTS_MAX)
-        checks.text("extra", self.extra, least=0)
-        checks.text("buyer_comment", self.buyer_comment, least=0)
-        checks.text("invoice_title", self.invoice_title, least=0)
-        checks.text("source", self.source, least=0)
         checks.whole("marketplace", self.marketplace, 0, _MARKETPLACE_MAX)
 
 
