@@ -67,8 +67,8 @@ class Terms:
 class OrderChanges:
     """Changes orders. All methods can be repeated.
 
-    They raise Invalid, NotFound, Forbidden, PreconditionFailed, or NotAnswering while the outcome
-    is unknown.
+    They raise Invalid, NotFound, Forbidden, PreconditionFailed, and NotAnswering or a TrypactError
+    while the outcome is unknown.
 
     Args:
         engine: of the order participant's database.
@@ -103,7 +103,7 @@ class OrderChanges:
             # A pending order can lack the goods that the flow delivers.
             raise NotAnswering(f"order {order_id} is being created; repeat the request")
         flow = Pay(order_id, order.buyer_user_id, Sale.of(order), pay_id, amount_cents, price_cents)
-        return await _known(flow.run(self._client))
+        return await flow.run(self._client)
 
     async def release_stock(self, order_id: int) -> bool:
         """Release the stock of an order if it is cancelled or missing; return whether it was."""
@@ -114,7 +114,7 @@ class OrderChanges:
             flow = Release(order_id, order.buyer_user_id)
         else:
             return False
-        return await _known(flow.run(self._client)) is None
+        return await flow.run(self._client) is None
 
     async def cancel(self, order_id: int, reason: str) -> Changed:
         """Cancel an unpaid order."""
@@ -122,7 +122,7 @@ class OrderChanges:
         order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_PENDING:
             # A pending order can lack the coupons and amounts that the flow gives back.
-            await _known(end_pending(self._client, self._engine, order_id))
+            await end_pending(self._client, self._engine, order_id)
             order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_CANCELLED:
             return order, None
@@ -195,7 +195,7 @@ class OrderChanges:
                 return order, None
             if version and order.version != version:
                 key = refund_key(order_id, version, pieces or refunds.pieces_left(order), goods)
-                if not (xid := await self._find_refund(key)):
+                if not (xid := await RefundOrder.find(self._client, key)):
                     raise _outdated(order, version)
             else:
                 flow = refunds.refund(order, pieces, reason, goods)
@@ -203,8 +203,8 @@ class OrderChanges:
                     if flow.code == ORDER_CHANGED:
                         continue
                     return order, flow
-                xid = await self._begin(flow)
-            refused = await self._wait(xid)
+                xid = await flow.begin(self._client)
+            refused = await wait_for_flow(self._client, xid, REFUND_WAIT_S)
             if refused is None or version or refused.code != ORDER_CHANGED:
                 return await self._get(order_id), refused
         raise NotAnswering(f"order {order_id} changes too often; repeat the request")
@@ -217,13 +217,13 @@ class OrderChanges:
         row = await in_thread(self._engine, queries.return_of, return_id)
         if row.state != ReturnState.REFUNDING:
             return True
-        if not (xid := await self._find_refund(return_key(return_id, row.version))):
+        if not (xid := await RefundOrder.find(self._client, return_key(return_id, row.version))):
             flow = _refund_of(await self._get(row.order_id), row)
             if isinstance(flow, Refused):
                 await self._refuse(row, flow)
                 return True
-            xid = await self._begin(flow)
-        refused = await self._wait(xid)
+            xid = await flow.begin(self._client)
+        refused = await wait_for_flow(self._client, xid, REFUND_WAIT_S)
         if refused is not None:
             await self._refuse(row, refused)
             return True
@@ -240,7 +240,8 @@ class OrderChanges:
         row = await in_thread(self._engine, queries.return_of, return_id)
         request = ReturnDueRequest(return_id, version)
         within_s = self._terms.answer_within_s
-        await self._begin(ReturnTimer(row.order_id, row.buyer_user_id, request, state, within_s))
+        timer = ReturnTimer(row.order_id, row.buyer_user_id, request, state, within_s)
+        await timer.begin(self._client)
 
     async def ship(
         self, shop_order_id: int, parcel: order_pb2.Parcel, *, from_warehouse: bool = False
@@ -322,7 +323,7 @@ class OrderChanges:
         timer = SettleTimer(
             order_id, order.buyer_user_id, shop_order_ids, self._terms.return_within_s
         )
-        await self._begin(timer)
+        await timer.begin(self._client)
         await self.locally(deliveries.record_settle_timer, order_id, timer.return_within_s)
 
     async def cancel_timer(self, xid: str, branch_id: str) -> None:
@@ -381,26 +382,8 @@ class OrderChanges:
 
     async def _run(self, flow: Flow) -> Changed:
         """Run a flow; return the order after it, and the refusal."""
-        refused = await _known(flow.run(self._client))
+        refused = await flow.run(self._client)
         return await self._get(flow.order_id), refused
-
-    async def _begin(self, flow: Flow) -> str:
-        """Start a flow; return its xid."""
-        return await _known(flow.begin(self._client))
-
-    async def _wait(self, xid: str) -> Refused | None:
-        return await _known(wait_for_flow(self._client, xid, REFUND_WAIT_S))
-
-    async def _find_refund(self, key: str) -> str:
-        return await _known(RefundOrder.find(self._client, key))
-
-
-async def _known(running: Awaitable[_Result]) -> _Result:
-    """Return the result of a call to the coordinator. Raises NotAnswering if it is unknown."""
-    try:
-        return await running
-    except trypact.TrypactError as error:
-        raise NotAnswering(f"{error}; repeat the request") from error
 
 
 def _needs_no_stock(order: order_pb2.Order) -> bool:

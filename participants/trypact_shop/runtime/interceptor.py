@@ -1,7 +1,8 @@
 """The interceptor of the shop's gRPC methods: it checks the caller, and maps errors to statuses.
 
-A method therefore only raises a ShopError. The SDK creates the server, so the interceptor wraps
-each method when it is added, and does not apply to the SDK's own methods.
+A method therefore only raises a ShopError, or passes on the error of its database or coordinator.
+The SDK creates the server, so the interceptor wraps each method when it is added, and does not
+apply to the SDK's own methods.
 """
 
 import logging
@@ -12,6 +13,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
+from trypact import TrypactError
 from trypact.participant.server import AddServices
 
 from trypact_shop.access import RIGHTS
@@ -72,6 +74,8 @@ class _InterceptingServer:
                 return response
             except ShopError as error:
                 await _abort(context, error)
+            except TrypactError as error:
+                await _abort(context, NotAnswering(f"{error}; repeat the request"))
             except self._database_error as error:
                 logger.warning("%s failed in the database: %s", name, getattr(error, "orig", error))
                 why = f"the database does not answer ({type(error).__name__})"
