@@ -4,7 +4,7 @@ import click
 
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal
-from trypact_shop.cli.options import AMOUNT, NUMBER, output, repeatable
+from trypact_shop.cli.options import NUMBER, amount, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import full_address
@@ -37,7 +37,7 @@ def item(text: str) -> tuple[int, int]:
     help="Coupon to use; repeat it for one of each shop and one for all shops.",
 )
 @click.option(
-    "--balance", type=AMOUNT, help="Yuan from the balance, such as 8.00. [default the rest]"
+    "--balance", type=amount, help="Yuan from the balance, such as 8.00. [default the rest]"
 )
 @click.option("--coins", type=NUMBER, default=0, help="Coins to pay with, 0.01 yuan each.")
 @click.option("--extra", default="", help="Text that the order type needs.")

@@ -42,7 +42,7 @@ from trypact_shop.runtime.endpoints import (
     endpoint_of,
     environment_variable,
 )
-from trypact_shop.runtime.options import coordinator_option, databases_option
+from trypact_shop.runtime.options import coordinator_option, data_option, databases_option
 
 # The processes with web pages.
 _PAGES = {"shop": "storefront", "gateway": "gateway"}
@@ -63,13 +63,7 @@ _PER_PROCESS = {
 
 @click.command()
 @coordinator_option
-@click.option(
-    "--data",
-    type=click.Path(file_okay=False),
-    default="shop-data",
-    show_default=True,
-    help="Folder for embedded databases and logs.",
-)
+@data_option
 @click.option(
     "--gateway",
     envvar=GATEWAY_LISTEN_VARIABLE,
@@ -101,7 +95,7 @@ _PER_PROCESS = {
 @databases_option
 def up(
     coordinator: str,
-    data: str,
+    data: Path,
     gateway: str,
     payment_http: str,
     storefront: str,
@@ -117,7 +111,7 @@ def up(
     If a process ends, all other processes keep running, and the command that restarts it is
     printed. On a loopback address, the platform's pages can stop and start services.
     """
-    credentials = Path(os.environ.get(FOLDER_VARIABLE) or Path(data) / "credentials")
+    credentials = Path(os.environ.get(FOLDER_VARIABLE) or data / "credentials")
     # For the services, and for the calls that add the sample data.
     os.environ[FOLDER_VARIABLE] = str(credentials)
     settings = _settings() | ({EVENTS_VARIABLE: events} if events else {})
@@ -137,7 +131,7 @@ def up(
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     click.echo("starting the shop", err=True)
-    with Children(Path(data), credentials) as children:
+    with Children(data, credentials) as children:
         try:
             access = _prepare_coordinator(children, coordinator, is_own=not has_coordinator)
             cluster = _start(children, coordinator, settings, urls)

@@ -97,11 +97,7 @@ class Business:
     def of(cls, source: Any) -> "Business":
         """Return the business of a message or a row. Raises Invalid."""
         values = {field.name: getattr(source, field.name) for field in fields(cls)}
-        try:
-            values["delivery"] = Delivery(values["delivery"] or Delivery.DIRECT)
-        except ValueError:
-            allowed = ", ".join(each.name for each in Delivery)
-            raise Invalid("delivery", f"{values['delivery']}", allowed) from None
+        values["delivery"] = checks.one_of(Delivery, "delivery", source.delivery or Delivery.DIRECT)
         return cls(**values)
 
 

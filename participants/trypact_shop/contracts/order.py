@@ -285,23 +285,16 @@ class EndRequest(Checked):
 
 
 @dataclass(frozen=True, slots=True)
-class ItemRefund:
+class ItemRefund(Checked):
     """The refund of pieces of one sku."""
 
     # The order of the sku (level 3), and the order of its shop.
-    order_id: int
-    shop_order_id: int
-    quantity: int
-    cents: int
+    order_id: Id
+    shop_order_id: Id
+    quantity: Quantity
+    cents: Cents
     # The shop's shipping fee, with its last piece.
-    ship_expense_cents: int = 0
-
-    def __post_init__(self) -> None:
-        checks.identity("items.order_id", self.order_id)
-        checks.identity("items.shop_order_id", self.shop_order_id)
-        checks.quantity("items.quantity", self.quantity)
-        checks.cents("items.cents", self.cents, least=0)
-        checks.cents("items.ship_expense_cents", self.ship_expense_cents, least=0)
+    ship_expense_cents: Cents = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,23 +140,6 @@ class Refundable:
         self.shipping = dict(shipping)
         self.paid_by = dict(paid_by)
 
-    @classmethod
-    def of(cls, cart: Cart) -> "Refundable":
-        """Return what can be refunded of a cart; the id of a line is its sku."""
-        lines = {
-            line.sku_id: RefundableLine(shop.shop_id, line.quantity, cost)
-            for shop, costs in zip(cart.shops, line_costs(cart), strict=True)
-            for line, cost in zip(shop.lines, costs, strict=True)
-        }
-        shipping = {shop.shop_id: shop.shipping_cents for shop in cart.shops}
-        paid_by = {
-            "gateway": cart.payable_cents,
-            "balance": cart.balance_cents,
-            "coins": cart.coins,
-            "gateway_discount": cart.gateway_discount_cents,
-        }
-        return cls(lines, shipping, paid_by)
-
     def refund(self, line_id: int, pieces: int, *, with_shipping: bool = False) -> dict[str, int]:
         """Refund pieces of one line; return the amount for each means of payment.
 

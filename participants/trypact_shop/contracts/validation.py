@@ -1,11 +1,14 @@
 """Validates requests; an error names the field, the reason and the allowed values."""
 
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from functools import cache, partial
-from typing import Annotated, Any, get_type_hints
+from typing import Annotated, Any, TypeVar, get_type_hints
 
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.errors import Invalid, label
+
+EnumT = TypeVar("EnumT", bound=IntEnum)
 
 # Limits of requests to the shop; business rules (such as how many pieces one
 # order may have) are settings of the participant that owns them.
@@ -73,6 +76,14 @@ def text(field: str, value: object, least: int = 1, most: int = TEXT_CHARACTERS_
         raise Invalid(field, f"{len(value)} characters", allowed, for_user=for_user)
     if "\0" in value:
         raise Invalid(field, "contains a NUL character", allowed)
+
+
+def one_of(kind: type[EnumT], field: str, number: int) -> EnumT:
+    """Return the enum's member with this number. Raises Invalid."""
+    try:
+        return kind(number)
+    except ValueError:
+        raise Invalid(field, str(number), ", ".join(each.name for each in kind)) from None
 
 
 def distinct(field: str, values: Sequence[int]) -> None:

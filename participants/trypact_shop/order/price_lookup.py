@@ -33,14 +33,6 @@ _BUYERS_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class _Goods:
-    """The goods of some orders, and their shops."""
-
-    by_sku: dict[int, inventory_pb2.Goods]
-    shops: Sequence[inventory_pb2.Shop]
-
-
-@dataclass(frozen=True, slots=True)
 class Offer:
     """Goods with their prices and order type, and the shipping fees of their shops."""
 
@@ -59,7 +51,7 @@ class Prices:
         self._inventory = inventory_pb2_grpc.InventoryServiceStub(inventory)
         self._coupon = coupon_pb2_grpc.CouponServiceStub(coupon)
         # Concurrent orders share a request.
-        self._goods = Grouped[frozenset[int], _Goods](self._get_goods)
+        self._goods = Grouped[frozenset[int], inventory_pb2.GetGoodsResponse](self._get_goods)
 
     async def check_buyer(self, user_id: int) -> None:
         """Raise NotFound unless the buyer has an account, or NotAnswering."""
@@ -80,6 +72,7 @@ class Prices:
         Raises NotFound, NotAnswering, and Invalid for goods of several types.
         """
         found = await self._goods(frozenset(line.sku_id for line in lines))
+        by_sku = {goods.sku_id: goods for goods in found.goods}
         items = [
             Item(
                 shop_id=goods.shop_id,
@@ -89,9 +82,9 @@ class Prices:
                 price_cents=goods.list_price_cents,
                 now_price_cents=goods.price_cents,
             )
-            for line, goods in ((line, found.by_sku[line.sku_id]) for line in lines)
+            for line, goods in ((line, by_sku[line.sku_id]) for line in lines)
         ]
-        first, *others = (found.by_sku[line.sku_id] for line in lines)
+        first, *others = (by_sku[line.sku_id] for line in lines)
         for other in others:
             if other.order_type != first.order_type:
                 why = f"{first.goods_name} cannot be ordered together with {other.goods_name}"
@@ -99,7 +92,9 @@ class Prices:
                 raise Invalid("lines", why, "one order for each", for_user=for_user)
         return Offer(items, shipping_fees(items, found.shops), first.order_type)
 
-    async def _get_goods(self, orders: Sequence[frozenset[int]]) -> Sequence[_Goods | ShopError]:
+    async def _get_goods(
+        self, orders: Sequence[frozenset[int]]
+    ) -> Sequence[inventory_pb2.GetGoodsResponse | ShopError]:
         """Return the goods of all orders for each order."""
         request = inventory_pb2.GetGoodsRequest(sku_ids=sorted(frozenset().union(*orders)))
         try:
@@ -110,8 +105,7 @@ class Prices:
                 # Only one of the orders may be wrong: each is looked up alone.
                 raise failure from None
             return [failure] * len(orders)
-        found = _Goods({goods.sku_id: goods for goods in response.goods}, response.shops)
-        return [found] * len(orders)
+        return [response] * len(orders)
 
     async def coupon(self, coupon_id: int) -> Coupon:
         """Return a coupon. Raises NotFound, or NotAnswering."""

@@ -52,21 +52,13 @@ from trypact_shop.order.tables import (
 )
 from trypact_shop.runtime.callers import Caller
 from trypact_shop.runtime.database import save, time_s
-from trypact_shop.runtime.rpc import from_row
+from trypact_shop.runtime.rpc import MessageT, from_row
 from trypact_shop.v1 import order_pb2, return_pb2
 
 PAGE_SIZE_MAX = 200
 _PAGE_SIZE_DEFAULT = 50
 
-_STATUSES = {
-    Status.CREATED: order_pb2.ORDER_STATUS_CREATED,
-    Status.CANCELLED: order_pb2.ORDER_STATUS_CANCELLED,
-    Status.PAID: order_pb2.ORDER_STATUS_PAID,
-    Status.SHIPPED: order_pb2.ORDER_STATUS_SHIPPED,
-    Status.RECEIVED: order_pb2.ORDER_STATUS_RECEIVED,
-    Status.CLOSED: order_pb2.ORDER_STATUS_CLOSED,
-    Status.COMPLETED: order_pb2.ORDER_STATUS_COMPLETED,
-}
+_STATUSES = {each: order_pb2.OrderStatus.Value(f"ORDER_STATUS_{each.name}") for each in Status}
 
 # An event changes one of these values of an order.
 _EVENT_KEYS = ("status", "visible", "refunded_cents")
@@ -392,50 +384,29 @@ def delete_order(connection: Connection, request: order_pb2.DeleteOrderRequest) 
 def as_placed(create: CreateRequest, rows: Rows) -> order_pb2.Order:
     """Return an order as its buyer places it; `rows` are those of `order_rows`."""
     items = {item.sku_id: item for item in create.items}
-    placed = rows[0]
-    order = order_pb2.Order(
-        order_id=create.order_id,
+    order = _from_columns(
+        order_pb2.Order,
+        rows[0],
         xid=xid_of(create.order_id),
         status=order_pb2.ORDER_STATUS_PENDING,
-        buyer_user_id=create.buyer_user_id,
-        price_cents=placed["price_cents"],
-        promotion_amount_cents=placed["promotion_amount_cents"],
-        ship_expense_cents=placed["ship_expense_cents"],
-        coins_paid=placed["coins_paid"],
-        money_paid_cents=placed["money_paid_cents"],
-        pay_amount_cents=placed["pay_amount_cents"],
-        coupon_id=placed["coupon_id"] or 0,
         business=create.business.message if create.business else None,
-        extra=create.extra,
-        buyer_comment=create.buyer_comment,
-        invoice_title=create.invoice_title,
-        client_type=order_pb2.ClientType.ValueType(create.client_type),
-        source=create.source,
-        marketplace=create.marketplace,
-        recipient=order_pb2.Recipient(**asdict(create.recipient)) if create.recipient else None,
+        recipient=asdict(create.recipient) if create.recipient else None,
     )
     for row in rows[1:]:
         if row["level"] == 2:
-            order.shops.add(
-                order_id=row["order_id"],
-                shop_id=row["seller_shop_id"],
-                promotion_amount_cents=row["promotion_amount_cents"],
-                price_cents=row["price_cents"],
-                ship_expense_cents=row["ship_expense_cents"],
-                coupon_id=row["coupon_id"] or 0,
-            )
+            shop = _from_columns(order_pb2.ShopOrder, row, shop_id=row["seller_shop_id"])
+            order.shops.append(shop)
         else:
-            order.shops[-1].items.add(
-                order_id=row["order_id"],
-                sku_id=row["sku_id"],
-                title=items[row["sku_id"]].title,
-                quantity=row["quantity"],
-                list_price_cents=items[row["sku_id"]].price_cents,
-                promotion_amount_cents=row["promotion_amount_cents"],
-                price_cents=row["price_cents"],
-                cost_cents=row["cost_cents"],
-            )
+            item = items[row["sku_id"]]
+            goods = {"title": item.title, "list_price_cents": item.price_cents}
+            order.shops[-1].items.append(_from_columns(order_pb2.OrderItem, row, **goods))
     return order
+
+
+def _from_columns(kind: type[MessageT], row: dict[str, Any], **others: Any) -> MessageT:
+    """Like `from_row`, for a new row that lacks the columns with defaults."""
+    fields = {name: row[name] for name in kind.DESCRIPTOR.fields_by_name if name in row}
+    return kind(**fields | others)
 
 
 def preview(create: CreateRequest) -> order_pb2.Order:

@@ -1,12 +1,12 @@
 """ReturnService: returns of shipped goods."""
 
 import asyncio
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Engine
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.validation import one_of
 from trypact_shop.order import queries, returns
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.returns import Step
@@ -15,8 +15,6 @@ from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import return_pb2, return_pb2_grpc
-
-_Value = TypeVar("_Value", ReturnReason, ReturnState, Step)
 
 
 class ReturnService(return_pb2_grpc.ReturnServiceServicer):
@@ -34,7 +32,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
             returns.apply,
             request.shop_order_id,
             {item.order_id: item.quantity for item in request.items},
-            _known(ReturnReason, "reason", request.reason),
+            one_of(ReturnReason, "reason", request.reason),
             request.note,
             keeps_goods=request.keeps_goods,
         )
@@ -49,12 +47,12 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         await self._changes.locally(
             returns.change,
             request.return_id,
-            _known(Step, "step", request.step),
+            one_of(Step, "step", request.step),
             remark=request.remark,
             express_company=request.parcel.express_company,
             parcel_number=request.parcel.parcel_number,
             is_unsellable=request.is_unsellable,
-            expected_state=_known(ReturnState, "expected_state", expected) if expected else None,
+            expected_state=one_of(ReturnState, "expected_state", expected) if expected else None,
         )
         changed = await asyncio.to_thread(self._get, request.return_id)
         return return_pb2.ChangeReturnResponse(return_request=changed)
@@ -65,7 +63,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         checks.whole("buyer_user_id", request.buyer_user_id, 0, checks.ID_MAX)
         checks.whole("order_id", request.order_id, 0, checks.ID_MAX)
         for state in request.states:
-            _known(ReturnState, "states", state)
+            one_of(ReturnState, "states", state)
         with self._reading.connect() as connection:
             found = queries.returns(connection, request, callers.current())
         return return_pb2.ListReturnsResponse(returns=found)
@@ -74,12 +72,3 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         with self._reading.connect() as connection:
             row = queries.return_of(connection, return_id)
             return queries.return_messages(connection, [row])[0]
-
-
-def _known(values: type[_Value], field: str, number: int) -> _Value:
-    """Return the enum's value of a number. Raises Invalid."""
-    try:
-        return values(number)
-    except ValueError:
-        allowed = ", ".join(value.name for value in values)
-        raise Invalid(field, f"{number}", allowed) from None

@@ -22,6 +22,7 @@ from trypact_shop.contracts.errors import (
 )
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import ClientType, Recipient
+from trypact_shop.contracts.validation import one_of
 from trypact_shop.flows.flow import Refused
 from trypact_shop.order import businesses, queries, seller_notes, snapshots
 from trypact_shop.order import submit as submission
@@ -341,18 +342,10 @@ def _order_request(request: order_pb2.SubmitOrderRequest) -> OrderRequest:
         recipient=Recipient.of(request.recipient) if request.HasField("recipient") else None,
         buyer_comment=request.buyer_comment,
         invoice_title=request.invoice_title,
-        client_type=_client_type(request.client_type),
+        client_type=one_of(ClientType, "client_type", request.client_type),
         source=request.source,
         marketplace=request.marketplace,
     )
-
-
-def _client_type(value: int) -> ClientType:
-    """Return the type of the buyer's program. Raises Invalid."""
-    try:
-        return ClientType(value)
-    except ValueError:
-        raise Invalid("client_type", str(value), "IOS, ANDROID or WEB") from None
 
 
 def _visible(order: order_pb2.Order) -> order_pb2.Order:

@@ -17,15 +17,6 @@ from trypact_shop.runtime.rpc import from_row, threaded
 from trypact_shop.v1 import payment_pb2, payment_pb2_grpc
 
 _NEWEST_MAX = 1_000
-_STATUSES = {
-    Status.OPEN: payment_pb2.PAYMENT_STATUS_OPEN,
-    Status.RECEIVED: payment_pb2.PAYMENT_STATUS_RECEIVED,
-    Status.ACCEPTED: payment_pb2.PAYMENT_STATUS_ACCEPTED,
-    Status.REFUNDING: payment_pb2.PAYMENT_STATUS_REFUNDING,
-    Status.REFUNDED: payment_pb2.PAYMENT_STATUS_REFUNDED,
-    Status.CLOSED: payment_pb2.PAYMENT_STATUS_CLOSED,
-    Status.REFUND_REFUSED: payment_pb2.PAYMENT_STATUS_REFUND_REFUSED,
-}
 
 
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
@@ -131,4 +122,4 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
 
 
 def _payment(row: Row[Any]) -> payment_pb2.Payment:
-    return from_row(payment_pb2.Payment, row, status=_STATUSES[Status(row.status)])
+    return from_row(payment_pb2.Payment, row, status=f"PAYMENT_STATUS_{Status(row.status).name}")

@@ -36,7 +36,7 @@ data_option = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default="shop-data",
     show_default=True,
-    help="Folder for embedded databases.",
+    help="Folder for embedded databases and logs.",
 )
 coordinator_option = click.option(
     "--coordinator",

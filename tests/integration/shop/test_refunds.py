@@ -8,7 +8,7 @@ from sqlalchemy import insert, select
 from trypact import RetryLater
 from trypact.testing import Environment
 from trypact_shop.contracts.errors import Invalid, PreconditionFailed
-from trypact_shop.order import queries, ratings, returns
+from trypact_shop.order import queries, rating_service, returns
 from trypact_shop.order.returns import Step
 from trypact_shop.order.tables import (
     ReturnReason,
@@ -381,7 +381,7 @@ async def test_list_of_a_seller_starts_with_unanswered_ratings(shop: RefundShop)
         for order_id, answer in ((TEA, ""), (CUP, "thanks")):
             row = {"order_id": order_id, "sku_id": 1, "shop_id": 11, "stars": 5, "text": ""}
             connection.execute(insert(rating).values(answer=answer, **row))
-        listed = ratings.list_ratings(connection, 0, TEA_SELLER).ratings
+        listed = rating_service.list_ratings(connection, 0, TEA_SELLER).ratings
     assert [each.order_id for each in listed] == [TEA, CUP]
 
 

@@ -9,9 +9,34 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from trypact import payload
-from trypact_shop.contracts.prices import Cart, Line, Refundable, Shop, line_costs, split
+from trypact_shop.contracts.prices import (
+    Cart,
+    Line,
+    Refundable,
+    RefundableLine,
+    Shop,
+    line_costs,
+    split,
+)
 
 EXAMPLES = json.loads(Path(__file__).with_name("prices.json").read_text())
+
+
+def refundable(cart: Cart) -> Refundable:
+    """Return what can be refunded of a cart; the id of a line is its sku."""
+    lines = {
+        line.sku_id: RefundableLine(shop.shop_id, line.quantity, cost)
+        for shop, costs in zip(cart.shops, line_costs(cart), strict=True)
+        for line, cost in zip(shop.lines, costs, strict=True)
+    }
+    shipping = {shop.shop_id: shop.shipping_cents for shop in cart.shops}
+    paid_by = {
+        "gateway": cart.payable_cents,
+        "balance": cart.balance_cents,
+        "coins": cart.coins,
+        "gateway_discount": cart.gateway_discount_cents,
+    }
+    return Refundable(lines, shipping, paid_by)
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example["name"])
@@ -25,7 +50,7 @@ def test_prices_and_refunds_match_the_example(example: dict[str, Any]) -> None:
     assert cart.payable_cents == example["payable_cents"]
     assert line_costs(cart) == example["line_costs_cents"]
 
-    left = Refundable.of(cart)
+    left = refundable(cart)
     for refund in example["refunds"]:
         refunded = left.refund(
             refund["sku_id"], refund["pieces"], with_shipping=refund["with_shipping"]
@@ -64,7 +89,7 @@ def test_refunds_of_all_pieces_return_each_cent_once(cart: Cart, random: Any) ->
         line.sku_id for shop in cart.shops for line in shop.lines for _ in range(line.quantity)
     ]
     random.shuffle(pieces)
-    left = Refundable.of(cart)
+    left = refundable(cart)
     paid_by, refunded = left.paid_by, Counter[str]()
 
     for sku_id in pieces:
@@ -89,7 +114,7 @@ def test_line_costs_add_up_to_the_price(cart: Cart) -> None:
 
 @pytest.mark.parametrize("pieces", [0, -1, 3])
 def test_refund_rejects_pieces_out_of_range(pieces: int) -> None:
-    left = Refundable.of(Cart([Shop(1, [Line(7, 2, 100)])]))
+    left = refundable(Cart([Shop(1, [Line(7, 2, 100)])]))
     with pytest.raises(ValueError, match=f"pieces: {pieces} is out of range; allowed: 1 to 2"):
         left.refund(7, pieces)
 

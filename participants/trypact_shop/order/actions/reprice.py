@@ -1,5 +1,6 @@
 """The action `order.reprice`: Try marks the payment order, and Confirm writes the new prices."""
 
+from dataclasses import fields
 from typing import Any
 
 from sqlalchemy import Connection, bindparam, update
@@ -27,13 +28,7 @@ from trypact_shop.v1.order_pb2 import Order
 
 _MARKED = {"status_ex": StatusEx.REPRICING}
 _RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IN_BATCH)
-_COLUMNS = (
-    "price_cents",
-    "promotion_amount_cents",
-    "cost_cents",
-    "ship_expense_cents",
-    "pay_amount_cents",
-)
+_COLUMNS = [each.name for each in fields(OrderPrice) if each.name != "order_id"]
 _RECORD = (
     update(orders)
     .where(by_order(orders.c.order_id, THIS), orders.c.status_ex == bindparam("mark"))

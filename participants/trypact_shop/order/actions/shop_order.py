@@ -1,6 +1,5 @@
 """Actions that change the order of one shop."""
 
-from abc import ABC, abstractmethod
 from datetime import UTC, datetime
 from typing import Any, ClassVar
 
@@ -30,7 +29,7 @@ _LOWEST = select(func.min(orders.c.status)).where(
 )
 
 
-class _ShopMove(ABC):
+class _ShopMove:
     """Changes the status of one shop's order and of the orders below it.
 
     The payment order gets the lowest status of its shops' orders that are not CLOSED.
@@ -41,7 +40,6 @@ class _ShopMove(ABC):
     during: ClassVar[StatusEx]
     target: ClassVar[Status]
 
-    @abstractmethod
     def record(self, request: Any, connection: Connection) -> None:
         """Write what the change adds to other tables."""
 
@@ -49,9 +47,7 @@ class _ShopMove(ABC):
         """Return the new times of the shop's order."""
         return {"expire_time": expire_time(request.expires_after_s)}
 
-    def check(  # noqa: B027 - most changes need none
-        self, request: Any, order: Row[Any], shop_order: Row[Any]
-    ) -> None:
+    def check(self, request: Any, order: Row[Any], shop_order: Row[Any]) -> None:
         """Raise Refuse if the request does not fit the payment order or the shop's order."""
 
     def try_(self, call: Call[Any], connection: Connection) -> None:
@@ -158,7 +154,7 @@ class Receive(_ShopMove):
 
 
 class Settle(_ShopMove):
-    """RECEIVED to COMPLETED."""
+    """RECEIVED to COMPLETED. The payment participant records the amounts."""
 
     operation, during = "settle", StatusEx.SETTLING
     source, target = Status.RECEIVED, Status.COMPLETED
@@ -172,9 +168,6 @@ class Settle(_ShopMove):
     def times(self, request: SettleRequest) -> dict[str, Any]:
         """Return the time of the settlement; no timer follows it."""
         return {"expire_time": 0, "settle_time": func.now()}
-
-    def record(self, request: SettleRequest, connection: Connection) -> None:
-        """Write nothing; the payment participant has the amounts."""
 
 
 def shop_order_of(connection: Connection, order_id: int, shop_order_id: int) -> Row[Any]:
