@@ -59,7 +59,7 @@ async def test_grouped_accumulates_items_after_group_of_several(
         tasks.append(asyncio.create_task(double(number)))
         for _ in range(10):
             await asyncio.sleep(0)
-    clock.now_s += 0.02
+    clock.now_s += 0.06
 
     assert await asyncio.gather(*tasks) == [2 * number for group in groups for number in group]
     assert doubler.groups == groups
