@@ -121,7 +121,8 @@ class Checked:
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        for field, check in _checks_of(type(self)):
+        kind: type = type(self)
+        for field, check in _checks_of(kind):
             check(field, getattr(self, field))
         self._check()
 

@@ -26,7 +26,8 @@ def decide_each(
     results: list[Refuse | None] = []
     for call in calls:
         try:
-            results.append(decide(call.request))
+            decide(call.request)
+            results.append(None)
         except Refuse as refusal:
             results.append(refusal)
     return results
