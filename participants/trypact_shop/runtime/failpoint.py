@@ -71,7 +71,7 @@ class Failpoint:
         """The database of the wrapped fence, which runs the statement handlers."""
         return cast("StatementFence", self._fence).dialect
 
-    def run_statements(self, calls: Sequence[StatementCall], /) -> list[CallResult]:
+    def run_statements(self, calls: Sequence[StatementCall | None], /) -> list[CallResult]:
         """Have statements run individually too."""
         return [RUN_INDIVIDUALLY] * len(calls)
 

@@ -81,7 +81,7 @@ class AsyncSqlAlchemyFence:
         """Whether `run_statements` can answer calls."""
         return self.local.groups_statements
 
-    async def run_statements(self, calls: Sequence[StatementCall], /) -> Sequence[CallResult]:
+    async def run_statements(self, calls: Sequence[StatementCall | None], /) -> list[CallResult]:
         """Answer calls of statement handlers with one commit, as `SqlAlchemyFence` does."""
         return await greenlet_spawn(self.local.run_statements, calls)
 

@@ -37,10 +37,6 @@ class BatchTransaction(LocalTransaction, Protocol):
         """Update rows that this transaction has inserted or locked."""
         ...
 
-    def remove_many(self, keys: Sequence[Key]) -> None:
-        """Delete rows."""
-        ...
-
 
 class BatchRowStore(RowStore, Protocol):
     """A database whose local transactions many calls can share."""
@@ -152,20 +148,17 @@ class _Batch:
 
     def _apply(self, outcomes: Sequence[tuple[FenceRequest, CallOutcome]]) -> None:
         """Set the results of calls, and write their rows. A rolled back call leaves no new row."""
-        updated, removed = [], []
+        updated = []
         for call, outcome in outcomes:
             key = key_of(call)
             self._results[key] = outcome.answer
             if outcome.rolled_back:
                 if key in self._inserted:
-                    removed.append(key)
+                    self._transaction.remove(key)
             elif outcome.update is not None:
                 status, result, reason = outcome.update
                 if before := self._found.get(key):
                     result, reason = result or before.result, reason or before.reason
-                row = rules.new_row(call, self._now())
-                updated.append(row._replace(status=str(status), result=result, reason=reason))
+                updated.append(rules.updated_row(call, (status, result, reason), self._now()))
         if updated:
             self._transaction.write_many(sorted(updated))
-        if removed:
-            self._transaction.remove_many(sorted(removed))

@@ -7,7 +7,6 @@ inserts that always conflict with an existing row.
 """
 
 import json
-from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
@@ -15,10 +14,12 @@ from sqlalchemy import Table, text
 
 from trypact._database.compiled import Parameters, compiled, table_name
 from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
-from trypact.fence.rules import FenceRow, Key, Row, Status
+from trypact.call import FenceRequest
+from trypact.fence.rules import WITH_RESULT, FenceRow, Key, Row, Status, new_row
 
 _COLUMNS = ", ".join(FenceRow._fields)
-_NOW = "CAST(:now AS bigint)"
+# The `created_at` of a row that replaces a row in TRIED.
+_AFTER_TRY = -1
 _READ = "action, kind, status, result, reason"
 _UPDATED = ("status", "result", "reason", "updated_at")
 _ON_CONFLICT_UPDATE = "ON CONFLICT (xid, branch_id) DO UPDATE SET " + ", ".join(
@@ -29,10 +30,12 @@ _ON_CONFLICT_UPDATE = "ON CONFLICT (xid, branch_id) DO UPDATE SET " + ", ".join(
 class BulkStatements(Protocol):
     """The statements for many rows of a fence's table."""
 
-    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
-        """Insert the rows whose keys do not exist; return those keys.
+    def claim(self, rows: Sequence[FenceRow]) -> list[tuple[str, Parameters]]:
+        """Return the statements that insert new rows; the last one returns the claimed keys.
 
-        Waits for concurrent transactions that have inserted one of them.
+        They wait for concurrent transactions that have inserted one of the keys. On a server, the
+        `claimed_row` of a Confirm or Cancel claims its row in TRIED instead. If its key is not
+        returned, the transaction must roll back, because it may have inserted that row.
         """
         ...
 
@@ -44,10 +47,6 @@ class BulkStatements(Protocol):
         """Return the statement that updates rows which the transaction has inserted or locked."""
         ...
 
-    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
-        """Delete rows."""
-        ...
-
 
 def bulk_statements(table: Table, database: SqlDatabase) -> BulkStatements:
     """Return the statements for a table in a database."""
@@ -55,6 +54,12 @@ def bulk_statements(table: Table, database: SqlDatabase) -> BulkStatements:
     if database.dialect.name == "postgresql":
         return _PostgresStatements(name, database)
     return _SqliteStatements(name) if database.dialect.name == "sqlite" else _MysqlStatements(name)
+
+
+def claimed_row(call: FenceRequest, now_us: int) -> FenceRow:
+    """Return the row with which `claim` records the success of a call in advance."""
+    row = new_row(call, now_us)
+    return row if call.operation in WITH_RESULT else row._replace(created_at=_AFTER_TRY)
 
 
 def row_of(action: str, kind: str, status: str, result: Any, reason: str) -> Row:
@@ -70,70 +75,39 @@ class _PostgresStatements:
     """Sends all rows as one JSON text, because arrays of strings cost the driver ten times more."""
 
     def __init__(self, table: str, database: SqlDatabase) -> None:
-        rows = (
-            "json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS rows (xid text, branch_id text"
+        rows = "jsonb_array_elements(CAST(CAST(:rows AS text) AS jsonb)) AS r"
+        insert = (
+            f"INSERT INTO {table} AS f ({_COLUMNS})"
+            " SELECT r ->> 0, r ->> 1, r ->> 2, r ->> 3, r ->> 4, decode(r ->> 5, 'hex'), r ->> 6,"
+            f" CAST(r -> 7 AS bigint), CAST(r -> 8 AS bigint), CAST(r -> 9 AS bigint) FROM {rows}"
         )
-        self._insert = text(
-            f"INSERT INTO {table} ({_COLUMNS})"
-            f" SELECT xid, branch_id, action, kind, status, '', '', {_NOW}, {_NOW}, not_after"
-            f" FROM {rows}, action text, kind text, status text, not_after bigint)"
-            " ON CONFLICT DO NOTHING RETURNING xid, branch_id"
+        claim = text(
+            f"WITH claimed AS ({insert} ON CONFLICT (xid, branch_id) DO UPDATE"
+            " SET status = excluded.status, updated_at = excluded.updated_at"
+            f" WHERE excluded.created_at = {_AFTER_TRY} AND f.status = '{Status.TRIED}'"
+            " AND f.action = excluded.action AND f.kind = excluded.kind"
+            " RETURNING xid, branch_id, created_at)"
+            f" SELECT xid, branch_id FROM claimed WHERE created_at <> {_AFTER_TRY}"
         )
-        own_row = "f.xid = rows.xid AND f.branch_id = rows.branch_id"
+        self._claim = compiled(claim, database.dialect)
+        self._write = compiled(text(f"{insert} {_ON_CONFLICT_UPDATE}"), database.dialect)
         self._read = text(
-            f"SELECT rows.xid, rows.branch_id, found.* FROM {rows})"
-            f" JOIN LATERAL (SELECT {_READ} FROM {table} AS f WHERE {own_row} FOR UPDATE) AS found"
-            " ON true"
-        )
-        write = text(
-            f"INSERT INTO {table} ({_COLUMNS})"
-            " SELECT xid, branch_id, '', '', status, decode(result, 'base64'), reason,"
-            f" {_NOW}, {_NOW}, 0 FROM {rows}, status text, result text, reason text)"
-            f" {_ON_CONFLICT_UPDATE}"
-        )
-        self._write = compiled(write, database.dialect)
-        self._remove = text(
-            f"DELETE FROM {table} WHERE ctid = ANY (ARRAY("
-            f"SELECT (SELECT ctid FROM {table} AS f WHERE {own_row}) FROM {rows})))"
+            f"SELECT found.* FROM {rows} JOIN LATERAL (SELECT xid, branch_id, {_READ} FROM {table}"
+            " WHERE xid = r ->> 0 AND branch_id = r ->> 1 FOR UPDATE) AS found ON true"
         )
 
-    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
-        values = [
-            {
-                "xid": row.xid,
-                "branch_id": row.branch_id,
-                "action": row.action,
-                "kind": row.kind,
-                "status": row.status,
-                "not_after": row.not_after,
-            }
-            for row in rows
-        ]
-        parameters = {"rows": json.dumps(values), "now": rows[0].created_at}
-        return set(map(tuple, transaction.execute(self._insert, parameters).rows))
+    def claim(self, rows: Sequence[FenceRow]) -> list[tuple[str, Parameters]]:
+        return [self._claim.bind(_json(rows))]
 
     def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
-        return _rows(transaction.execute(self._read, _keys_json(keys)).rows)
+        return _rows(transaction.execute(self._read, _json(keys)).rows)
 
     def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
-        values = [
-            {
-                "xid": row.xid,
-                "branch_id": row.branch_id,
-                "status": row.status,
-                "result": b64encode(row.result).decode(),
-                "reason": row.reason,
-            }
-            for row in rows
-        ]
-        return self._write.bind({"rows": json.dumps(values), "now": rows[0].updated_at})
-
-    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
-        transaction.execute(self._remove, _keys_json(keys))
+        return self._write.bind(_json(rows))
 
 
-def _keys_json(keys: Sequence[Key]) -> dict[str, str]:
-    return {"rows": json.dumps([{"xid": xid, "branch_id": branch_id} for xid, branch_id in keys])}
+def _json(rows: Sequence[FenceRow | Key]) -> dict[str, str]:
+    return {"rows": json.dumps(rows, default=bytes.hex)}
 
 
 class _SqliteStatements:
@@ -142,46 +116,47 @@ class _SqliteStatements:
     def __init__(self, table: str) -> None:
         self._table = table
 
-    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
-        statement = _insert(self._table, rows, "ON CONFLICT DO NOTHING RETURNING xid, branch_id")
-        return set(map(tuple, transaction.send(*statement).rows))
+    def claim(self, rows: Sequence[FenceRow]) -> list[tuple[str, Parameters]]:
+        return [_insert(self._table, rows, "ON CONFLICT DO NOTHING RETURNING xid, branch_id")]
 
     def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
-        columns = f"f.xid, f.branch_id, {_READ}"
-        return _rows(transaction.send(self._select(columns, keys), _flat(keys)).rows)
+        # SQLite keeps the order of a CROSS JOIN: one lookup in the primary key for each key.
+        statement = (
+            f"WITH keys (xid, branch_id) AS (VALUES {_placeholders(keys, '?')})"
+            f" SELECT f.xid, f.branch_id, {_READ} FROM keys CROSS JOIN {self._table} f"
+            " WHERE f.xid = keys.xid AND f.branch_id = keys.branch_id"
+        )
+        return _rows(transaction.send(statement, _flat(keys)).rows)
 
     def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
         return _insert(self._table, rows, _ON_CONFLICT_UPDATE)
 
-    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
-        statement = f"DELETE FROM {self._table} WHERE rowid IN ({self._select('f.rowid', keys)})"
-        transaction.send(statement, _flat(keys))
-
-    def _select(self, columns: str, keys: Sequence[Key]) -> str:
-        # SQLite keeps the order of a CROSS JOIN: one lookup in the primary key for each key.
-        return (
-            f"WITH keys (xid, branch_id) AS (VALUES {_placeholders(keys, '?')})"
-            f" SELECT {columns} FROM keys CROSS JOIN {self._table} f"
-            " WHERE f.xid = keys.xid AND f.branch_id = keys.branch_id"
-        )
-
 
 class _MysqlStatements:
-    """Uses one SQL text for all rows, and a second one to find the inserted rows.
+    """Uses one SQL text for all rows, and a second one to find the claimed rows.
 
-    MySQL's INSERT does not return the inserted keys. It updates `updated_at` of existing rows, so
-    afterwards only the inserted ones have `updated_at = created_at`.
+    MySQL's INSERT returns no keys. It changes `updated_at` of all existing rows, so that afterwards
+    only the claimed rows have the time of the claim.
     """
 
     def __init__(self, table: str) -> None:
         self._table = table
 
-    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
-        later = "ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, created_at) + 1"
-        transaction.send(*_insert(self._table, rows, later, "%s"))
-        keys = [(row.xid, row.branch_id) for row in rows]
-        statement = f"SELECT xid, branch_id {self._from(keys)} AND updated_at = created_at"
-        return set(map(tuple, transaction.send(f"{statement} FOR UPDATE", _flat(keys)).rows))
+    def claim(self, rows: Sequence[FenceRow]) -> list[tuple[str, Parameters]]:
+        now, keys = rows[0].updated_at, [row[:2] for row in rows]
+        follows = (
+            f"VALUES(created_at) = {_AFTER_TRY} AND status = '{Status.TRIED}'"
+            " AND action = VALUES(action) AND kind = VALUES(kind)"
+        )
+        # The status is last, because an assignment sees the earlier ones.
+        update = (
+            f"ON DUPLICATE KEY UPDATE updated_at = IF({follows}, {now},"
+            f" updated_at + IF(updated_at + 1 = {now}, 2, 1)),"
+            f" status = IF({follows}, VALUES(status), status)"
+        )
+        claimed = f"updated_at = {now} AND created_at <> {_AFTER_TRY}"
+        select = f"SELECT xid, branch_id {self._from(keys)} AND {claimed} FOR UPDATE"
+        return [_insert(self._table, rows, update, "%s"), (select, _flat(keys))]
 
     def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
         statement = f"SELECT xid, branch_id, {_READ} {self._from(keys)} FOR UPDATE"
@@ -190,11 +165,6 @@ class _MysqlStatements:
     def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
         changes = ", ".join(f"{name} = VALUES({name})" for name in _UPDATED)
         return _insert(self._table, rows, f"ON DUPLICATE KEY UPDATE {changes}", "%s")
-
-    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
-        # With a list of keys, MariaDB's DELETE may scan the table and wait for other batches.
-        for key in keys:
-            transaction.send(f"DELETE FROM {self._table} WHERE xid = %s AND branch_id = %s", key)
 
     def _from(self, keys: Sequence[Key]) -> str:
         listed = _placeholders(keys, "%s")

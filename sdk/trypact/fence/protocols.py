@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
-from trypact.call import Answer, FenceRequest, PendingType
+from trypact.call import Answer, Call, FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import Refuse, RetryLater
 from trypact.fence.rules import ExpiredPage, ExpiredRow, InspectQuery, RowFilter
@@ -43,17 +43,27 @@ class BatchCall(NamedTuple):
     try_result: bytes = b""
 
 
+class StatementRun(NamedTuple):
+    """One execution of a statement."""
+
+    # Equal for the executions that change the same row.
+    lock_order: tuple[str, ...]
+    # The position in the list of `each`.
+    element: int
+    values: Mapping[str, Any]
+
+
 class StatementCall(NamedTuple):
     """One call of a statement handler."""
 
     call: FenceRequest
-    # One INSERT, UPDATE or DELETE of SQLAlchemy, and its parameters.
+    decoded: Call[Any]
+    # One INSERT, UPDATE or DELETE of SQLAlchemy, and its sorted executions.
     statement: Any
-    values: Mapping[str, Any]
-    # Whether the statement has a RETURNING clause, and the function that encodes its rows.
-    returns: bool
-    encode: Callable[[Any], "bytes | PendingType"]
-    # The reason if the statement changes no row.
+    runs: Sequence[StatementRun]
+    # Takes the result or error of each execution, and returns or raises as a handler does.
+    finish: Callable[[Any], "bytes | PendingType"]
+    # The reason if the statement changes no row; "" with `each`, other `rows` or RETURNING.
     refusal: str
 
 
@@ -204,7 +214,7 @@ class StatementFence(Protocol):
         """Whether `run_statements` can answer calls. Otherwise statements run as handlers do."""
         ...
 
-    def run_statements(self, calls: Sequence[StatementCall], /) -> Any:
+    def run_statements(self, calls: Sequence[StatementCall | None], /) -> Any:
         """Answer calls of different branches with one commit; return a `CallResult` for each.
 
         In an `AsyncFence` this method is a coroutine.

@@ -8,7 +8,7 @@ from sqlalchemy import MetaData, Table, text
 
 from trypact._database.compiled import table_name
 from trypact._database.errors import ErrorClass
-from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
+from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction, send_together
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
@@ -289,7 +289,7 @@ class SqlRows:
     # ------------------------------------------------------------ batches
 
     def insert_many(self, rows: Sequence[FenceRow]) -> set[Key]:
-        return self._bulk.insert(self.transaction, rows)
+        return set(map(tuple, send_together(self.transaction, self._bulk.claim(rows))[-1].rows))
 
     def read_many(self, keys: Sequence[Key]) -> dict[Key, Row]:
         found = self._bulk.read(self.transaction, keys)
@@ -300,6 +300,3 @@ class SqlRows:
 
     def write_many(self, rows: Sequence[FenceRow]) -> None:
         self.transaction.send(*self._bulk.write(rows))
-
-    def remove_many(self, keys: Sequence[Key]) -> None:
-        self._bulk.remove(self.transaction, keys)

@@ -266,18 +266,14 @@ def key_of(call: FenceRequest) -> Key:
 
 def new_row(call: FenceRequest, now_us: int) -> FenceRow:
     """Return the row to insert for a call: the one that a handler without a result leaves."""
-    return FenceRow(
-        xid=call.xid,
-        branch_id=call.branch_id,
-        action=call.action,
-        kind=str(call.kind),
-        status=str(DONE_STATUS[call.operation]),
-        result=b"",
-        reason="",
-        created_at=now_us,
-        updated_at=now_us,
-        not_after=call.not_after_us,
-    )
+    return updated_row(call, (DONE_STATUS[call.operation], b"", ""), now_us)
+
+
+def updated_row(call: FenceRequest, update: tuple[Status, bytes, str], now_us: int) -> FenceRow:
+    """Return the row of a call with a status, a result and a reason."""
+    status, result, reason = update
+    branch = call.xid, call.branch_id, call.action, str(call.kind)
+    return FenceRow(*branch, str(status), result, reason, now_us, now_us, call.not_after_us)
 
 
 def needs_row(call: FenceRequest) -> bool:

@@ -1,14 +1,13 @@
 """The fence in a SQL database, and its form for SQLAlchemy."""
 
 import logging
-import math
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from sqlalchemy import MetaData, Table
 
-from trypact._database.errors import ErrorClass, driver_message, is_lock_wait, is_outage
+from trypact._database.errors import driver_message, is_lock_wait
 from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.time_limits import TimeLimits, time_limits
@@ -17,7 +16,7 @@ from trypact.fence import rules
 from trypact.fence.batch import run_batch
 from trypact.fence.engines import require_file
 from trypact.fence.local import LocalFence, Sleep
-from trypact.fence.one_round_trip import PARAMETER_STYLES, OneRoundTrip
+from trypact.fence.one_round_trip import fits_one_round_trip, run_in_one_round_trip
 from trypact.fence.protocols import (
     RUN_INDIVIDUALLY,
     BatchCall,
@@ -26,12 +25,13 @@ from trypact.fence.protocols import (
     StatementCall,
 )
 from trypact.fence.rows import FenceTable
+from trypact.fence.statement_group import StatementGroup
 from trypact.fence.table import fence_table
 
 logger = logging.getLogger("trypact.fence")
 
-# A failed group runs again in so many parts. Halves would send each statement more often.
-_PARTS = 4
+# MySQL and MariaDB differ in the variable's name.
+_MYSQL_LEVEL = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
 
 
 class SqlFence(LocalFence):
@@ -57,9 +57,9 @@ class SqlFence(LocalFence):
         super().__init__(self._rows, now=now, sleep=sleep or threading.Event().wait)
         self.table = table
         self.database = database
-        self._one_round_trip = OneRoundTrip(self._rows)
-        # Read before the first group of statements.
-        self._isolation_level: str | None = None
+        # Whether `run_statements` can answer calls. The first group checks the isolation level.
+        self.groups_statements = self.dialect != "sqlite"
+        self._has_checked_level = False
 
     def create_tables(self) -> None:
         """Create the fence's table, or add the columns that an earlier version lacks."""
@@ -70,51 +70,42 @@ class SqlFence(LocalFence):
         """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
         return self.database.dialect.name
 
-    @property
-    def groups_statements(self) -> bool:
-        """Whether `run_statements` can answer calls.
+    def run_statements(self, calls: Sequence[StatementCall | None], /) -> list[CallResult]:
+        """Answer calls of statement handlers, each of a different branch, with one commit.
 
-        A group runs without a BEGIN, so it would miss a stricter isolation level, and the
-        application's hooks at the start of a transaction.
+        The result is RUN_INDIVIDUALLY for None, and for a call that is a duplicate, is late or
+        fails. After a lock timeout, a deadlock or an outage, it is for all calls. Does not raise.
         """
-        database = self.database
-        return (
-            self.dialect == "postgresql"
-            and database.dialect.paramstyle in PARAMETER_STYLES
-            and self._isolation_level in (None, "read committed")
-            and not database.has_begin_hooks
-        )
-
-    def run_statements(self, calls: Sequence[StatementCall], /) -> Sequence[CallResult]:
-        """Answer calls of statement handlers in one round trip and one commit, in the given order.
-
-        The calls are of different branches. The result of a call that is a duplicate, is late or
-        fails is RUN_INDIVIDUALLY, and the other calls then commit in smaller groups. After a lock
-        timeout or an outage, it is the result of the whole group. Does not raise.
-        """
-        if not calls:
-            return []
+        valid, answers = [one for one in calls if one], {}
+        group = {rules.key_of(one.call): one for one in valid}
         try:
-            if self.groups_statements and self._isolation_level is None:
-                self._isolation_level = self.run_with_retries(self._read_isolation_level)
-            now = self.now()
-            if self.groups_statements and not any(rules.try_too_late(c.call, now) for c in calls):
-                return self._one_round_trip.run(calls, now)
+            if 0 < len(group) == len(valid) and self._is_read_committed():
+                if len(calls) == 1 and fits_one_round_trip(self._rows, valid[0]):
+                    return [run_in_one_round_trip(self._rows, valid[0], self.now())]
+                answers = StatementGroup(self._rows, self.now).run(group)
         except Exception as error:
             if is_lock_wait(error):
-                calls[0].call.report_lock_wait(of_batch=len(calls) > 1)
-            logger.info("a group of %d statements failed: %s", len(calls), driver_message(error))
-            if is_outage(error) or self.store.classify_error(error) is not ErrorClass.NONE:
-                return [RUN_INDIVIDUALLY] * len(calls)
-        if len(calls) == 1:
-            return [RUN_INDIVIDUALLY]
-        size = math.ceil(len(calls) / _PARTS)
-        parts = (calls[start : start + size] for start in range(0, len(calls), size))
-        return [result for part in parts for result in self.run_statements(part)]
+                valid[0].call.report_lock_wait(of_batch=len(valid) > 1)
+            logger.info("a group of %d statements failed: %s", len(valid), driver_message(error))
+        found = (answers.get(rules.key_of(one.call)) if one else None for one in calls)
+        return [RUN_INDIVIDUALLY if answer is None else answer for answer in found]
 
-    def _read_isolation_level(self) -> str:
-        with self._rows.transaction(time_limits(), read_only=True) as transaction:
-            return str(transaction.send("SHOW transaction_isolation").rows[0][0])
+    def _is_read_committed(self) -> bool:
+        """At a stricter level, the calls of a group would share a snapshot and its gap locks."""
+        if self.groups_statements and not self._has_checked_level:
+            show = "SHOW transaction_isolation" if self.dialect == "postgresql" else _MYSQL_LEVEL
+            with self._rows.transaction(time_limits(), read_only=True) as transaction:
+                level = transaction.send(show).rows[0][-1].upper().replace("-", " ")
+            if level != "READ COMMITTED" and self.groups_statements:
+                self.groups_statements = False
+                logger.warning(
+                    "statement handlers share no commits at the isolation level %s, so they need "
+                    "several times more CPU; set the fence's connections to READ COMMITTED, as in "
+                    "create_engine(url, isolation_level='READ COMMITTED')",
+                    level,
+                )
+            self._has_checked_level = True
+        return self.groups_statements
 
 
 class BatchingSqlFence(SqlFence):

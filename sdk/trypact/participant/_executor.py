@@ -309,7 +309,9 @@ class HandlerExecutor:
         for queued in first:
             if queued.start_before <= now:
                 self._drop(queued)
-        return [self._limit_waits(queued, now) for queued in first if queued.start_before > now]
+        taken = [queued for queued in first if queued.start_before > now]
+        # Several calls together have a limit of their own.
+        return [self._limit_waits(taken[0], now)] if len(taken) == 1 else taken
 
     def _limit_waits(self, queued: _QueuedCall, now: float) -> _QueuedCall:
         """Return a starting call with its limit for lock waits, which end before its timeout."""
@@ -419,6 +421,8 @@ class HandlerExecutor:
             why = repr(results) if isinstance(results, BaseException) else f"{len(results)} results"
             logger.error("a batch of %d calls failed; they run individually: %s", len(queued), why)
             results = [RUN_INDIVIDUALLY] * len(queued)
+        if all(each is RUN_INDIVIDUALLY for each in results) and self._handler.databases.is_mysql:
+            queue.database.lock_waits.note_failed_batch(started_at, self._loop.time())
         if queue.blocking is batch:
             queue.blocking = None
             accumulates = self._handler.batch_delay and not self._closed

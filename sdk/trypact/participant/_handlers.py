@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeGuard, TypeVar, cast
 
 from trypact._database.handlers.running import running_transaction
 from trypact._database.loaded_types import is_loaded_type
@@ -66,6 +66,8 @@ logger = logging.getLogger("trypact.participant")
 
 # The log has at most one line about lock waits for each operation in this time.
 LOCK_WAIT_LOG_INTERVAL_S = 60.0
+# A call with a longer list in `each` gains little from a group, and would delay the other calls.
+_GROUPED_ELEMENTS_MAX = 16
 
 
 class HandlerNotFound(LookupError):
@@ -265,19 +267,25 @@ class BoundHandler:
         run = self._rehearse_async if call.rehearsal else self._run_one_async
         return self._observed(call), partial(run, call)
 
-    def bind_statement(
-        self, incoming: IncomingCall, statement: "Statement", dialect: str
-    ) -> tuple[Call[Any], StatementCall]:
-        """Return a decoded call, and its form for the fence. Raises Refuse for an invalid one."""
-        call = self._decode(incoming, b"", None)
-        return call, StatementCall(
-            self._observed(incoming),
-            statement.sql,
-            statement.values(call, dialect)[0],
-            statement.returns,
-            lambda result: self._encode(call, statement.result(result), incoming, None),
-            shorten(statement.refusal(call)),
-        )
+    def bind_statement(self, incoming: IncomingCall, dialect: str) -> StatementCall | None:
+        """Return a call for a group of statements; None if it has to run individually."""
+        statement = cast("Statement", self.statement)
+        try:
+            call = self._decode(incoming, b"", None)
+            runs = statement.runs(call, dialect)
+        except Refuse:
+            # The payload is invalid, or its check has yet to read the types of the columns.
+            return None
+        if len(runs) > _GROUPED_ELEMENTS_MAX:
+            return None
+
+        def finish(results: Any) -> bytes | PendingType:
+            row = statement.finish(call, runs, results)
+            return b"" if row is None else self._encode(call, row, incoming, None)
+
+        is_simple = statement.is_one_row and not statement.returns
+        refusal = shorten(statement.refusal(call)) if is_simple else ""
+        return StatementCall(self._observed(incoming), call, statement.sql, runs, finish, refusal)
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(

@@ -60,6 +60,11 @@ class LockWaits:
             self._probe_at = now + PROBE_INTERVAL_S
         return math.ceil(min(remaining_s * _LOCK_SHARE * 1_000, LONG_LOCK_WAIT_MS))
 
+    def note_failed_batch(self, started_at: float, now: float) -> None:
+        """Record a failed batch on MySQL, whose shortest wait of a second counts as a long one."""
+        if now - started_at >= 1:
+            self.short_until = now + SHORT_WAITS_S
+
     def note_timeout(self, call: FenceRequest, now: float) -> None:
         """Record that a call has not got a lock within its limit."""
         if now >= self.short_until or len(self._waiters) >= _WAITERS_MAX:

@@ -3,7 +3,7 @@
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -20,6 +20,7 @@ from trypact._optional_imports import requires_extra
 from trypact.call import Call, decode_result
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
+from trypact.fence.protocols import StatementRun
 from trypact.participant._statement_columns import Columns, decimal_places
 from trypact.payload import decode, encode
 
@@ -71,8 +72,7 @@ def statement(
 ) -> "Statement":
     """Return a handler that runs one INSERT, UPDATE or DELETE, which must change exactly one row.
 
-    On PostgreSQL, the statement and the fence's row need one round trip together, and concurrent
-    calls share a commit. With a RETURNING clause, a second round trip stores the results.
+    On PostgreSQL, MySQL and MariaDB, concurrent calls share a commit at READ COMMITTED.
 
     The parameters are the fields of the request, which must have a type. `:xid` and
     `:branch_id` identify the branch. In a Confirm or Cancel, `:try_price` is the field `price` of
@@ -141,6 +141,9 @@ class Statement:
         compiled = self.sql.compile()
         types = {name: one.type for one, name in compiled.bind_names.items() if one.required}
         self.parameters = tuple(types)
+        self.without_result = [name for name in types if not name.startswith(_TRY_PREFIX)]
+        # The fields of the Try's result that the statement needs.
+        self.try_fields = [n.removeprefix(_TRY_PREFIX) for n in types if n.startswith(_TRY_PREFIX)]
         self._parsers = {name: parse for name in types if (parse := _parser(types[name]))}
         # The parameters that a TypeDecorator converts, for example from a decimal to cents.
         self.converted = {name for name in types if hasattr(types[name], "process_bind_param")}
@@ -172,7 +175,8 @@ class Statement:
         self.table = self._table_sql.rpartition(".")[2].strip('"').lower()
         self._text = re.sub(r"%\((\w+)\)s", r":\1", re.sub('["`]', "", text))
         self._row_key = _row_key(self._text, self.parameters)
-        self._has_read_key = False
+        # With `each`, the first call reads the key from the database.
+        self.has_row_key = not each
 
     def __call__(self, call: Call[Any], connection: Any, /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.
@@ -200,25 +204,52 @@ class Statement:
     ) -> dict[str, Any] | None:
         """Run the statement for a checked call. After a Refuse, the caller has to roll back."""
         transaction, is_try = _transaction_of(connection), call.operation is Operation.TRY
-        if self.each and not self._has_read_key:
+        if not self.has_row_key:
             self._read_key(transaction)
         dialect = transaction.dialect.name
-        runs = sorted(
-            enumerate(self.values(call, dialect)), key=lambda run: self.lock_order(run[1])
-        )
-        try:
-            for index, values in runs:
-                element = self.element(index, values)
-                result = transaction.execute(self.sql, values)
-                self._require_rows(call, result.changed, element)
-            if is_try and is_handler and dialect == "postgresql":
-                element = ""
+        runs = self.runs(call, dialect)
+        result = self.finish(call, runs, (transaction.execute(self.sql, r.values) for r in runs))
+        if is_try and is_handler and dialect == "postgresql":
+            try:
                 transaction.send(_CHECK_DEFERRED)
-        except Exception as error:
-            if is_try and is_violation(error):
-                raise Refuse((self._refuse or driver_message(error)) + element) from None
-            raise
-        return self.result(result)
+            except Exception as error:
+                self._refuse_violation(call, error, "")
+                raise
+        return result
+
+    def runs(self, call: Call[Any], dialect: str) -> list[StatementRun]:
+        """Return the executions for a call, in the order in which they lock their rows.
+
+        If all instances lock rows in this order, they cannot deadlock. Without `each`, the key is a
+        guess from the text; where it is wrong, a deadlock or a lock timeout ends the group.
+        """
+        runs = []
+        for index, values in enumerate(self.values(call, dialect)):
+            key = [str(values[name]).casefold() for name in self._row_key]
+            runs.append(StatementRun((self.table, *key), index, values))
+        return sorted(runs)
+
+    def finish(
+        self, call: Call[Any], runs: Sequence[StatementRun], results: Iterable[Result | Exception]
+    ) -> dict[str, Any] | None:
+        """Return the row of RETURNING. Raises the first refusal or error of an execution."""
+        remaining = iter(results)
+        for _, index, values in runs:
+            element = self.element(index, values)
+            try:
+                if isinstance(result := next(remaining), Exception):
+                    raise result
+            except Exception as error:
+                self._refuse_violation(call, error, element)
+                raise
+            self._require_rows(call, result.changed, element)
+            if result.columns:
+                return dict(zip((each[0] for each in result.columns), result.rows[0], strict=True))
+        return None
+
+    def _refuse_violation(self, call: Call[Any], error: Exception, element: str) -> None:
+        if call.operation is Operation.TRY and is_violation(error):
+            raise Refuse((self._refuse or driver_message(error)) + element) from None
 
     def _require_rows(self, call: Call[Any], changed: int, element: str) -> None:
         if self._upserts_one_row:
@@ -239,8 +270,7 @@ class Statement:
         if not elements:
             raise Refuse(f"invalid payload: {self.each} is empty", failed=True)
         # The checks of a Try also read the parameters of its Confirm and Cancel.
-        with_result = call.operation in _AFTER_TRY
-        names = [n for n in self.parameters if with_result or not n.startswith(_TRY_PREFIX)]
+        names = self.parameters if call.operation in _AFTER_TRY else self.without_result
         return [{name: self._value(call, one, name, dialect) for name in names} for one in elements]
 
     def _value(self, call: Call[Any], element: Any, name: str, dialect: str) -> Any:
@@ -253,6 +283,8 @@ class Statement:
         else:
             kind: Any = type(element)
             value = _field(element if name in _field_types(kind) else call.request, name, "payload")
+        if type(value) is int:
+            return value
         if isinstance(value, Enum) and not self.sql.is_dml:
             # SQL text declares no types.
             value = value.value
@@ -276,20 +308,6 @@ class Statement:
         """Whether the driver, or SQLAlchemy's type for SQLite, writes an instant as local time."""
         return dialect in ("mysql", "mariadb") or (dialect == "sqlite" and self.sql.is_dml)
 
-    def request_fields(self, operation: Operation) -> list[str]:
-        """Return the parameters that come from the request."""
-        return [
-            name
-            for name in self.parameters
-            if name not in _OF_CALL
-            and not (name.startswith(_TRY_PREFIX) and operation in _AFTER_TRY)
-        ]
-
-    def try_fields(self, operation: Operation) -> list[str]:
-        """Return the fields of the Try's result that the statement needs."""
-        names = self.parameters if operation in _AFTER_TRY else ()
-        return [name.removeprefix(_TRY_PREFIX) for name in names if name.startswith(_TRY_PREFIX)]
-
     def refusal(self, call: Call[Any], changed: int = 0) -> str:
         """Return the reason for a call whose statement changes too few rows."""
         return self._refuse or self._changed(call, changed)
@@ -304,12 +322,6 @@ class Statement:
             return ""
         key = ", ".join(f"{name}={values[name]}" for name in self._row_key if name in values)
         return f": {self.each}[{index}]" + (key and f" ({key})")
-
-    def result(self, result: Result) -> dict[str, Any] | None:
-        """Return the row of RETURNING."""
-        if not result.columns:
-            return None
-        return dict(zip((column[0] for column in result.columns), result.rows[0], strict=True))
 
     def columns(self, connection: "SqlConnection") -> Columns:
         """Read the columns of the statement's table."""
@@ -336,15 +348,7 @@ class Statement:
             names |= {column: term[0] for column, term in columns.terms}
         key = [names[column] for column in sorted(columns.unique & names.keys())]
         self._row_key = tuple(name for name in key if name not in _OF_CALL) or self._row_key
-        self._has_read_key = True
-
-    def lock_order(self, values: Mapping[str, Any]) -> tuple[str, ...]:
-        """Return a sort key that is the same for all calls that change the same row.
-
-        If all instances lock rows in this order, they cannot deadlock. Without `each`, the key is a
-        guess from the text; where it is wrong, the lock timeout of a group ends the wait.
-        """
-        return self.table, *(str(values[name]).casefold() for name in self._row_key)
+        self.has_row_key = True
 
 
 class TryChecks:
@@ -354,8 +358,7 @@ class TryChecks:
     """
 
     def __init__(self, statements: Mapping[Operation, Statement], dialect: str) -> None:
-        items = statements.items()
-        self._of_result = {name: 0 for key, one in items for name in one.try_fields(key)}
+        self._of_result = {name: 0 for one in statements.values() for name in one.try_fields}
         self._dialect = dialect
         self._columns: dict[Statement, Columns | None] = dict.fromkeys(statements.values())
 
@@ -369,6 +372,8 @@ class TryChecks:
     def _problem(
         self, one: Statement, call: Call[Any], values: dict[str, Any], connection: Any
     ) -> str:
+        if self._dialect != "sqlite" and {int}.issuperset(map(type, values.values())):
+            return ""
         values = {name: value for name, value in values.items() if name not in one.converted}
         for name, value in values.items():
             if isinstance(value, datetime):
@@ -411,12 +416,6 @@ def require_runnable(
 ) -> None:
     """Raise TypeError for statements that would fail at each call."""
     for operation, one in statements.items():
-        for name in one.request_fields(operation):
-            if name.startswith(_TRY_PREFIX):
-                raise TypeError(
-                    f"{action}: its {operation} has the parameter :{name}; allowed: the prefix "
-                    f"{_TRY_PREFIX} only in a Confirm or Cancel"
-                )
         _require_typed(action, operation, one, request)
         if one.returns and one.verb == "UPDATE" and dialect in ("mysql", "mariadb"):
             raise TypeError(
@@ -430,7 +429,7 @@ def require_runnable(
                 f"{action}: its Try changes a row for each of {tried.each}, but its {operation} "
                 f"expects one row; allowed: each={tried.each!r}, or rows=(1, None)"
             )
-        if one.try_fields(operation) and tried is not None and not tried.returns:
+        if one.try_fields and tried is not None and not tried.returns:
             raise TypeError(
                 f"{action}: its {operation} has a parameter :{_TRY_PREFIX}..., but the Try has no "
                 "result; allowed: a Try with RETURNING"
@@ -441,6 +440,11 @@ def require_runnable(
 def _require_typed(action: str, operation: Operation, one: Statement, request: Any) -> None:
     """Raise TypeError unless the request's type checks each parameter that it provides."""
     subject, fields = f"{action}: its {operation}", _field_types(request)
+    if one.try_fields and operation not in _AFTER_TRY:
+        raise TypeError(
+            f"{subject} has the parameter :{_TRY_PREFIX}{one.try_fields[0]}; allowed: the prefix "
+            f"{_TRY_PREFIX} only in a Confirm or Cancel"
+        )
     if one.each is not None:
         lists = _options(fields.get(one.each))
         if not all(get_origin(each) in _COLLECTIONS for each in lists):
@@ -450,7 +454,8 @@ def _require_typed(action: str, operation: Operation, one: Statement, request: A
             )
         element = get_args(lists[0])[0]
         fields = {**fields, one.each: element, **_field_types(element)}
-    for name in one.request_fields(operation):
+    fields = fields | dict.fromkeys(_OF_CALL, str)
+    for name in one.without_result:
         types = [get_origin(each) or each for each in _options(fields.get(name, Any))]
         if Any in types or object in types:
             raise TypeError(

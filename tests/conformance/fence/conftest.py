@@ -64,6 +64,6 @@ def gate() -> "Gate":
 
 @pytest.fixture
 def inventory(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Inventory]:
-    store = open_store(request.param, request, tmp_path)
+    store = open_store(request.param, request, tmp_path, mysql_level="READ COMMITTED")
     yield Inventory(store)
     store.close()

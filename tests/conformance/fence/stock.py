@@ -240,6 +240,7 @@ def open_store(
     request: pytest.FixtureRequest,
     tmp_path: Path,
     through: Callable[[str], str] = str,
+    mysql_level: Any = None,
 ) -> StockStore:
     """A new stock in the named store; `through` maps the server's URL, for example to a proxy."""
     if name in SQLITE:
@@ -262,12 +263,14 @@ def open_store(
         return RedisStock(servers.shared_client)
     if name in MYSQL_FAMILY:
         url = make_url(through(request.getfixturevalue(f"{server_of(name)}_url")))
-        observer = create_engine(url.set(drivername="mysql+pymysql"), pool_pre_ping=True)
+        observer = create_engine(
+            url.set(drivername="mysql+pymysql"), pool_pre_ping=True, isolation_level=mysql_level
+        )
         if name in ENGINES:
             return SqlAlchemyStock(observer)
         if name in DJANGO:
             return DjangoStock(url, observer)
-        return AsyncSqlAlchemyStock(_asynchronous(url, name), observer)
+        return AsyncSqlAlchemyStock(_asynchronous(url, name, mysql_level), observer)
     address = through(request.getfixturevalue("postgres_address"))
     driver = "postgresql+psycopg"
     observer = create_engine(make_url(address).set(drivername=driver), pool_pre_ping=True)
@@ -285,9 +288,11 @@ def open_store(
     return AsyncSqlAlchemyStock(_asynchronous(observer.url, drivers[name]), observer)
 
 
-def _asynchronous(url: URL, driver: str) -> AsyncEngine:
+def _asynchronous(url: URL, driver: str, level: Any = None) -> AsyncEngine:
     # A connection belongs to one event loop.
-    return create_async_engine(url.set(drivername=driver), poolclass=NullPool)
+    return create_async_engine(
+        url.set(drivername=driver), poolclass=NullPool, isolation_level=level
+    )
 
 
 def _sqlite(name: str, path: Path) -> Engine:

@@ -76,7 +76,7 @@ def test_batch_uses_one_statement_for_each_step(shop: Shop, seen: list[str]) -> 
 
     first = shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids], run_all)
     # MySQL's INSERT does not return the inserted keys, which takes a SELECT.
-    assert seen in (["INSERT", "INSERT"], ["INSERT", "SELECT", "INSERT"])
+    assert seen in (["INSERT", "INSERT"], ["WITH", "INSERT"], ["INSERT", "SELECT", "INSERT"])
     seen.clear()
     again = shop.fence.run_many(
         [batch_call(shop, "confirm", xid, nothing) for xid in xids], run_all

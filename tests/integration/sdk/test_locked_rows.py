@@ -54,7 +54,10 @@ class Bank:
 
     def __init__(self, url: str, form: str, call_timeout: float) -> None:
         blocking, awaited = (url.replace(":", f"+{d}:", 1) for d in DRIVERS[url.split(":")[0]])
-        self.engine, self.async_engine = sa.create_engine(blocking), create_async_engine(awaited)
+        # Statements form groups only at this level.
+        level: Any = "READ COMMITTED" if form == "statement" else None
+        self.engine = sa.create_engine(blocking, isolation_level=level)
+        self.async_engine = create_async_engine(awaited)
         with self.engine.begin() as connection:
             connection.exec_driver_sql("CREATE TABLE account (id int PRIMARY KEY, cents int)")
             rows = ", ".join(f"({number}, 0)" for number in range(200))

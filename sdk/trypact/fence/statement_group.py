@@ -1,0 +1,132 @@
+"""Runs the calls of statement handlers in one local transaction, on PostgreSQL and MySQL.
+
+One statement claims the fence rows of all calls, and the users' statements follow unchanged, in the
+order of their rows. The claim expects the usual call: a first Try or Deliver, or the Confirm or
+Cancel of a branch in TRIED. If a call is unusual, or its changes have to be undone, the group rolls
+back and runs again without it. See docs/decisions/0047-one-group-for-statement-handlers.md.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from trypact._database.compiled import compiled
+from trypact._database.errors import ErrorClass, is_outage, is_violation
+from trypact._database.handlers.guard import SqlTransaction, send_together
+from trypact._database.queries import Result
+from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
+from trypact.enums import Operation
+from trypact.errors import Refuse
+from trypact.fence import rules
+from trypact.fence.bulk_statements import claimed_row
+from trypact.fence.protocols import CallResult, StatementCall
+from trypact.fence.rows import FenceTable
+from trypact.fence.rules import CallOutcome, Key
+
+_Calls = Mapping[Key, StatementCall]
+_Results = list[Result | Exception]
+# These fail if the application has switched the driver to autocommit, in which nothing rolls back.
+_REQUIRE_TRANSACTION = (("SAVEPOINT trypact", None), ("RELEASE SAVEPOINT trypact", None))
+
+
+class StatementGroup:
+    """The attempts to commit one group of calls."""
+
+    def __init__(self, rows: FenceTable, now: Callable[[], int]) -> None:
+        self._rows = rows
+        self._now = now
+        self._is_postgresql = rows.database.dialect.name == "postgresql"
+        # Whether a statement can fail alone. PostgreSQL needs a savepoint and a round trip for it.
+        self._isolates_errors = not self._is_postgresql
+
+    def run(self, calls: _Calls) -> dict[Key, CallResult]:
+        """Return the answers of the calls that were committed. Raises the database's errors."""
+        while calls:
+            try:
+                outcomes = self._attempt(calls)
+            except Exception as error:
+                if self._isolates_errors or self._affects_all(error):
+                    raise
+                self._isolates_errors = True
+                continue
+            if len(outcomes) == len(calls):
+                return {key: outcome.answer for key, outcome in outcomes.items()}
+            calls = {key: calls[key] for key in outcomes}
+        return {}
+
+    def _attempt(self, calls: _Calls) -> dict[Key, CallOutcome]:
+        """Return the outcomes that can be committed, and commit if every call has one."""
+        timeout_ms = max(one.call.timeout_ms for one in calls.values())
+        limits = time_limits(timeout_ms).with_lock_wait(SHORT_LOCK_WAIT_MS)
+        with self._rows.transaction(limits) as transaction:
+            bulk, now = self._rows.bulk, self._now()
+            first = bulk.claim([claimed_row(calls[key].call, now) for key in sorted(calls)])
+            if self._is_postgresql:
+                first.insert(0, (limits.for_postgresql, ()))
+            results = self._send(transaction, [*_REQUIRE_TRANSACTION, *first], calls)
+            # The clock is read again, because the statements may have waited for locks.
+            outcomes, updated, now = {}, [], self._now()
+            for key, one in calls.items():
+                if key in results and (outcome := _outcome(one, results[key], now)):
+                    outcomes[key] = outcome
+                    if update := outcome.update:
+                        updated.append(rules.updated_row(one.call, update, now))
+            if len(outcomes) == len(calls):
+                if updated:
+                    transaction.send(*bulk.write(sorted(updated)))
+                transaction.commit()
+            return outcomes
+
+    def _send(
+        self, transaction: SqlTransaction, claim: Sequence[Any], calls: _Calls
+    ) -> dict[Key, _Results]:
+        """Run the claim and the users' statements; return the results of the claimed calls."""
+        runs = [(run, key, one.statement) for key, one in calls.items() for run in one.runs]
+        # The sort is stable, so each row sees the calls in the same order.
+        runs.sort(key=lambda each: each[0].lock_order)
+        dialect, schemas = transaction.dialect, transaction.schemas
+        at_once = () if self._isolates_errors else runs
+        bound = [compiled(sql, dialect, schemas).bind(run.values) for run, _, sql in at_once]
+        claimed, *sent = send_together(transaction, [*claim, *bound])[len(claim) - 1 :]
+        results: dict[Key, _Results] = {(xid, branch_id): [] for xid, branch_id in claimed.rows}
+        for position, (run, key, sql) in enumerate(runs):
+            if key in results:
+                results[key].append(
+                    compiled(sql, dialect, schemas).converted(sent[position])
+                    if sent
+                    else self._run_isolated(transaction, sql, run.values)
+                )
+        return results
+
+    def _run_isolated(
+        self, transaction: SqlTransaction, sql: Any, values: Any
+    ) -> Result | Exception:
+        if self._is_postgresql:
+            transaction.defer("SAVEPOINT trypact")
+        try:
+            return transaction.execute(sql, values)
+        except Exception as error:
+            if self._affects_all(error):
+                raise
+            if self._is_postgresql:
+                transaction.defer("ROLLBACK TO trypact")
+            return error
+        finally:
+            if self._is_postgresql:
+                transaction.defer("RELEASE trypact")
+
+    def _affects_all(self, error: Exception) -> bool:
+        return is_outage(error) or self._rows.classify_error(error) is not ErrorClass.NONE
+
+
+def _outcome(one: StatementCall, results: _Results, now: int) -> CallOutcome | None:
+    """Return the outcome of a claimed call; None if it must not be committed."""
+    if rules.try_too_late(one.call, now):
+        return None
+    try:
+        return rules.outcome_of_handler(one.call, one.finish(results), is_done=True)
+    except Exception as error:
+        # After an error other than a violation, MySQL may have rolled back the whole transaction.
+        clean = (is_violation(r) if isinstance(r, Exception) else not r.changed for r in results)
+        if all(clean) and isinstance(error, Refuse) and one.call.operation is Operation.TRY:
+            return rules.outcome_of_handler(one.call, error, is_done=True)
+        return None
