@@ -57,6 +57,7 @@ type fence[Tx any] struct {
 	transactions Transactions[Tx]
 	isBuiltIn    bool        // transactions is known to report a failed commit
 	isVerified   atomic.Bool // a call has passed checkRollback
+	lockWaits    lockWaits
 }
 
 // transact runs work in a local transaction, and returns nil only if work has succeeded.
@@ -66,6 +67,9 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
 		if failure = recovering(work, tx, conn); failure != nil {
 			failure = fmt.Errorf("%w", failure) // errors.Is needs a comparable value
+			if conn.dialect == MySQL {
+				_ = conn.exec(context.WithoutCancel(ctx), restoreLockWait) // fails if the connection is gone
+			}
 		}
 		hasSucceeded = failure == nil
 		return failure

@@ -141,16 +141,19 @@ func (p *Participant[Tx]) answer(
 	}
 	var answer string
 	var hasRun bool // Transactions may repeat its work, as after a deadlock
-	err = fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
-		if answer, err = conn.call(ctx, "trypact_enter", body); answer != "" || err != nil {
+	err = fence.lockWaits.limit(call.Key, func(wait string) error {
+		limited := strings.Replace(body, "{", `{"lock_wait":"`+wait+`",`, 1)
+		return fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+			if answer, err = conn.call(ctx, "trypact_enter", limited); answer != "" || err != nil {
+				return err
+			}
+			if !hasRun && !detach() {
+				return request.Err()
+			}
+			hasRun = true
+			answer, err = p.run(ctx, tx, conn, handler, call, body)
 			return err
-		}
-		if !hasRun && !detach() {
-			return request.Err()
-		}
-		hasRun = true
-		answer, err = p.run(ctx, tx, conn, handler, call, body)
-		return err
+		})
 	})
 	if hasRun && err == nil && !fence.isBuiltIn {
 		return fence.checkCommit(ctx, call, "trypact_enter", body)
@@ -229,6 +232,12 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 		w.Header().Set("Retry-After", fmt.Sprint(seconds))
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
+	} else if errors.Is(err, errLocked) {
+		if err != errLocked { // the call has run
+			p.Logger.Warn("trypact: a lock wait has failed", "xid", call.Xid, "error", err)
+		}
+		w.Header().Set("Retry-After", fmt.Sprint(waiterDelaySeconds(call.Attempt)))
+		answer = fmt.Sprintf(`{"retry": %q}`, errLocked)
 	} else if err != nil {
 		code := "handler_failed"
 		if errors.Is(err, errNoHandler) {
@@ -242,11 +251,13 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 			"action", call.Action, "operation", call.Operation, "database", call.Database, "error", err)
 		answer = fmt.Sprintf(`{"error": %q}`, code)
 	}
-	var keys struct{ Pending, Error any }
+	var keys struct{ Pending, Retry, Error any }
 	_ = json.Unmarshal([]byte(answer), &keys)
 	w.Header().Set("Content-Type", "application/json")
 	if keys.Error != nil {
 		w.WriteHeader(http.StatusInternalServerError)
+	} else if keys.Retry != nil {
+		w.WriteHeader(http.StatusServiceUnavailable)
 	} else if keys.Pending != nil {
 		w.WriteHeader(http.StatusAccepted)
 	}

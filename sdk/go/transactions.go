@@ -62,7 +62,7 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 				discard(conn)
 				return err
 			}
-			defer restoreAutocommit(ctx, conn)
+			defer restoreSession(ctx, conn)
 		}
 		tx, err := conn.BeginTx(ctx, nil)
 		if err != nil {
@@ -83,8 +83,8 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 	}
 }
 
-func restoreAutocommit(ctx context.Context, conn *sql.Conn) {
-	_, err := conn.ExecContext(ctx, "SET autocommit = IF(@trypact_autocommit, 1, 0)")
+func restoreSession(ctx context.Context, conn *sql.Conn) {
+	_, err := conn.ExecContext(ctx, restoreLockWait+", autocommit = IF(@trypact_autocommit, 1, 0)")
 	if err != nil {
 		discard(conn)
 	}

@@ -43,13 +43,30 @@ func isTransient(err error) bool {
 	if code := callGetter(callGetter(reflect.ValueOf(err), "GRPCStatus"), "Code"); code.CanUint() {
 		return slices.Contains(transientStatuses, code.Uint())
 	}
-	// MySQLError has no method for its number, and this package imports no driver.
+	return hasNumber(err, transientNumbers...)
+}
+
+func isLockTimeout(err error) bool {
+	switch cause := err.(type) {
+	case interface{ SQLState() string }:
+		return cause.SQLState() == "55P03"
+	case interface{ Unwrap() error }:
+		return isLockTimeout(cause.Unwrap())
+	case interface{ Unwrap() []error }:
+		return slices.ContainsFunc(cause.Unwrap(), isLockTimeout)
+	}
+	return hasNumber(err, 1205, 3572)
+}
+
+// hasNumber uses reflection, because MySQLError has no method for its number, and this package
+// imports no driver.
+func hasNumber(err error, numbers ...uint64) bool {
 	value := reflect.Indirect(reflect.ValueOf(err))
 	if value.Kind() != reflect.Struct {
 		return false
 	}
 	number := value.FieldByName("Number")
-	return number.CanUint() && slices.Contains(transientNumbers, number.Uint())
+	return number.CanUint() && slices.Contains(numbers, number.Uint())
 }
 
 // callGetter calls a method of a type that this package does not import. It returns the zero Value

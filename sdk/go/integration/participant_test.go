@@ -332,7 +332,7 @@ func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 			must(other.Exec(lock))
 			_, err := tx.Exec(lock + " NOWAIT")
 			return fmt.Errorf("wrapped: %w", err)
-		}, transient},
+		}, "503"},
 		"outage of another server": {func(*bank, *sql.Tx) error {
 			_, err := http.Get("http://127.0.0.1:1")
 			return err

@@ -64,6 +64,7 @@ BEGIN
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), operation = 'inspect', answer);
   IF answer IS NULL AND operation <> 'inspect' THEN
+    CALL _trypact_limit_lock_wait(head);
     CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
   END IF;
   IF answer IS NOT NULL THEN
@@ -95,6 +96,8 @@ BEGIN
   END IF;
   IF answer IS NULL THEN
     SAVEPOINT trypact_handler;
+  ELSE
+    CALL _trypact_restore_lock_wait();
   END IF;
   CALL _trypact_return(answer);
 END $$
@@ -500,6 +503,31 @@ BEGIN
   DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
     'trypact: the handler has committed early; do not commit or change the schema in it';
   RELEASE SAVEPOINT trypact_handler;
+  CALL _trypact_restore_lock_wait();
+END $$
+
+-- ---------------------------------------------------------------- lock waits
+
+-- A library adds the field "lock_wait", so that the calls for a locked row do not take its whole
+-- pool. The limit outlasts a rollback, so the library restores it unless a routine has answered.
+DROP PROCEDURE IF EXISTS _trypact_limit_lock_wait $$
+CREATE PROCEDURE _trypact_limit_lock_wait(head LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE call_ms BIGINT DEFAULT COALESCE(JSON_VALUE(head, '$.timeout_ms'), 0);
+  DECLARE limit_s BIGINT DEFAULT CASE JSON_VALUE(head, '$.lock_wait') WHEN 'short' THEN 1
+    WHEN 'long' THEN LEAST(GREATEST(call_ms * 45 DIV 100000, 1), 4) END;
+  IF limit_s < @@innodb_lock_wait_timeout THEN
+    SET @trypact_lock_wait = COALESCE(@trypact_lock_wait, @@innodb_lock_wait_timeout),
+      innodb_lock_wait_timeout = limit_s;
+  END IF;
+END $$
+
+DROP PROCEDURE IF EXISTS _trypact_restore_lock_wait $$
+CREATE PROCEDURE _trypact_restore_lock_wait() SQL SECURITY INVOKER
+BEGIN
+  SET innodb_lock_wait_timeout =
+    CAST(COALESCE(@trypact_lock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED),
+    @trypact_lock_wait = NULL;
 END $$
 
 -- ---------------------------------------------------------------- inspection

@@ -78,7 +78,6 @@ BEGIN
     PERFORM _trypact_delete(c.xid, c.branch_id);
     RETURN _trypact_without_handler('{"error": "try_too_late"}');
   END IF;
-  PERFORM _trypact_limit_handler(fields);
   -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
   -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
   EXECUTE 'DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT _trypact_reject_commit()';
@@ -337,29 +336,20 @@ END $$;
 CREATE OR REPLACE FUNCTION _trypact_limit_transaction(body text) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
-  timeout_ms bigint := greatest((_trypact_fields(body) ->> 'timeout_ms')::bigint, 15000);
+  fields jsonb := _trypact_fields(body);
+  call_ms bigint := fields ->> 'timeout_ms';
+  timeout_ms bigint := greatest(call_ms, 15000);
+  -- A library adds this field, so that the calls for a locked row do not take its whole pool. A long
+  -- wait is less than half of the timeout, because PostgreSQL can wait twice for one row.
+  lock_ms bigint := CASE fields ->> 'lock_wait' WHEN 'short' THEN 100
+    WHEN 'long' THEN least(greatest(call_ms * 45 / 100, 1000), 4000) ELSE timeout_ms END;
 BEGIN
   PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
-    _trypact_lower_timeout('lock_timeout', timeout_ms);
+    _trypact_lower_timeout('lock_timeout', lock_ms);
   -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
   PERFORM set_config(name, least(current_setting(name)::int, most)::text, true) FROM (VALUES
     ('tcp_keepalives_idle', 5), ('tcp_keepalives_interval', 2), ('tcp_keepalives_count', 5)
   ) keepalives (name, most);
-END $$;
-
--- Shortens a handler's lock waits, so that the calls for a locked row wait in the coordinator and
--- not in all connections of a pool. Repeated calls accumulate while the lock lasts, so only two at
--- a time get a long wait, which keeps a hot row busy. PostgreSQL can wait twice for one row.
-CREATE OR REPLACE FUNCTION _trypact_limit_handler(fields jsonb) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  timeout_ms bigint := greatest((fields ->> 'timeout_ms')::bigint, 5000);
-  fence integer := 'trypact_fence'::regclass::integer;
-BEGIN
-  PERFORM _trypact_lower_timeout('lock_timeout', CASE
-    WHEN coalesce((fields ->> 'attempt')::bigint, 1) <= 1 THEN timeout_ms / 5
-    WHEN pg_try_advisory_xact_lock(fence, 1) OR pg_try_advisory_xact_lock(fence, 2)
-      THEN timeout_ms * 2 / 5
-    ELSE timeout_ms / 50 END);
 END $$;
 
 -- Returns an answer after which no handler runs, and gives the client 5 s for its COMMIT.

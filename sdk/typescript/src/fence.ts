@@ -1,5 +1,7 @@
 // Calls the routines of the fence in the application's local transactions.
 
+import { LockWaits } from "./lock-waits.js";
+
 /**
  * Opens local transactions in the database that has the fence and the business tables. C is the
  * type of a transaction, which handlers receive; TypeScript infers it from the result of `run`.
@@ -87,18 +89,28 @@ interface Failure extends NodeJS.ErrnoException {
 export function failureCode(error: unknown): string {
   if (error instanceof DatabaseUnavailable) return "database_unavailable";
   if (error instanceof TemporaryFailure) return "participant_error";
-  for (let depth = 0; error instanceof Object && depth < 32; depth++) {
-    const { name, originalCode, code = "", errno, cause, original, meta } = error as Failure;
+  for (const cause of causes(error)) {
+    const { name, originalCode, code = "", errno } = cause;
     const isOfDatabase =
       TRANSIENT_STATE.test(originalCode ?? code) ||
       TRANSIENT_NUMBERS.includes(Number(originalCode ?? errno)) ||
       PRISMA_CODE.test(code);
     const isOfNetwork = NETWORK_CODE.test(code) || name === "TimeoutError";
-    const isOfGrpc = "metadata" in error && TRANSIENT_STATUSES.includes(code);
+    const isOfGrpc = "metadata" in cause && TRANSIENT_STATUSES.includes(code);
     if (isOfDatabase || isOfNetwork || isOfGrpc) return "participant_error";
-    error = cause ?? original ?? meta?.driverAdapterError;
   }
   return "handler_failed";
+}
+
+export function isLockTimeout(error: unknown): boolean {
+  const codes = causes(error).flatMap((cause) => [cause.originalCode, cause.code, cause.errno]);
+  return codes.some((code) => ["55P03", "1205", "3572"].includes(String(code)));
+}
+
+function causes(error: unknown, depth = 0): Failure[] {
+  if (!(error instanceof Object) || depth === 32) return [];
+  const { cause, original, meta } = error as Failure;
+  return [error as Failure, ...causes(cause ?? original ?? meta?.driverAdapterError, depth + 1)];
 }
 
 /** An open local transaction. */
@@ -113,7 +125,13 @@ type Query = (parts: string[], ...values: string[]) => Promise<unknown>;
 const WRONG_RUN =
   "trypact: run must call work once and return its result, as in (work) => db.transaction(work)";
 
+// Undoes the limit that trypact_enter sets on MySQL, where it outlasts a rollback.
+const RESTORE_LOCK_WAIT =
+  "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait, " +
+  "@@innodb_lock_wait_timeout) AS UNSIGNED), @trypact_lock_wait = NULL";
+
 export class Fence<C> {
+  readonly lockWaits = new LockWaits();
   readonly #transactions: Transactions<C>;
   #isMySql: boolean | undefined;
 
@@ -203,6 +221,7 @@ export class Fence<C> {
       await query(["RELEASE SAVEPOINT trypact_work"]);
       return result;
     } catch (error) {
+      if (this.#isMySql) await query([RESTORE_LOCK_WAIT]).catch(() => {});
       await query(["ROLLBACK TO SAVEPOINT trypact_work"]).catch(async () => {
         // This fails too if the connection is lost, or the ORM has taken it away at its timeout.
         await query(["ROLLBACK"]).catch((failure) => {

@@ -2,9 +2,10 @@ import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
 import { type Database, Databases } from "./databases.js";
-import { failureCode, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
+import { failureCode, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
 import type { Session } from "./fence.js";
 import { parse, stringify } from "./json.js";
+import { Locked } from "./lock-waits.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
 
 // Above the largest call, whose payload has at most 256 KiB.
@@ -247,6 +248,12 @@ export class Participant<C> {
       if (error instanceof RetryLater) {
         return [503, { "retry-after": String(Math.max(0, Math.ceil(error.seconds))) }, ""];
       }
+      if (error instanceof Locked) {
+        if (error.cause) this.#log(`trypact: a lock wait has failed in ${call.xid}`, error.cause);
+        const delay = String(error.delaySeconds(call.attempt));
+        const headers = { "content-type": "application/json", "retry-after": delay };
+        return [503, headers, stringify({ retry: error.message })];
+      }
       this.#log(`trypact: ${route} has failed in ${call.xid}, branch ${call.branch_id}`, error);
       return replyWith(stringify({ error: handler ? failureCode(error) : "no_handler" }));
     }
@@ -296,12 +303,17 @@ export class Participant<C> {
       return session.call("trypact_ok", body, stringify(call.operation === "try" ? result : null));
     };
     const enter = (session: Session<C>) => session.call("trypact_enter", body);
+    const transact = (wait: string) => {
+      const limited = body.replace("{", `{"lock_wait":"${wait}",`);
+      const work = async (session: Session<C>) =>
+        (await session.call("trypact_enter", limited)) ?? run(session);
+      return fence.transact(call, work, closed).catch((error) => {
+        throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
+      });
+    };
     try {
-      const answer = await fence.transact(
-        call,
-        async (session) => (await enter(session)) ?? run(session),
-        closed,
-      );
+      const key = `${call.xid} ${call.branch_id} ${call.operation}`;
+      const answer = await fence.lockWaits.limit(key, transact);
       return handling && !fence.isPool ? await fence.checkCommit(call, enter) : answer;
     } catch (error) {
       if (handling && error instanceof TransactionEnded && error.mayBeDeadlock) {

@@ -9,6 +9,7 @@ import type mysql from "mysql2/promise";
 import pg from "pg";
 
 import { Client, ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
+import { Locked } from "../src/lock-waits.js";
 import { Refuse, RetryLater } from "../src/index.js";
 import { parse, stringify } from "../src/json.js";
 import { Bank, type Db, DIALECTS, openPool, serve, signed } from "./bank.js";
@@ -89,7 +90,7 @@ const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]>
       await other.query(lock);
       return db.query(`${lock} NOWAIT`).finally(() => other.query("ROLLBACK"));
     },
-    TRANSIENT,
+    `503 {"retry":"${new Locked().message.replaceAll(" ", "")}"}`,
   ],
   "cannot reach another server": [() => fetch("http://127.0.0.1:2"), TRANSIENT],
   "is disconnected by another server": [

@@ -14,14 +14,23 @@ from tests.support.routines import OK, SERVERS, Session, body, installed, instan
 
 IDLE = "idle_in_transaction_session_timeout"
 TIMEOUTS = f"SELECT current_setting('{IDLE}'), current_setting('lock_timeout')"
-SHORTER = ("4500ms", "900ms")
+SHORTER = ("4500ms", "90ms")
 LOCK = "UPDATE effects SET operation = 'locked'"
+
+
+def limited(wait: str, xid: str = "x", **fields: Any) -> str:
+    return f'{{"lock_wait": "{wait}", {body("try", xid, **fields)[1:]}'
+
+
 # A routine with its arguments, and the timeouts of a pause and of a lock wait after it.
 CALLS = {
-    "try": (("enter", body("try", timeout_ms=5000)), ("1min", "1s")),
-    "slow try": (("enter", body("try", timeout_ms=3_600_000)), ("4h", "12min")),
-    "field of the payload": (("enter", body("try", "x", '{"timeout_ms": 99000}')), ("1min", "1s")),
-    "confirm": (("enter", body("confirm", "tried", timeout_ms=20_000)), ("80s", "4s")),
+    "try": (("enter", body("try", timeout_ms=5000)), ("1min", "15s")),
+    "slow try": (("enter", body("try", timeout_ms=3_600_000)), ("4h", "1h")),
+    "field of the payload": (("enter", body("try", "x", '{"timeout_ms": 99000}')), ("1min", "15s")),
+    "confirm": (("enter", body("confirm", "tried", timeout_ms=20_000)), ("80s", "20s")),
+    "long wait": (("enter", limited("long")), ("1min", "2250ms")),
+    "longest wait": (("enter", limited("long", timeout_ms=20_000)), ("80s", "4s")),
+    "short wait": (("enter", limited("short")), ("1min", "100ms")),
     "completion": (("complete", "pending", "b", "try", OK), ("1min", "15s")),
     "duplicate": (("enter", body("try", "tried")), ("5s", "15s")),
     "late try": (("enter", body("try", not_after=instant(1))), ("5s", "15s")),
@@ -54,18 +63,21 @@ def test_routine_lowers_the_timeouts_but_never_raises_them(
         assert session.execute(TIMEOUTS) == [own if own == SHORTER else limits]
 
 
-def test_only_two_repeated_calls_at_a_time_get_a_long_lock_wait(url: str) -> None:
-    def lock_wait(session: Session, xid: str) -> Any:
-        session.call("enter", body("try", xid, attempt=2))
-        return session.execute("SHOW lock_timeout")[0][0]
-
-    with ExitStack() as stack:
-        a, b, c, d = (stack.enter_context(closing(Session(url))) for _ in range(4))
-        assert [lock_wait(a, "a"), lock_wait(b, "b"), lock_wait(c, "c")] == ["2s", "2s", "100ms"]
-
-        a.execute("ROLLBACK")
-
-        assert lock_wait(d, "d") == "2s"
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_mysql_routines_lower_the_lock_wait_until_they_answer(
+    server: str, request: pytest.FixtureRequest
+) -> None:
+    query = "SELECT @@innodb_lock_wait_timeout"
+    with closing(Session(request.getfixturevalue(f"{server}_url"))) as session:
+        session.install()
+        for own, wait, limit in [(30, "long", 2), (40, "short", 1), (1, "long", 1), (20, "", 20)]:
+            session.execute(f"SET innodb_lock_wait_timeout = {own}")
+            for routine, *arguments in [("ok", None), ("pending",)]:
+                call = limited(wait, f"{own}-{routine}")
+                assert (session.call("enter", call), session.execute(query)) == (None, [(limit,)])
+                answer = session.call(str(routine), call, *arguments)
+                assert session.execute(query) == [(own,)]
+                assert (session.answer(call), session.execute(query)) == (answer, [(own,)])
 
 
 def settings_of(session: Session) -> dict[str, Any]:

@@ -1,6 +1,7 @@
-"""On PostgreSQL, each library gives up a call for a locked row, and frees its connection."""
+"""In each library, the calls for a locked row wait in the coordinator, and not in the pool."""
 
-import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from typing import Any
 
 import pytest
 
@@ -10,43 +11,59 @@ from tests.support.language_services import TOOL_SECONDS_MAX, Service, connect, 
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
-# The limit of lock waits outside of a handler.
-FENCE_LOCK_WAIT_S = 15
+OK = {"ok": None}
+LOCKED = {"retry": "the call needs a lock that another local transaction holds"}
+WAITERS = [f"waiter-{number}" for number in range(4)]
 
 
-def start(library: str, url: str) -> Service:
+def start(library: str, server: str, url: str) -> Service:
     if library == "go":
         return Service(builds.go_recipes_command(), url)
     if library == "java":
-        return Service(wallet.recipes_command(wallet.jdbc_url("postgres", url)), url)
+        return Service(wallet.recipes_command(wallet.jdbc_url(server, url)), url)
     return builds.start_typescript_recipes(url, "http://127.0.0.1:1")
 
 
+@pytest.mark.soak_with("mysql")
+@pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     ("library", "route", "name"),
     [
-        pytest.param("go", "sqlc", "shop.reserve", marks=pytest.mark.go),
+        pytest.param("go", "gorm-transaction", "shop.reserve", marks=pytest.mark.go),
         pytest.param("java", "jpa", "shop.reserve", marks=pytest.mark.maven),
-        pytest.param("typescript", "driver", "driver.reserve", marks=pytest.mark.node),
+        pytest.param("typescript", "prisma", "prisma.reserve", marks=pytest.mark.node),
     ],
 )
-def test_call_for_a_locked_row_fails_temporarily_after_a_short_wait(
-    library: str, route: str, name: str, postgres_url: str
+def test_calls_for_a_locked_row_are_retried_and_take_two_connections(
+    library: str, route: str, name: str, server: str, request: pytest.FixtureRequest
 ) -> None:
-    install_fence(postgres_url)
-    with connect(postgres_url) as run:
+    url: str = request.getfixturevalue(f"{server}_url")
+    install_fence(url)
+    with connect(url) as run, ThreadPoolExecutor(len(WAITERS)) as threads:
         run(STOCK)
-        with start(library, postgres_url) as shop:
-            stock = StockAction(f"{shop.url}/{route}", name, postgres_url)
-            assert stock.call("try", stock.add_item()) == {"ok": None}
-            line = {"sku": (sku := stock.add_item()), "n": 2, "then": ""}
-            run("BEGIN; SELECT FROM stock FOR UPDATE")
+        with start(library, server, url) as shop:
+            stock = StockAction(f"{shop.url}/{route}", name, url)
+            locked, other = stock.add_item(), stock.add_item()
 
-            began = time.monotonic()
-            answer = stock.send("try", sku, line, timeout_ms=5000)
-            assert time.monotonic() - began < FENCE_LOCK_WAIT_S
-            assert answer == {"error": "participant_error"}
+            def send(operation: str, xid: str, sku: str = locked) -> dict[str, Any]:
+                return stock.send(operation, xid, {"sku": sku, "n": 2, "then": ""}, timeout_ms=1000)
+
+            assert [send("try", xid) for xid in WAITERS] == [OK] * 4
+            run("BEGIN")
+            run(f"SELECT 1 FROM stock WHERE sku = '{locked}' FOR UPDATE")
+            # One call waits for its fence row instead.
+            run("SELECT 1 FROM trypact_fence WHERE xid = 'waiter-0' AND branch_id = 'b' FOR UPDATE")
+
+            assert list(threads.map(send, ["confirm"] * 4, WAITERS)) == [LOCKED] * 4
+            assert (send("try", "other", other), stock.row(other)) == (OK, HELD)
 
             run("ROLLBACK")
-            assert stock.send("try", sku, line, attempt=2) == {"ok": None}
-            assert stock.row(sku) == HELD
+            if server != "postgres":
+                # The limit does not apply to this lock, so only the calls that do not run return.
+                run("LOCK TABLES stock WRITE")
+                calls = as_completed([threads.submit(send, "confirm", xid) for xid in WAITERS])
+                assert [next(calls).result(), next(calls).result()] == [LOCKED] * 2
+                run("UNLOCK TABLES")
+                list(calls)
+            assert [send("confirm", xid) for xid in WAITERS] == [OK] * 4
+            assert stock.row(locked) == (2, 0)

@@ -139,8 +139,8 @@ def test_only_deadlocks_and_outages_are_temporary(service: Service, name: str) -
     )
 
     assert action.call("try", sku, "SELECT missing FROM stock") == FAILED
-    for then in ("deadlock", lock_timeout):
-        assert action.call("try", sku, then) == {"error": "participant_error"}, then
+    assert action.call("try", sku, "deadlock") == {"error": "participant_error"}
+    assert "retry" in action.call("try", sku, lock_timeout)
     assert action.call("try", sku, kill) == UNAVAILABLE
     assert action.row(sku) == UNCHANGED
     # An ORM may return the lost connection to its pool.

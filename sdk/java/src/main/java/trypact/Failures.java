@@ -41,16 +41,29 @@ final class Failures {
   private Failures() {}
 
   static String code(Throwable error) {
-    var causes = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(32).toList();
-    if (causes.stream().anyMatch(cause -> hasState(cause, LOST_STATES))) {
+    if (causes(error).anyMatch(cause -> hasState(cause, LOST_STATES))) {
       return "database_unavailable";
     }
-    return causes.stream().anyMatch(Failures::isTransient) ? "participant_error" : "handler_failed";
+    return causes(error).anyMatch(Failures::isTransient) ? "participant_error" : "handler_failed";
+  }
+
+  /** Whether a lock timeout has caused an error that is not the handler's own answer. */
+  static boolean isLockTimeout(Throwable error) {
+    return !(error instanceof Refusal || error instanceof RetryLater)
+        && causes(error).anyMatch(c -> hasState(c, "55P03") || hasNumber(c, Set.of(1205, 3572)));
+  }
+
+  private static Stream<Throwable> causes(Throwable error) {
+    return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(32);
+  }
+
+  private static boolean hasNumber(Throwable error, Set<Integer> numbers) {
+    return error instanceof SQLException sql && numbers.contains(sql.getErrorCode());
   }
 
   private static boolean isTransient(Throwable error) {
     return hasState(error, TRANSIENT_STATES)
-        || (error instanceof SQLException sql && TRANSIENT_NUMBERS.contains(sql.getErrorCode()))
+        || hasNumber(error, TRANSIENT_NUMBERS)
         // An exhausted pool. MariaDB's driver also uses this class for the server's other errors.
         || (error instanceof SQLTransientException pool && pool.getErrorCode() == 0)
         || TRANSIENT_STATUSES.contains(grpcStatus(error))

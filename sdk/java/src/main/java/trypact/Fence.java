@@ -10,6 +10,7 @@ final class Fence {
   private record Success(String text) {}
 
   final Transactions transactions;
+  final LockWaits lockWaits = new LockWaits();
   // This library's own Transactions pass exceptions on, and report each failed commit.
   final boolean isBuiltIn;
   // Whether a call has passed checkRollback.
@@ -32,7 +33,12 @@ final class Fence {
             throw new IllegalStateException(
                 "Transactions must begin a transaction, and pass its connection to the work");
           }
-          success.set(new Success(work.run(db)));
+          try {
+            success.set(new Success(work.run(db)));
+          } catch (Throwable error) {
+            Routines.restoreLockWait(db, error);
+            throw error;
+          }
           return success.get();
         });
     if (success.get() == null) {

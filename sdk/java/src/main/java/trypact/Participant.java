@@ -34,7 +34,7 @@ public final class Participant {
   private record Route<P>(Class<P> type, Handler<Call<P>> handler) {}
 
   static final int BODY_BYTES_MAX = 1 << 20;
-  private static final System.Logger LOG = System.getLogger("trypact");
+  static final System.Logger LOG = System.getLogger("trypact");
   private static final String JSON = "application/json";
   private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";
   // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
@@ -193,7 +193,8 @@ public final class Participant {
       return new Response(status, Map.of("content-type", JSON), text);
     } catch (RetryLater later) {
       var delay = Map.of("content-type", JSON, "retry-after", Long.toString(later.delaySeconds));
-      return new Response(503, delay, "{}");
+      return new Response(
+          503, delay, later instanceof LockWaits.Locked ? LockWaits.Locked.BODY : "{}");
     } catch (Throwable error) {
       LOG.log(ERROR, subject + " failed; the coordinator repeats the call", error);
       return error(500, run.hasEntered ? Failures.code(error) : "database_unavailable");
@@ -374,7 +375,8 @@ public final class Participant {
       Fence fence = fenceOf(call.database());
       try {
         fence.checkRollback(call);
-        String answer = fence.transact(call, db -> fenced(fence, route, db));
+        LockWaits.Limited work = wait -> fence.transact(call, db -> fenced(fence, route, db, wait));
+        String answer = fence.lockWaits.limit(call, fields.path("attempt").asInt(), work);
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
@@ -408,8 +410,10 @@ public final class Participant {
       }
     }
 
-    private <P> String fenced(Fence fence, Route<P> route, Connection db) throws Exception {
-      String answer = Routines.call(db, "enter", body);
+    private <P> String fenced(Fence fence, Route<P> route, Connection db, String wait)
+        throws Exception {
+      String limited = "{\"lock_wait\":\"" + wait + "\"," + body.substring(body.indexOf('{') + 1);
+      String answer = Routines.call(db, "enter", limited);
       if (answer != null) {
         return answer;
       }

@@ -43,6 +43,19 @@ final class Routines {
     }
   }
 
+  /** Undoes the limit that `trypact_enter` sets on MySQL, where it outlasts a rollback. */
+  static void restoreLockWait(Connection connection, Throwable failure) {
+    try (var statement = connection.createStatement()) {
+      if (!isPostgres(connection)) {
+        statement.execute(
+            "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait,"
+                + " @@innodb_lock_wait_timeout) AS UNSIGNED), @trypact_lock_wait = NULL");
+      }
+    } catch (SQLException lost) {
+      failure.addSuppressed(lost);
+    }
+  }
+
   static Connection withoutCommit(Connection connection) {
     return (Connection)
         Proxy.newProxyInstance(

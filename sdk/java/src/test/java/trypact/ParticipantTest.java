@@ -234,7 +234,7 @@ class ParticipantTest {
     try (Connection other = database.connect()) {
       other.setAutoCommit(false);
       query(other, lock);
-      assertEquals(temporary, tryWith(call -> query(call.connection(), lock)));
+      assertEquals("503", tryWith(call -> query(call.connection(), lock)).substring(0, 3));
     }
     assertEquals(temporary, tryWith(call -> new Socket("127.0.0.1", 1).close()));
     assertEquals(FAILED, tryWith(call -> query(call.connection(), "SELECT missing")));
