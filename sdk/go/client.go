@@ -33,8 +33,19 @@ const (
 type Client struct {
 	URL   string // the coordinator's HTTP address
 	Token string
-	HTTP  *http.Client // nil for http.DefaultClient
+	HTTP  *http.Client // nil for http.DefaultClient, with more idle connections
 }
+
+// The standard transport keeps two idle connections, so most concurrent requests would open a new
+// one. It is copied at the first request, after the application has configured it.
+var (
+	standardTransport, _ = http.DefaultTransport.(*http.Transport)
+	keepingTransport     = sync.OnceValue(func() *http.Transport {
+		transport := standardTransport.Clone()
+		transport.MaxIdleConns, transport.MaxIdleConnsPerHost = 1024, 1024
+		return transport
+	})
+)
 
 // NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and TRYPACT_TOKEN.
 func NewClient() *Client {
@@ -277,6 +288,8 @@ func (c *Client) attempt(
 	client := *http.DefaultClient
 	if c.HTTP != nil {
 		client = *c.HTTP
+	} else if client.Transport == nil && http.DefaultTransport == standardTransport {
+		client.Transport = keepingTransport()
 	}
 	// A redirect could turn the request into a GET, whose status 200 confirms nothing.
 	client.CheckRedirect = func(*http.Request, []*http.Request) error {

@@ -11,6 +11,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -50,6 +51,37 @@ func behindProxy(t *testing.T, faults ...http.HandlerFunc) *trypact.Client {
 	}))
 	t.Cleanup(proxy.Close)
 	return &trypact.Client{URL: proxy.URL}
+}
+
+func TestConcurrentRequestsKeepTheirConnections(t *testing.T) {
+	const concurrency, rounds = 16, 10
+	var peers sync.Map
+	var connections, requests atomic.Int32
+	var arrived [rounds]sync.WaitGroup
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if _, isKnown := peers.LoadOrStore(r.RemoteAddr, true); !isKnown {
+			connections.Add(1)
+		}
+		round := &arrived[(requests.Add(1)-1)/concurrency]
+		round.Done()
+		round.Wait()
+		respond(200, "application/json", `{"decision": "confirm"}`)(w, r)
+	}))
+	defer server.Close()
+	client := &trypact.Client{URL: server.URL}
+	for round := range rounds {
+		arrived[round].Add(concurrency)
+		var running sync.WaitGroup
+		for range concurrency {
+			running.Go(func() {
+				must(client.Execute(background, trypact.Request{Branches: []trypact.Branch{debit}}))
+			})
+		}
+		running.Wait()
+	}
+	if count := connections.Load(); count > 3*concurrency {
+		t.Fatalf("%d connections for %d concurrent requests", count, concurrency)
+	}
 }
 
 func respond(status int, contentType, body string, header ...string) http.HandlerFunc {

@@ -57,17 +57,25 @@ BEGIN
   DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
   DECLARE running TEXT CHARSET utf8mb4 DEFAULT CONCAT('running in ', CONNECTION_ID());
   DECLARE not_after BIGINT;
-  DECLARE inserted BOOLEAN;
+  DECLARE inserted, was_tried BOOLEAN DEFAULT FALSE;
   DECLARE head LONGTEXT CHARSET utf8mb4;
-  CALL _trypact_require_transaction(NOT @@autocommit);
+  IF @@autocommit THEN
+    CALL _trypact_require_transaction(FALSE);
+  END IF;
   CALL _trypact_fields(body, head);
-  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_read_call(head, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), operation = 'inspect', answer);
   IF answer IS NULL AND operation <> 'inspect' THEN
     CALL _trypact_limit_lock_wait(head);
     CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
+    IF operation IN ('confirm', 'cancel') THEN
+      UPDATE trypact_fence f SET f.status = pending, f.reason = running
+        WHERE f.xid = xid AND f.branch_id = branch_id AND f.action = action AND f.kind = kind
+          AND f.status = 'TRIED';
+      SET was_tried = ROW_COUNT();
+    END IF;
   END IF;
-  IF answer IS NOT NULL THEN
+  IF answer IS NOT NULL OR was_tried THEN
     BEGIN END;
   ELSEIF operation = 'inspect' THEN
     CALL _trypact_inspect(body, answer);
@@ -96,10 +104,11 @@ BEGIN
   END IF;
   IF answer IS NULL THEN
     SAVEPOINT trypact_handler;
+    SELECT answer;
   ELSE
     CALL _trypact_restore_lock_wait();
+    CALL _trypact_return(answer);
   END IF;
-  CALL _trypact_return(answer);
 END $$
 
 -- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
@@ -130,16 +139,30 @@ CREATE PROCEDURE trypact_ok_until(
   body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
-  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
-  DECLARE not_after BIGINT;
-  DECLARE encoded MEDIUMBLOB;
-  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
-  CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  DECLARE head, xid, branch_id, operation LONGTEXT CHARSET utf8mb4;
+  DECLARE is_stored BOOLEAN DEFAULT FALSE;
   CALL _trypact_end_handler();
-  CALL _trypact_fail_rehearsal(body);
-  CALL _trypact_check_replay(body, COALESCE(NULLIF(result, ''), 'null'));
-  CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
-  CALL _trypact_return(answer);
+  CALL _trypact_fields(body, head);
+  -- The usual call has no result, and needs only one statement.
+  IF CAST(COALESCE(result, 'null') AS BINARY) = 'null' AND expires_at IS NULL
+    AND NOT JSON_CONTAINS_PATH(head, 'one', '$.rehearsal', '$.replay')
+  THEN
+    SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
+      operation = JSON_VALUE(head, '$.operation');
+    UPDATE trypact_fence f
+      SET f.status = ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
+          'TRIED', 'CONFIRMED', 'CANCELLED', 'DELIVERED'),
+        f.reason = '', f.updated_at = TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))
+      WHERE f.xid = xid AND f.branch_id = branch_id
+        AND f.status = CONCAT(UPPER(operation), '_PENDING')
+        AND f.reason = CONCAT('running in ', CONNECTION_ID());
+    SET is_stored = ROW_COUNT();
+  END IF;
+  IF is_stored THEN
+    SELECT '{"ok": null}' AS answer;
+  ELSE
+    CALL _trypact_store_result(head, result, expires_at);
+  END IF;
 END $$
 
 -- Stores that trypact_complete will complete the operation later. Returns the answer.
@@ -270,6 +293,22 @@ BEGIN
   ELSE
     CALL _trypact_refusal(CONCAT('NOT_TRIED', refused, 'is ', status), FALSE, answer);
   END IF;
+END $$
+
+DROP PROCEDURE IF EXISTS _trypact_store_result $$
+CREATE PROCEDURE _trypact_store_result(
+  body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE not_after BIGINT;
+  DECLARE encoded MEDIUMBLOB;
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_check_replay(body, COALESCE(NULLIF(result, ''), 'null'));
+  CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
+  CALL _trypact_return(answer);
 END $$
 
 -- Gives the row the status of a success.
@@ -501,7 +540,8 @@ DROP PROCEDURE IF EXISTS _trypact_end_handler $$
 CREATE PROCEDURE _trypact_end_handler() SQL SECURITY INVOKER
 BEGIN
   DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-    'trypact: the handler has committed early; do not commit or change the schema in it';
+    'trypact: trypact_enter has not returned NULL in this transaction; '
+    'do not commit, roll back or change the schema in the handler';
   RELEASE SAVEPOINT trypact_handler;
   CALL _trypact_restore_lock_wait();
 END $$
@@ -799,7 +839,8 @@ BEGIN
     SET microseconds = 0;
   ELSEIF instant REGEXP '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
     SET microseconds = TIMESTAMPDIFF(
-      MICROSECOND, '1970-01-01', CAST(REGEXP_SUBSTR(instant, '^[^Z+]{19,26}') AS DATETIME(6)));
+      MICROSECOND, '1970-01-01',
+      CAST(LEFT(SUBSTRING_INDEX(REPLACE(instant, 'Z', ''), '+', 1), 26) AS DATETIME(6)));
   END IF;
   IF microseconds IS NULL THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =

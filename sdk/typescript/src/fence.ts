@@ -209,16 +209,21 @@ export class Fence<C> {
    * transaction. It also undoes a failed `body` if the application's `run` commits anyway.
    */
   async #inSavepoint<T>(transaction: C, query: Query, body: (session: Session<C>) => Promise<T>) {
+    let lastRoutine = "";
     const call = async (routine: string, ...values: string[]) => {
+      lastRoutine = routine;
       const head = `${this.#isMySql ? "CALL" : "SELECT"} ${routine}(`;
       return onlyValue(await query([head, ...values.slice(1).map(() => ", "), ")"], ...values));
     };
     try {
-      await query(["SAVEPOINT trypact_work"]);
+      const hasSavepoint = this.isPool && this.#isMySql === false;
+      if (!hasSavepoint) await query(["SAVEPOINT trypact_work"]);
       // PostgreSQL's version begins with its name.
       this.#isMySql ??= /^\d/.test(`${onlyValue(await query(["SELECT version()"]))}`);
       const result = await body({ transaction, call });
-      await query(["RELEASE SAVEPOINT trypact_work"]);
+      // On PostgreSQL, trypact_ok has proved the same.
+      const isProved = !this.#isMySql && lastRoutine === "trypact_ok";
+      if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);
       return result;
     } catch (error) {
       if (this.#isMySql) await query([RESTORE_LOCK_WAIT]).catch(() => {});

@@ -122,7 +122,8 @@ function postgresLease<C>(connection: C & PostgresConnection): Lease<C> {
   connection.on("error", ignore);
   return {
     connection,
-    begin: () => connection.query("BEGIN"),
+    // The fence's savepoint shares the round trip.
+    begin: () => connection.query("BEGIN; SAVEPOINT trypact_work"),
     rollback: () => connection.query("ROLLBACK"),
     async commit() {
       // After a failed statement, COMMIT rolls back without an error.

@@ -383,7 +383,7 @@ def test_enter_raises_in_autocommit_mode(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm"])
-@pytest.mark.parametrize("outcome", [("ok", "1"), ("pending",)], ids=["ok", "pending"])
+@pytest.mark.parametrize("outcome", [("ok", "1"), ("ok", "null"), ("pending",)], ids=" ".join)
 def test_answer_raises_when_the_handler_has_rolled_back(
     connect: Connect, operation: str, outcome: tuple[str, ...]
 ) -> None:
@@ -652,9 +652,28 @@ def test_postgresql_routines_do_not_depend_on_settings(postgres_server: Postgres
     postgres_server.drop_database(url)
 
 
-def test_handler_may_check_its_deferred_constraints(postgres_url: str) -> None:
+def test_call_without_a_result_writes_its_row_once(postgres_url: str) -> None:
+    with closing(Session(postgres_url)) as session:
+        session.install()
+        for operation in ("try", "confirm"):
+            assert session.answer(body(operation), lambda: ("ok", "null")) == OK
+
+        # Each version of a row has its own place in the page.
+        assert session.execute("SELECT ctid, status FROM trypact_fence") == [("(0,2)", "CONFIRMED")]
+
+
+@pytest.mark.parametrize("other", [body("try", "y"), body("confirm")], ids=["xid", "operation"])
+def test_ok_raises_for_another_call_than_the_running_one(session: Session, other: str) -> None:
+    session.answer(body("try", "y"))
+    assert session.call("enter", body("try")) is None
+
+    with pytest.raises(DatabaseError, match="has not returned NULL"):
+        session.call("ok", other, None)
+
+
+def test_handler_may_check_its_deferred_constraints_and_reset_settings(postgres_url: str) -> None:
     def handler() -> tuple[str, None]:
-        session.execute("SAVEPOINT a; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO a")
+        session.execute("SAVEPOINT a; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO a; RESET ALL")
         return "ok", None
 
     with closing(Session(postgres_url)) as session:

@@ -12,7 +12,7 @@ FORMATS = ("client", "goose", "plain")
 # DELIMITER is a command of MySQL's clients, which the server rejects.
 _DELIMITER = re.compile(r"\nDELIMITER .*\n")
 _DELIMITED = re.compile(r" \$\$$", re.MULTILINE)
-_ROUTINE = re.compile(r"(?ms)^(CREATE OR REPLACE|CREATE PROCEDURE|DO) .*?^END( \$\$)?;$")
+_ROUTINE = re.compile(r"(?ms)^(CREATE OR REPLACE|CREATE PROCEDURE|DO) .*?^(END|END \$\$|\$\$);$")
 
 
 def script(dialect: str, script_format: str = "client") -> str:

@@ -17,6 +17,9 @@
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
 -- Functions whose names begin with an underscore are internal.
+--
+-- A usual call assigns results to `ignored`, because PERFORM would start the executor, and its
+-- small functions are in LANGUAGE sql, which the server inlines.
 
 CREATE TABLE IF NOT EXISTS trypact_fence (
   xid varchar(128) NOT NULL,
@@ -26,7 +29,7 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   status varchar(16) NOT NULL,
   -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
   result bytea NOT NULL,
-  -- The reason of a refused Try. In a pending status, 'running' while the handler runs.
+  -- The reason of a refused Try.
   reason text NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at bigint NOT NULL,
@@ -40,44 +43,53 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
 
 -- ---------------------------------------------------------------- the routines
 
--- Locks the branch. Returns NULL if the handler must run, and otherwise the answer.
+-- Locks the branch. Returns NULL if the handler must run, and otherwise the answer. The row gets
+-- the status of a success at once, so that a call without a result writes it only once.
 CREATE OR REPLACE FUNCTION trypact_enter(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  c record := _trypact_read_call(body);
-  pending text;
   fields jsonb := _trypact_fields(body);
+  c record := _trypact_call_of(fields);
   answer text := _trypact_check_fence(fields ->> 'fence_id');
+  done text := _trypact_success_status(c.operation);
+  ignored text;
 BEGIN
   IF answer IS NOT NULL THEN
     RETURN _trypact_without_handler(answer);
   ELSIF c.operation = 'inspect' THEN
     RETURN _trypact_inspect(body::jsonb);
   END IF;
-  PERFORM _trypact_limit_transaction(body);
-  pending := _trypact_pending_status(c.operation);
-  IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, pending, '', 'running')
-  THEN
+  ignored := _trypact_set_limits(fields);
+  IF c.operation IN ('confirm', 'cancel') THEN
+    UPDATE trypact_fence SET status = done, updated_at = _trypact_now()
+      WHERE (xid, branch_id, action, kind) = (c.xid, c.branch_id, c.action, c.kind)
+        AND status = 'TRIED';
+  END IF;
+  IF FOUND THEN
+    NULL;
+  ELSIF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, done, '', '') THEN
     answer := _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
     IF answer IS NOT NULL THEN
       RETURN _trypact_without_handler(answer);
     END IF;
-    PERFORM _trypact_update(c.xid, c.branch_id, pending, NULL, 'running');
+    PERFORM _trypact_update(c.xid, c.branch_id, done, NULL, '');
+  ELSIF c.operation = 'try' THEN
+    -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
+    -- the insert may have waited for a lock.
+    IF c.not_after <> 0 AND _trypact_now() > c.not_after THEN
+      PERFORM _trypact_delete(c.xid, c.branch_id);
+      RETURN _trypact_without_handler('{"error": "try_too_late"}');
+    END IF;
   ELSIF c.operation = 'cancel' AND fields -> 'tried' IS DISTINCT FROM 'true' THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
-    PERFORM _trypact_update(c.xid, c.branch_id, 'CANCELLED', NULL, '');
     RETURN _trypact_without_handler('{"ok": null}');
-  ELSIF c.operation IN ('confirm', 'cancel') THEN
+  ELSIF c.operation <> 'deliver' THEN
     PERFORM _trypact_delete(c.xid, c.branch_id);
     answer := _trypact_refusal('NOT_TRIED: the fence refused ' || c.operation
       || ': there is no Try to ' || c.operation || ' in this database; a failover or a restore has '
       'lost it, or the participant''s instances use different databases', false);
     RETURN _trypact_without_handler(answer);
-  ELSIF c.operation = 'try' AND c.not_after <> 0 AND _trypact_now() > c.not_after THEN
-    -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
-    -- the insert may have waited for a lock.
-    PERFORM _trypact_delete(c.xid, c.branch_id);
-    RETURN _trypact_without_handler('{"error": "try_too_late"}');
   END IF;
+  ignored := set_config('trypact.entered', _trypact_mark(c.xid, c.branch_id, c.operation), true);
   -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
   -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
   EXECUTE 'DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT _trypact_reject_commit()';
@@ -87,7 +99,7 @@ END $$;
 -- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
 CREATE OR REPLACE FUNCTION trypact_try_result(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  c record := _trypact_read_call(body);
+  c record := _trypact_call_of(_trypact_fields(body));
 BEGIN
   RETURN (_trypact_decode(_trypact_require_running(c.xid, c.branch_id, c.operation))).result;
 END $$;
@@ -102,22 +114,33 @@ END $$;
 CREATE OR REPLACE FUNCTION trypact_ok_until(body text, result text, expires_at text) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
-  c record := _trypact_read_call(body);
+  fields jsonb := _trypact_fields(body);
+  handler refcursor := 'trypact_handler';
+  c record;
   answer text;
 BEGIN
-  PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
-  PERFORM _trypact_fail_rehearsal(body);
-  PERFORM _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
-  answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  IF coalesce(result, 'null') = 'null' AND expires_at IS NULL
+    AND NOT jsonb_exists_any(fields, '{rehearsal,replay}')
+    AND current_setting('trypact.entered', true)
+      = _trypact_mark(fields ->> 'xid', fields ->> 'branch_id', fields ->> 'operation')
+  THEN
+    answer := '{"ok": null}';
+  ELSE
+    c := _trypact_call_of(fields);
+    PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation),
+      _trypact_fail_rehearsal(body),
+      _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
+    answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  END IF;
   -- Last, because a rollback to a savepoint does not open the cursor again.
-  EXECUTE 'CLOSE trypact_handler';
+  CLOSE handler;
   RETURN answer;
 END $$;
 
 -- Stores that trypact_complete will complete the operation later. Returns the answer.
 CREATE OR REPLACE FUNCTION trypact_pending(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  c record := _trypact_read_call(body);
+  c record := _trypact_call_of(_trypact_fields(body));
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
   PERFORM _trypact_fail_rehearsal(body);
@@ -154,7 +177,7 @@ DECLARE
   after text := substring(right(spaced, 200) FROM ' *(?:, *' || expiry || ' *)?[}] *$');
   stored trypact_fence;
 BEGIN
-  PERFORM _trypact_limit_transaction(NULL);
+  PERFORM _trypact_set_limits(NULL);
   -- The insert waits for a handler that has not committed its pending row yet.
   IF _trypact_insert(xid, branch_id, '', '', 0, pending, '', '') THEN
     PERFORM _trypact_delete(xid, branch_id);
@@ -199,7 +222,7 @@ BEGIN
   IF NOT FOUND THEN
     RAISE serialization_failure USING
       MESSAGE = 'trypact: the fence row was deleted while the call was read; repeat the call';
-  ELSIF stored.reason = 'running' AND stored.status <> 'REFUSED' THEN
+  ELSIF _trypact_is_running(key_xid, key_branch_id, operation) THEN
     RAISE 'trypact: the handler of this branch is running in this transaction; roll back first';
   END IF;
   RETURN CASE
@@ -237,22 +260,19 @@ BEGIN
   ELSIF operation IN ('try', 'deliver') THEN
     encoded := _trypact_encode(result, expires_at);
   END IF;
-  PERFORM _trypact_update(xid, branch_id,
-    CASE operation WHEN 'try' THEN 'TRIED' WHEN 'confirm' THEN 'CONFIRMED'
-      WHEN 'cancel' THEN 'CANCELLED' ELSE 'DELIVERED' END,
-    encoded, '');
+  PERFORM _trypact_update(xid, branch_id, _trypact_success_status(operation), encoded, '');
   RETURN _trypact_success(coalesce(encoded, ''));
 END $$;
 
 CREATE OR REPLACE FUNCTION _trypact_refuse(body text, reason text, failed boolean) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
-  c record := _trypact_read_call(body);
+  c record := _trypact_call_of(_trypact_fields(body));
 BEGIN
-  IF _trypact_running_result(c.xid, c.branch_id, c.operation) IS NOT NULL THEN
+  IF _trypact_is_running(c.xid, c.branch_id, c.operation) THEN
     RAISE 'trypact: the handler''s writes are not rolled back; roll back before the refusal';
   END IF;
-  PERFORM _trypact_limit_transaction(body);
+  PERFORM _trypact_set_limits(_trypact_fields(body));
   PERFORM _trypact_fail_rehearsal(body);
   reason := _trypact_shorten(reason);
   -- Only the refusal of a Try is final. The coordinator repeats the other operations.
@@ -274,6 +294,11 @@ BEGIN
   END IF;
   RAISE 'trypact: the operation is %; allowed: try, confirm, cancel or deliver', operation;
 END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_success_status(operation text) RETURNS text LANGUAGE sql AS $$
+  SELECT '{"try": "TRIED", "confirm": "CONFIRMED", "cancel": "CANCELLED",
+    "deliver": "DELIVERED"}'::jsonb ->> operation
+$$;
 
 -- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
 -- that the rollback undoes the handler's writes. A coordinator never sends this field.
@@ -332,25 +357,29 @@ END $$;
 
 -- Makes the server release the locks of a lost or frozen client after four timeouts of the call,
 -- and at least 60 s. Lock waits end sooner, because the client's other sessions would otherwise
--- take over a lock in turn, and each keep it for that time. `body` is NULL outside of a call.
-CREATE OR REPLACE FUNCTION _trypact_limit_transaction(body text) RETURNS void
-LANGUAGE plpgsql AS $$
+-- take over a lock in turn, and each keep it for that time. `fields` is NULL outside of a call.
+CREATE OR REPLACE FUNCTION _trypact_set_limits(fields jsonb) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  fields jsonb := _trypact_fields(body);
   call_ms bigint := fields ->> 'timeout_ms';
   timeout_ms bigint := greatest(call_ms, 15000);
-  -- A library adds this field, so that the calls for a locked row do not take its whole pool. A long
-  -- wait is less than half of the timeout, because PostgreSQL can wait twice for one row.
+  -- A library adds this field, so that the calls for a locked row do not take its whole pool. A
+  -- long wait is less than half of the timeout, because PostgreSQL can wait twice for one row.
   lock_ms bigint := CASE fields ->> 'lock_wait' WHEN 'short' THEN 100
     WHEN 'long' THEN least(greatest(call_ms * 45 / 100, 1000), 4000) ELSE timeout_ms END;
 BEGIN
-  PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
-    _trypact_lower_timeout('lock_timeout', lock_ms);
-  -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
-  PERFORM set_config(name, least(current_setting(name)::int, most)::text, true) FROM (VALUES
-    ('tcp_keepalives_idle', 5), ('tcp_keepalives_interval', 2), ('tcp_keepalives_count', 5)
-  ) keepalives (name, most);
+  RETURN concat(
+    _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
+    _trypact_lower_timeout('lock_timeout', lock_ms),
+    -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
+    _trypact_lower_number('tcp_keepalives_idle', 5),
+    _trypact_lower_number('tcp_keepalives_interval', 2),
+    _trypact_lower_number('tcp_keepalives_count', 5));
 END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_lower_number(setting text, most integer) RETURNS text
+LANGUAGE sql AS $$
+  SELECT set_config(setting, least(current_setting(setting)::integer, most)::text, true)
+$$;
 
 -- Returns an answer after which no handler runs, and gives the client 5 s for its COMMIT.
 CREATE OR REPLACE FUNCTION _trypact_without_handler(answer text) RETURNS text
@@ -362,12 +391,11 @@ END $$;
 
 -- Sets a timeout until the end of the transaction, unless the session has a shorter timeout.
 CREATE OR REPLACE FUNCTION _trypact_lower_timeout(setting text, limit_ms bigint) RETURNS text
-LANGUAGE plpgsql AS $$
-DECLARE
-  current_ms bigint := extract(epoch FROM current_setting(setting)::interval) * 1000;
-BEGIN
-  RETURN set_config(setting, least(nullif(current_ms, 0), limit_ms, 2147483647)::text, true);
-END $$;
+LANGUAGE sql AS $$
+  SELECT set_config(setting, least(limit_ms, 2147483647,
+    (date_part('epoch', nullif(current_setting(setting), '0')::interval) * 1000)::bigint
+  )::text, true)
+$$;
 
 -- ---------------------------------------------------------------- the row
 
@@ -404,23 +432,31 @@ BEGIN
   DELETE FROM trypact_fence WHERE xid = key_xid AND branch_id = key_branch_id;
 END $$;
 
--- Returns the stored result if this transaction runs the operation's handler, and otherwise NULL.
--- A running row is never committed, so no other transaction can read it.
-CREATE OR REPLACE FUNCTION _trypact_running_result(key_xid text, key_branch_id text, operation text)
-RETURNS bytea LANGUAGE plpgsql AS $$
-DECLARE
-  pending text := _trypact_pending_status(operation);
+-- Names an operation in the setting trypact.entered, which ends with its transaction.
+CREATE OR REPLACE FUNCTION _trypact_mark(xid text, branch_id text, operation text) RETURNS text
+LANGUAGE sql AS $$
+  SELECT ARRAY['trypact_fence'::regclass::oid::text, xid, branch_id, operation]::text
+$$;
+
+-- Returns whether this transaction runs the operation's handler. If the handler has reset all
+-- settings, the cursor still shows that the transaction is that of trypact_enter.
+CREATE OR REPLACE FUNCTION _trypact_is_running(xid text, branch_id text, operation text)
+RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN (SELECT result FROM trypact_fence
-    WHERE xid = key_xid AND branch_id = key_branch_id AND status = pending AND reason = 'running');
+  RETURN EXISTS (SELECT FROM pg_cursors WHERE name = 'trypact_handler'
+    AND current_setting('trypact.entered', true) IN ('', _trypact_mark(xid, branch_id, operation)));
 END $$;
 
--- Does the same, but raises an error instead of returning NULL.
+-- Returns the stored result, or raises an error unless the operation's handler is running.
 CREATE OR REPLACE FUNCTION _trypact_require_running(xid text, branch_id text, operation text)
 RETURNS bytea LANGUAGE plpgsql AS $$
+#variable_conflict use_variable
 DECLARE
-  result bytea := _trypact_running_result(xid, branch_id, operation);
+  result bytea;
 BEGIN
+  SELECT f.result INTO result FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id
+    AND f.status = _trypact_success_status(operation)
+    AND _trypact_is_running(xid, branch_id, operation);
   IF result IS NULL THEN
     RAISE 'trypact: trypact_enter has not returned NULL for this call in this transaction; '
       'do not commit or roll back in the handler';
@@ -488,7 +524,7 @@ END $$;
 CREATE OR REPLACE FUNCTION _trypact_clean(participant text, selected jsonb, before_us bigint)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM _trypact_limit_transaction(NULL), _trypact_without_handler(NULL);
+  PERFORM _trypact_set_limits(NULL), _trypact_without_handler(NULL);
   DELETE FROM trypact_fence USING jsonb_array_elements(selected) AS r
     WHERE (xid, branch_id, kind, status) = (r ->> 0, r ->> 1, r ->> 2, r ->> 3)
       AND split_part(action, '.', 1) = participant AND greatest(updated_at, not_after) <= before_us
@@ -513,12 +549,10 @@ BEGIN
   RETURN CASE head WHEN body THEN body ELSE head || '"payload": null}' END;
 END $$;
 
-CREATE OR REPLACE FUNCTION _trypact_read_call(
-  body text, OUT xid text, OUT branch_id text, OUT action text, OUT kind text, OUT operation text,
-  OUT not_after bigint
+CREATE OR REPLACE FUNCTION _trypact_call_of(
+  fields jsonb, OUT xid text, OUT branch_id text, OUT action text, OUT kind text,
+  OUT operation text, OUT not_after bigint
 ) LANGUAGE plpgsql AS $$
-DECLARE
-  fields jsonb := _trypact_fields(body);
 BEGIN
   xid := fields ->> 'xid';
   branch_id := fields ->> 'branch_id';
@@ -526,8 +560,11 @@ BEGIN
   operation := fields ->> 'operation';
   kind := coalesce(fields ->> 'kind', CASE operation WHEN 'deliver' THEN 'message' ELSE 'tcc' END);
   not_after := coalesce(_trypact_microseconds(fields ->> 'not_after'), 0);
-  IF operation IS DISTINCT FROM 'inspect' AND xid || branch_id || action || operation IS NULL THEN
-    RAISE 'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
+  IF num_nulls(xid, branch_id, action, _trypact_success_status(operation)) > 0
+    AND operation IS DISTINCT FROM 'inspect'
+  THEN
+    RAISE 'trypact: the call lacks xid, branch_id, action or a valid operation; '
+      'pass the body unchanged';
   END IF;
 END $$;
 
@@ -599,16 +636,18 @@ END $$;
 CREATE OR REPLACE FUNCTION _trypact_microseconds(instant text) RETURNS bigint
 LANGUAGE plpgsql AS $$
 BEGIN
-  IF instant !~ '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
+  IF instant IS NULL THEN
+    RETURN NULL;
+  ELSIF instant !~ '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
     RAISE 'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
   END IF;
-  RETURN extract(epoch FROM substring(instant FROM '^[^Z+]{19,26}')::timestamp) * 1000000;
+  RETURN extract(epoch FROM left(split_part(rtrim(instant, 'Z'), '+', 1), 26)::timestamp)
+    * 1000000;
 END $$;
 
-CREATE OR REPLACE FUNCTION _trypact_now() RETURNS bigint LANGUAGE plpgsql AS $$
-BEGIN
-  RETURN extract(epoch FROM clock_timestamp()) * 1000000;
-END $$;
+CREATE OR REPLACE FUNCTION _trypact_now() RETURNS bigint LANGUAGE sql AS $$
+  SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint
+$$;
 
 -- Binds the routines to the table of this schema, so that the search_path of a caller cannot select
 -- another fence.
