@@ -9,6 +9,7 @@ import dataclasses
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from tests.bench.participant_isolation import isolation
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery
+from tests.bench.release import release
 from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.slowdown import slowdown
@@ -36,10 +38,11 @@ from tests.support.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
-    "tcc": cases.tcc,
-    "rollback": cases.rollback,
-    "interactive": cases.interactive,
-    "saga": cases.saga,
+    "release": release,
+    **{
+        name: partial(cases.closed_loops, name)
+        for name in ("tcc", "rollback", "interactive", "saga")
+    },
     "shop": shop,
     "burst": burst,
     "overload": overload,
@@ -51,6 +54,8 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "recovery": recovery,
     "soak": soak,
 }
+# The cases that can be published on their own -> their field of the results.
+SEPARATE = {"transfer": "transfers", "release": "comparisons", "overload": "overloads"}
 BUSY_NOTE = (
     "Other processes were running: rates are low and vary between loads. Only CPU and records per "
     "transaction are reliable."
@@ -61,6 +66,7 @@ QUICK_PLAN = Plan(
     clients=(1, 64),
     warm_up_seconds=0.5,
     seconds=1.0,
+    rounds=1,
     soak_seconds=3.0,
     slowdown_seconds=5.0,
     in_flight=(100,),
@@ -77,6 +83,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--journals", type=_words, help=f"any of {','.join(DEFAULT_PLAN.journals)}")
     parser.add_argument("--seconds", type=float, help="measured time of each load")
+    parser.add_argument("--rounds", type=int, help="turns of each cell of a table")
     parser.add_argument("--soak-seconds", type=float, help="measured time of the soak test")
     parser.add_argument(
         "--overload-seconds", type=float, help="time of each load of the overload case"
@@ -89,7 +96,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--out", type=Path, help="page to write, with the figures and plots in the same folder; "
-        f"default for all cases, and for transfer or overload alone: {PAGE.relative_to(ROOT)}"
+        f"default for all cases, and for any of {','.join(SEPARATE)}: {PAGE.relative_to(ROOT)}"
     )  # fmt: skip
     parser.add_argument(
         "--draw",
@@ -136,18 +143,16 @@ def run(steps: list[Step], console: Console) -> BenchmarkResults:
                 results.failed.append(f"{step.name}: {type(error).__name__}")
             progress.advance(bar, step.seconds)
     conditions = f"{results.date}: {results.machine}. {results.note}".rstrip()
-    results.transfers_run = conditions if results.transfers else ""
-    results.overloads_run = conditions if results.overloads else ""
-    return results
+    return replace(results, **{f"{field}_run": conditions for field in SEPARATE.values()})
 
 
 def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
-    """Return the saved results of a page, with the transfers or the overloads of a new run."""
+    """Return the saved results of a page, with the separate cases of a new run."""
     saved = page.with_suffix(".json")
     earlier = results_file.load(saved) if saved.exists() else results
-    if not results.transfers:
-        return replace(earlier, overloads=results.overloads, overloads_run=results.overloads_run)
-    return replace(earlier, transfers=results.transfers, transfers_run=results.transfers_run)
+    fields = [field for field in SEPARATE.values() if getattr(results, field)]
+    fields += [f"{field}_run" for field in fields]
+    return replace(earlier, **{field: getattr(results, field) for field in fields})
 
 
 def write(results: BenchmarkResults, page: Path) -> None:
@@ -173,7 +178,7 @@ def rich_table(table: Table) -> PrintedTable:
 def main() -> int:
     options = parse_arguments()
     console = Console(stderr=True)
-    is_partial = options.cases in (("transfer",), ("overload",))
+    is_partial = bool(options.cases) and SEPARATE.keys() >= set(options.cases)
     is_published = not options.quick and (is_partial or not options.cases)
     page: Path | None = options.out or (PAGE if is_published or options.draw else None)
     if options.draw and page is not None:
@@ -186,7 +191,10 @@ def main() -> int:
     if page is not None and not (is_partial and results.failed):
         write(with_other_cases(results, page) if is_partial else results, page)
         console.print(f"written to {page}", style="dim")
-    return 1 if results.failed else 0
+    crept = [one for one in results.comparisons if one.has_crept and not options.draw]
+    for one in crept:
+        console.print(f"over budget: {one.load}: {one.figure}", style="red")
+    return 1 if results.failed or crept else 0
 
 
 def _words(text: str) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tests.bench.participant_isolation import TWO_FAST, TWO_SLOW
 from tests.bench.results import BenchmarkResults, Load, Recovery
-from tests.bench.transfer.loads import HANDLERS, OTHER_JOURNALS, describe
+from tests.bench.transfer.loads import HANDLERS, describe
 
 REFERENCE_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
@@ -16,12 +16,12 @@ INSTANCES_RATIO_MIN = 0.7
 STATEMENT_INSTANCES_RATIO_MIN = 0.5
 JOURNAL_RATIO_MIN = 0.7
 HTTP_CPU_RATIO_MAX = 5.0
-ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
 P99_GROWTH_MAX = 4.0
 BURST_RATIO_MIN = 0.9
 OVERLOAD_RATIOS_MIN = {"coordinator": 0.8, "slow participant": 0.9}
-RECOVERY_SECONDS_MAX = 2.0
+SERVING_RATIO_MAX = 1.5
+CLOSED_RATIO_MAX = 4.0
 # Allowed differences, within the noise of a run.
 ISOLATION_RATIO_MIN = 0.97
 ISOLATION_P50_RATIO_MAX = 1.1
@@ -85,21 +85,14 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
             is_statement = load.handler == "statement"
             limit = STATEMENT_INSTANCES_RATIO_MIN if is_statement else INSTANCES_RATIO_MIN
             yield at_least(name, ratio, limit, "{:.0%}")
-        if load.journal in OTHER_JOURNALS:
-            name = f"transfer, {handler}, {describe(load)} / PostgreSQL journal"
+        if load.journal != _JOURNAL:
+            name = f"transfer, {handler}, {describe(load)} / on PostgreSQL"
             ratio = rate / rates[replace(load, journal=_JOURNAL)]
             yield at_least(name, ratio, JOURNAL_RATIO_MIN, "{:.0%}")
         if load.http:
             name = f"coordinator's CPU per transfer, {handler}, {describe(load)} / gRPC"
             ratio = cpu_ms[load] / cpu_ms[replace(load, http=False)]
             yield at_most(name, ratio, HTTP_CPU_RATIO_MAX, "{:.1f} x")
-
-
-def _order_cpu(results: BenchmarkResults) -> Iterator[Budget]:
-    if (load := results.load("shop", _JOURNAL, MANY)) is not None:
-        order_ms = sum(cpu for name, cpu in load.cpu_ms.items() if name != "client") / 1_000
-        name = f"CPU of all servers per order of the shop, {MANY} buyers"
-        yield at_most(name, order_ms, ORDER_MS_MAX, "{:.1f} ms")
 
 
 def _records(results: BenchmarkResults) -> Iterator[Budget]:
@@ -150,12 +143,13 @@ def _isolation(results: BenchmarkResults) -> Iterator[Budget]:
 def _recovery(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.recoveries:
         where = f"{one.journal}, {one.in_flight:,} open transactions"
-        yield at_most(
-            f"recovery: serving, {where}", one.serving_s, RECOVERY_SECONDS_MAX, "{:.2f} s"
-        )
-        yield at_most(
-            f"recovery: all closed, {where}", one.closed_s, RECOVERY_SECONDS_MAX, "{:.2f} s"
-        )
+        name = f"recovery, {where}: time until all are closed / until serving"
+        yield at_most(name, one.closed_s / one.serving_s, CLOSED_RATIO_MAX, "{:.1f} x")
+    for few, many in pairwise(results.recoveries):
+        if few.journal == many.journal:
+            where = f"{many.in_flight:,} / with {few.in_flight:,} open transactions"
+            name = f"recovery, {few.journal}: time until serving with {where}"
+            yield at_most(name, many.serving_s / few.serving_s, SERVING_RATIO_MAX, "{:.1f} x")
 
 
 def _memory(results: BenchmarkResults) -> Iterator[Budget]:
@@ -187,7 +181,6 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _transfers,
-    _order_cpu,
     _records,
     _tail,
     _bursts,

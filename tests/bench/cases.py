@@ -1,59 +1,31 @@
 """The cases with a closed-loop load on no-op participants."""
 
 from collections.abc import Iterator
-from functools import partial
 
 from tests.bench.client import LoadSpec
-from tests.bench.plan import Plan, Step
+from tests.bench.plan import Plan, Step, median_turns
 from tests.bench.processes import Processes, load_result, pids_of
-from tests.bench.results import BenchmarkResults
-
-# Case -> the kind of client.
-CLIENT_KINDS = {
-    "tcc": "one shot",
-    "saga": "one shot",
-    "rollback": "one shot",
-    "interactive": "interactive",
-}
+from tests.bench.results import BenchmarkResults, Load
 
 
-def tcc(plan: Plan) -> Iterator[Step]:
-    """TCC of 4 branches, all confirmed."""
-    return _steps(plan, "tcc", plan.clients)
+def closed_loops(case: str, plan: Plan) -> Iterator[Step]:
+    """One table, whose journals and numbers of clients take turns."""
+    every = plan.clients if case == "tcc" else plan.clients_reduced
+    cells = [(journal, clients) for journal in plan.journals for clients in every]
+
+    def run(processes: Processes, results: BenchmarkResults) -> str:
+        loads = median_turns(cells, lambda cell: _turn(processes, plan, case, *cell), plan.rounds)
+        results.loads += loads
+        return f"up to {max(load.rate for load in loads):,.0f} tx/s"
+
+    yield Step(case, len(cells) * plan.rounds * plan.load_seconds, run)
 
 
-def saga(plan: Plan) -> Iterator[Step]:
-    """Saga of 4 sequential steps."""
-    return _steps(plan, "saga", plan.clients_reduced)
-
-
-def rollback(plan: Plan) -> Iterator[Step]:
-    """TCC of 4 branches; the third one refuses."""
-    return _steps(plan, "rollback", plan.clients_reduced)
-
-
-def interactive(plan: Plan) -> Iterator[Step]:
-    """TCC of 4 branches in the interactive form."""
-    return _steps(plan, "interactive", plan.clients_reduced)
-
-
-def _steps(plan: Plan, case: str, every: tuple[int, ...]) -> Iterator[Step]:
-    for journal in plan.journals:
-        for clients in every:
-            run = partial(_run, plan, case, journal, clients)
-            yield Step(f"{case} on {journal}, {clients} clients", plan.load_seconds, run)
-
-
-def _run(
-    plan: Plan, case: str, kind: str, clients: int, processes: Processes, results: BenchmarkResults
-) -> str:
+def _turn(processes: Processes, plan: Plan, case: str, kind: str, clients: int) -> Load:
+    form = "interactive" if case == "interactive" else "one shot"
     participant, _ = processes.participant("noop_participant")
     with processes.journal(kind) as journal, processes.coordinator(journal) as (process, address):
-        spec = LoadSpec(
-            CLIENT_KINDS[case], address, clients, plan.warm_up_seconds, plan.seconds, case
-        )
+        spec = LoadSpec(form, address, clients, plan.warm_up_seconds, plan.seconds, case)
         pids = pids_of({"coordinator": process, "participant": participant})
         seen, usage = processes.measure(spec, pids, journal)
-    load = load_result(case, kind, clients, seen, usage, process.output)
-    results.loads.append(load)
-    return f"{load.rate:,.0f} tx/s, p50 {load.p50_ms:.1f} ms"
+    return load_result(case, kind, clients, seen, usage, process.output)

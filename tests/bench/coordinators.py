@@ -3,9 +3,11 @@
 import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from statistics import median_low
 
 from tests.bench.client import LoadReport, LoadSpec
-from tests.bench.plan import Plan, Step
+from tests.bench.plan import Plan, Step, in_turns
 from tests.bench.processes import Processes
 from tests.bench.resource_usage import ResourceUsage
 from tests.bench.results import BenchmarkResults, Table
@@ -23,23 +25,19 @@ COLUMNS = ["coordinators", "tx/s", "p50 ms", "p99 ms", "coordinators µs/tx", "d
 
 
 def coordinators(plan: Plan) -> Iterator[Step]:
-    """One step for each number of coordinators."""
-    for count in COUNTS:
+    """The numbers of coordinators take turns."""
 
-        def run(processes: Processes, results: BenchmarkResults, count: int = count) -> str:
-            row = _measure(processes, plan, count)
-            table = next((each for each in results.tables if each.title == TITLE), None)
-            if table is None:
-                table = Table(TITLE, ABOUT, COLUMNS, [])
-                results.tables.append(table)
-            table.rows.append(row)
-            return f"{row[1]} tx/s, {row[4]} µs of CPU for each transaction"
+    def run(processes: Processes, results: BenchmarkResults) -> str:
+        turns = in_turns(COUNTS, partial(_measure, processes, plan), plan.rounds)
+        rows = [median_low(each)[1] for each in turns]
+        results.tables.append(Table(TITLE, ABOUT, COLUMNS, rows))
+        return f"{', '.join(row[1] for row in rows)} tx/s"
 
-        yield Step(f"coordinators: {count}", plan.load_seconds, run)
+    yield Step("coordinators", len(COUNTS) * plan.rounds * plan.load_seconds, run)
 
 
-def _measure(processes: Processes, plan: Plan, count: int) -> list[str]:
-    """Load all coordinators at the same time, each with clients of its own process."""
+def _measure(processes: Processes, plan: Plan, count: int) -> tuple[float, list[str]]:
+    """Load all coordinators at once, each from its own process; return the rate and the row."""
 
     def load(started: tuple[ServerProcess, str]) -> tuple[LoadReport, ResourceUsage]:
         process, address = started
@@ -59,9 +57,10 @@ def _measure(processes: Processes, plan: Plan, count: int) -> list[str]:
     coordinators_ms = sum(usage.cpu_ms["coordinator"] for _, usage in measured)
     # Each measurement includes the whole database.
     database_ms = sum(usage.cpu_ms["database"] for _, usage in measured) / count
-    return [
+    rate = sum(seen.rate for seen in reports)
+    return rate, [
         str(count),
-        f"{sum(seen.rate for seen in reports):,.0f}",
+        f"{rate:,.0f}",
         f"{max(seen.p50_ms for seen in reports):.1f}",
         f"{max(seen.p99_ms for seen in reports):.1f}",
         f"{coordinators_ms * 1000 / transactions:.0f}",

@@ -1,13 +1,17 @@
 """The parameters and the steps of a benchmark run."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
+from typing import TypeVar
 
 from tests.bench.processes import JOURNALS, Processes
 from tests.bench.results import BenchmarkResults
 
 # Approximate time to start and stop the processes of a step.
 STARTUP_SECONDS = 2.0
+_CellT = TypeVar("_CellT")
+_ResultT = TypeVar("_ResultT")
 
 
 @dataclass(frozen=True)
@@ -19,6 +23,8 @@ class Plan:
     # The time of each load before the measurement, and the measured time.
     warm_up_seconds: float = 1.0
     seconds: float = 4.5
+    # The turns of each cell of a table.
+    rounds: int = 3
     soak_seconds: float = 30.0
     # The time of each load of the overload case, which outlasts a transaction's deadline.
     overload_seconds: float = 75.0
@@ -47,3 +53,26 @@ class Step:
     seconds: float
     # Adds to the results and returns a summary line.
     run: Callable[[Processes, BenchmarkResults], str]
+
+
+def in_turns(
+    cells: Sequence[_CellT], measure: Callable[[_CellT], _ResultT], rounds: int
+) -> list[list[_ResultT]]:
+    """Return the turns of each cell. They alternate, so that a drift of the machine affects all."""
+    turns: list[list[_ResultT]] = [[] for _ in cells]
+    order = list(enumerate(cells))
+    # A single cell is compared with nothing.
+    for _ in range(rounds if len(cells) > 1 else 1):
+        for number, cell in order:
+            turns[number].append(measure(cell))
+        # A turn affects the next one.
+        order.reverse()
+    return turns
+
+
+def median_turns(
+    cells: Sequence[_CellT], measure: Callable[[_CellT], _ResultT], rounds: int, by: str = "rate"
+) -> list[_ResultT]:
+    """Measure cells in turns; return for each the turn with the median of an attribute."""
+    turns = in_turns(cells, measure, rounds)
+    return [sorted(each, key=attrgetter(by))[len(each) // 2] for each in turns]

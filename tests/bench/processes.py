@@ -10,7 +10,6 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 from types import MappingProxyType
 
 import msgspec
@@ -32,8 +31,8 @@ DURABLE = {
     "full_page_writes": "on",
     "autovacuum": "on",
     "shared_buffers": "128MB",
-    # For the connection pools of six participants and the journal.
-    "max_connections": "150",
+    # For the connection pools of all banks of the transfer.
+    "max_connections": "600",
     "min_wal_size": "1GB",
     # Large enough for all segments below before a checkpoint.
     "max_wal_size": "2GB",
@@ -45,6 +44,8 @@ DURABLE_MYSQL = {
     "innodb-doublewrite": "1",
     "innodb-buffer-pool-size": "128M",
     "sync-binlog": "1",
+    "max-connections": "300",
+    "transaction-isolation": "READ-COMMITTED",
 }
 _MYSQL_SERVERS: dict[str, Callable[[], Server]] = {
     "mariadb": lambda: MariaDbServer({**DURABLE_MYSQL, "innodb-log-file-size": "96M"}),
@@ -61,8 +62,7 @@ class Processes:
     def __init__(self) -> None:
         self._shared: dict[str, tuple[ServerProcess, str]] = {}
         self._postgres: PostgresServer | None = None
-        # The running server of each kind of MySQL journal.
-        self.mysql: dict[str, Server] = {}
+        self._mysql: dict[str, Server] = {}
 
     def __enter__(self) -> "Processes":
         return self
@@ -70,8 +70,9 @@ class Processes:
     def __exit__(self, *_: object) -> None:
         for process, _address in self._shared.values():
             process.kill()
-        if self._postgres is not None:
-            self._postgres.remove()
+        for server in (self._postgres, *self._mysql.values()):
+            if server is not None:
+                server.remove()
 
     @property
     def postgres(self) -> PostgresServer:
@@ -83,6 +84,12 @@ class Processes:
                 server.execute("SELECT pg_switch_wal()")
             server.execute("CHECKPOINT")
         return self._postgres
+
+    def server(self, kind: str) -> PostgresServer | Server:
+        """Return a durable database server; start it on first use."""
+        if kind in _MYSQL_SERVERS and kind not in self._mysql:
+            self._mysql[kind] = _MYSQL_SERVERS[kind]()
+        return self._mysql.get(kind) or self.postgres
 
     def participant(self, module: str, *arguments: str) -> tuple[ServerProcess, str]:
         """Return the process and the address of a participant; start it on first use."""
@@ -97,16 +104,10 @@ class Processes:
         if kind == "sqlite":
             with tempfile.TemporaryDirectory(prefix="trypact-bench-") as folder:
                 yield f"sqlite:///{folder}/journal.db"
-        elif kind in _MYSQL_SERVERS:
-            server = self.mysql[kind] = _MYSQL_SERVERS[kind]()
-            try:
-                yield server.create_database()
-            finally:
-                self.mysql.pop(kind).remove()
         else:
-            url = self.postgres.create_database()
+            url = self.server(kind).create_database()
             yield url
-            self.postgres.drop_database(url)
+            self.server(kind).drop_database(url)
 
     @contextlib.contextmanager
     def coordinator(
@@ -203,8 +204,3 @@ def pids_of(processes: Mapping[str, ServerProcess]) -> dict[str, int]:
 def temporary_folder() -> "tempfile.TemporaryDirectory[str]":
     """Return a temporary folder."""
     return tempfile.TemporaryDirectory(prefix="trypact-bench-")
-
-
-def path_of(folder: str, name: str) -> Path:
-    """Return the path of a file in a temporary folder."""
-    return Path(folder) / name

@@ -4,6 +4,7 @@ The participant blocks half of the transactions in Try and half in Confirm until
 killed. The clients are killed too, so that the restarted coordinator only recovers.
 """
 
+import contextlib
 import os
 import signal
 import sys
@@ -18,7 +19,7 @@ from trypact.v1.admin_pb2_grpc import AdminServiceStub
 
 from tests.bench.client import LoadSpec
 from tests.bench.closed_loop_client import PARTICIPANTS, register
-from tests.bench.plan import Plan, Step
+from tests.bench.plan import Plan, Step, median_turns
 from tests.bench.processes import Processes, start_module
 from tests.bench.resource_usage import resident_mib
 from tests.bench.results import BenchmarkResults, Recovery
@@ -38,33 +39,26 @@ _CLOSED_SECONDS_MAX = 60.0
 
 def recovery(plan: Plan) -> Iterator[Step]:
     """Recovery after `kill -9` with open transactions."""
-    for journal in plan.journals:
-        for in_flight in plan.in_flight:
-            what = f"recovery on {journal}, {in_flight:,} open transactions"
-            yield Step(what, 6.0 + in_flight / 1000, _RecoveryRun(journal, in_flight))
+    cells = [(journal, count) for journal in plan.journals for count in plan.in_flight]
+
+    def run(processes: Processes, results: BenchmarkResults) -> str:
+        found = median_turns(cells, lambda cell: _turn(processes, *cell), plan.rounds, "closed_s")
+        results.recoveries += found
+        return f"all closed after at most {max(one.closed_s for one in found):.2f} s"
+
+    yield Step("recovery", plan.rounds * sum(6.0 + count / 1000 for _, count in cells), run)
 
 
-class _RecoveryRun:
-    def __init__(self, journal: str, in_flight: int) -> None:
-        self._journal, self._in_flight = journal, in_flight
-
-    def __call__(self, processes: Processes, results: BenchmarkResults) -> str:
-        calls = self._in_flight * len(PARTICIPANTS)
-        participant, endpoint = start_module("blocking_participant", str(calls))
-        try:
-            with processes.journal(self._journal) as journal:
-                found = self._run(journal, participant, endpoint)
-        finally:
-            participant.kill()
-        results.recoveries.append(found)
-        return f"serving after {found.serving_s:.2f} s, all closed after {found.closed_s:.2f} s"
-
-    def _run(self, journal: str, participant: ServerProcess, endpoint: str) -> Recovery:
+def _turn(processes: Processes, kind: str, count: int) -> Recovery:
+    participant, endpoint = start_module("blocking_participant", str(count * len(PARTICIPANTS)))
+    with contextlib.ExitStack() as stack:
+        stack.callback(participant.kill)
+        journal = stack.enter_context(processes.journal(kind))
         coordinator, address = start_coordinator(journal, arguments=_LONG_TIMEOUTS)
         try:
             register(address, endpoint)
             idle = resident_mib(coordinator.pid)
-            clients = [start_client(address, share) for share in split(self._in_flight)]
+            clients = [start_client(address, share) for share in split(count)]
             try:
                 participant.wait_for("^blocking$")
                 in_flight = resident_mib(coordinator.pid)
@@ -85,7 +79,7 @@ class _RecoveryRun:
             recovered = resident_mib(coordinator.pid)
         finally:
             coordinator.stop()
-        return Recovery(self._journal, self._in_flight, serving, closed, idle, in_flight, recovered)
+        return Recovery(kind, count, serving, closed, idle, in_flight, recovered)
 
 
 def split(in_flight: int) -> list[int]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from tests.bench.budgets import budgets
+from tests.bench.budgets import at_most, budgets
 from tests.bench.participant_isolation import ARRIVALS, CLIENTS, RATE, SLOW_PARTICIPANTS
 from tests.bench.results import PROCESSES, BenchmarkResults, Load, Soak, Table
 from tests.bench.slowdown import OTHER_RATE, OWN_RATE
@@ -44,7 +44,7 @@ before it starts the next one. Journals are durable: SQLite with `synchronous=FU
 sum of all clients. SQLite runs inside the coordinator process. *bytes* is the size of PostgreSQL's
 WAL or of the writes to SQLite's files.
 
-Figures vary by machine and by day. Compare only within one run.
+Figures vary by machine and by day. Compare only within one table.
 
 {tables}
 
@@ -57,8 +57,11 @@ Figures vary by machine and by day. Compare only within one run.
 def tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return all results of a run as tables."""
     if results.transfers:
-        yield transfer_tables.rates(results.transfers, results.transfers_run)
+        yield transfer_tables.main_rates(results.transfers, results.transfers_run)
+        yield transfer_tables.rates(results.transfers)
         yield transfer_tables.costs(results.transfers)
+    if results.comparisons:
+        yield _release_table(results)
     if checked := budgets(results):
         rows = [[one.name, one.budget, one.measured, one.verdict] for one in checked]
         description = "On PostgreSQL unless stated otherwise."
@@ -101,6 +104,20 @@ def page(results: BenchmarkResults, plots: Sequence[str]) -> str:
         plots="\n\n".join(f"![{name.removesuffix('.svg')}]({name})" for name in plots),
         tables="\n\n".join(sections),
     )
+
+
+def _release_table(results: BenchmarkResults) -> Table:
+    rows = []
+    for one in sorted(results.comparisons, key=lambda one: one.is_count):
+        ratio = at_most(one.figure, one.now / one.released, one.ratio_max, "{:.2f}")
+        values = (f"{value:,.{0 if one.is_count else 2}f}" for value in (one.released, one.now))
+        rows.append([one.load, one.figure, *values, ratio.measured, ratio.budget, ratio.verdict])
+    about = (
+        "The cost of one transaction [beside that in the last "
+        f"release](../how-to/benchmark.md#last-release). Measured on {results.comparisons_run}"
+    )
+    columns = ["load", "figure", "last release", "now", "ratio", "budget", ""]
+    return Table("Last release", about, columns, rows)
 
 
 def _load_row(load: Load) -> list[str]:

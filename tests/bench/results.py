@@ -25,8 +25,11 @@ class TransferLoad(msgspec.Struct, frozen=True):
     reference: bool = False
     # Whether the client and the banks use HTTP instead of gRPC.
     http: bool = False
-    # The server of the journal. The banks always use PostgreSQL.
+    # The servers of the journal and of the banks.
     journal: str = "postgresql"
+    database: str = "postgresql"
+    # One of FORMS, or "" for one request that succeeds and waits until it is settled.
+    form: str = ""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -39,6 +42,22 @@ class Transfer(msgspec.Struct, frozen=True):
     p99_ms: float
     # Process -> milliseconds of CPU per transfer.
     cpu_ms: dict[str, float]
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """A figure for one transaction, in the last release and in the working tree."""
+
+    load: str
+    figure: str
+    released: float
+    now: float
+    ratio_max: float
+    # A count hardly depends on the machine, so the run fails if it exceeds its budget.
+    is_count: bool = False
+
+    @property
+    def has_crept(self) -> bool:
+        return self.is_count and self.now / self.released > self.ratio_max
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -185,6 +204,9 @@ class BenchmarkResults(msgspec.Struct):
     transfers: list[Transfer] = []
     # The date, machine and note of the transfers, which can be measured again on their own.
     transfers_run: str = ""
+    comparisons: list[Comparison] = []
+    # As `transfers_run`.
+    comparisons_run: str = ""
     loads: list[Load] = []
     recoveries: list[Recovery] = []
     soaks: list[Soak] = []

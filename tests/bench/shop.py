@@ -17,8 +17,8 @@ from trypact_shop.runtime.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
 from tests.bench.client import LoadSpec
-from tests.bench.plan import Plan, Step
-from tests.bench.processes import Processes, load_result, path_of, pids_of, temporary_folder
+from tests.bench.plan import Plan, Step, median_turns
+from tests.bench.processes import Processes, load_result, pids_of, temporary_folder
 from tests.bench.results import BenchmarkResults, Load
 from tests.servers.process import ServerProcess, start_coordinator
 from tests.support.shop.keys import credentials
@@ -38,43 +38,36 @@ _CALL_SECONDS = 10.0
 
 def shop(plan: Plan) -> Iterator[Step]:
     """Orders in the sample application."""
-    for kind in plan.journals:
-        yield Step(
-            f"shop on {kind}, {BUYERS} buyers", plan.load_seconds + 6.0, _ShopRun(plan, kind)
+
+    def run(processes: Processes, results: BenchmarkResults) -> str:
+        loads = median_turns(plan.journals, lambda kind: _turn(processes, plan, kind), plan.rounds)
+        results.loads += loads
+        return ", ".join(f"{load.rate:,.0f} orders/s on {load.system}" for load in loads)
+
+    yield Step("shop", len(plan.journals) * plan.rounds * (plan.load_seconds + 6.0), run)
+
+
+def _turn(processes: Processes, plan: Plan, kind: str) -> Load:
+    with contextlib.ExitStack() as stack:
+        journal = stack.enter_context(processes.journal(kind))
+        coordinator, address = start_coordinator(journal)
+        stack.callback(coordinator.kill)
+        participants = start_participants(processes, stack, kind, address)
+        add_stock_and_money(participants)
+        order = LoadSpec(
+            "shop",
+            endpoint_of(participants["order"]),
+            BUYERS,
+            plan.warm_up_seconds,
+            plan.seconds,
+            key=load_keys("checkout", credentials()).sends["order"],
         )
-
-
-class _ShopRun:
-    def __init__(self, plan: Plan, kind: str) -> None:
-        self._plan, self._kind = plan, kind
-
-    def __call__(self, processes: Processes, results: BenchmarkResults) -> str:
-        load = self._run(processes)
-        results.loads.append(load)
-        return f"{load.rate:,.0f} orders/s, p50 {load.p50_ms:.1f} ms"
-
-    def _run(self, processes: Processes) -> Load:
-        plan = self._plan
-        with contextlib.ExitStack() as stack:
-            journal = stack.enter_context(processes.journal(self._kind))
-            coordinator, address = start_coordinator(journal)
-            stack.callback(coordinator.kill)
-            participants = start_participants(processes, stack, self._kind, address)
-            add_stock_and_money(participants)
-            order = LoadSpec(
-                "shop",
-                endpoint_of(participants["order"]),
-                BUYERS,
-                plan.warm_up_seconds,
-                plan.seconds,
-                key=load_keys("checkout", credentials()).sends["order"],
-            )
-            seen, usage = processes.measure(
-                order, pids_of({"coordinator": coordinator, **participants}), journal
-            )
-            coordinator.stop()
-        load = load_result("shop", self._kind, BUYERS, seen, usage, coordinator.output)
-        return merge_participants(load, set(participants))
+        seen, usage = processes.measure(
+            order, pids_of({"coordinator": coordinator, **participants}), journal
+        )
+        coordinator.stop()
+    load = load_result("shop", kind, BUYERS, seen, usage, coordinator.output)
+    return merge_participants(load, set(participants))
 
 
 def start_participants(
@@ -83,10 +76,10 @@ def start_participants(
     """Start the participants."""
     folder = stack.enter_context(temporary_folder())
     participants: dict[str, ServerProcess] = {}
-    redis = f"embedded:{path_of(folder, 'checkout')}"
+    redis = f"embedded:{folder}/checkout"
 
     def start(name: str, environment: dict[str, str]) -> None:
-        database = f"sqlite:///{path_of(folder, name)}.db"
+        database = f"sqlite:///{folder}/{name}.db"
         if name == "checkout":
             database = redis
         elif kind == "postgresql":

@@ -1,6 +1,7 @@
 """The benchmark cases run and count records correctly; the page matches the results."""
 
 import itertools
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.bench import (
     coordinators,
     participant_isolation,
     plots,
+    release,
     report,
     results,
     turns,
@@ -27,7 +29,7 @@ from tests.bench.budgets import at_least, at_most, budgets
 from tests.bench.closed_loop_client import TRANSACTIONS
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
-from tests.bench.plan import Plan
+from tests.bench.plan import Plan, in_turns
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery, split
 from tests.bench.results import BenchmarkResults
@@ -37,7 +39,7 @@ from tests.bench.soak import soak
 from tests.bench.transfer import accounts
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
-from tests.bench.transfer.loads import HANDLERS, loads_of
+from tests.bench.transfer.loads import LOADS, MAIN, USUAL
 from tests.support.repository import ROOT
 
 TINY = Plan(
@@ -45,11 +47,21 @@ TINY = Plan(
     journals=("sqlite",),
     warm_up_seconds=0.0,
     seconds=0.2,
+    rounds=1,
     soak_seconds=1.0,
     overload_seconds=0.0001,
     slowdown_seconds=0.5,
     in_flight=(20,),
 )
+# Adds calls to each use of the group commit.
+_WASTE = """
+def wasteful(self, name):
+    for _ in range(100):
+        (lambda: None)()
+    return object.__getattribute__(self, name)
+
+GroupCommit.__getattribute__ = wasteful
+"""
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +84,7 @@ def collected() -> BenchmarkResults:
 def test_load_counts_journal_records_and_commits(
     processes: Processes, collected: BenchmarkResults, case: str, records: int
 ) -> None:
-    for step in getattr(cases, case)(replace(TINY, seconds=0.0)):
+    for step in cases.closed_loops(case, replace(TINY, seconds=0.0)):
         step.run(processes, collected)
 
     (load,) = collected.loads
@@ -87,23 +99,59 @@ def test_load_counts_journal_records_and_commits(
     assert load.journal_bytes > 0
 
 
+def test_cells_take_turns_in_alternating_order() -> None:
+    clock = itertools.count()
+
+    assert in_turns("abc", lambda _: next(clock), 3) == [[0, 5, 6], [1, 4, 7], [2, 3, 8]]
+
+
 @pytest.mark.linux
-@pytest.mark.parametrize("handler", HANDLERS)
+@pytest.mark.parametrize(
+    "loads",
+    [[one for one in MAIN if one.database == "mariadb" and one.clients > 1], LOADS],
+    ids=["column", "all"],
+)
 @pytest.mark.postgres
 @pytest.mark.mariadb
 @pytest.mark.mysql
-@pytest.mark.soak_with("statement", "batch", "async")
+@pytest.mark.go
+@pytest.mark.soak_with("all")
+@pytest.mark.timeout(600)
 def test_transfer_measures_and_audits_every_load(
-    processes: Processes, collected: BenchmarkResults, handler: str, monkeypatch: pytest.MonkeyPatch
+    processes: Processes,
+    collected: BenchmarkResults,
+    loads: list[results.TransferLoad],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
-    monkeypatch.setattr(transfer_case, "ROUNDS", 1)
-    steps = dict(zip(HANDLERS, transfer_case.transfer(replace(TINY, seconds=0.0)), strict=True))
+    monkeypatch.setattr(transfer_case, "LOADS", loads)
+    for step in transfer_case.transfer(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
 
-    steps[handler].run(processes, collected)
-
-    assert [one.load for one in collected.transfers] == loads_of(handler)
+    assert [one.load for one in collected.transfers] == loads
     assert all(one.rate > 0 and one.cpu_ms["participant"] > 0 for one in collected.transfers)
+    ((_, updates),) = processes.server("mariadb").execute("SHOW GLOBAL STATUS LIKE 'Com_update'")
+    assert int(str(updates)) >= 4 * 64
+
+
+@pytest.mark.linux
+@pytest.mark.postgres
+def test_counts_detect_added_calls_of_the_coordinator(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    monkeypatch.setattr(release, "COUNTED_TRANSFERS", 20)
+    monkeypatch.setattr(release, "ROOT", tmp_path)
+    copy = shutil.copytree(ROOT / "coordinator", tmp_path / "coordinator")
+    with (copy / "trypact_coordinator/runtime/transactions/group_commit.py").open("a") as module:
+        module.write(_WASTE)
+
+    load = msgspec.structs.replace(USUAL, handler="plain", clients=1)
+    found = {one.figure: one for one in release.counts(load, processes, ROOT)}
+
+    assert found["coordinator's Python calls"].has_crept
+    assert found["banks' round trips"].now > found["banks' commits"].now >= 4
+    assert found["coordinator's round trips"].now >= found["coordinator's commits"].now >= 2
 
 
 def test_transfer_audit_detects_misplaced_and_held_money(postgres_url: str) -> None:
@@ -132,7 +180,7 @@ def test_pages_show_the_saved_transfer_results(name: str) -> None:
     page = (ROOT / name).read_text()
 
     assert page == transfer_tables.with_figures(page, results.load(PAGE.with_suffix(".json")))
-    assert "| plain | 90 | 90 | 90 | - | - | 90 |" in transfer_tables.with_figures(page, EXAMPLE)
+    assert "banks on MySQL, 64 clients" in transfer_tables.with_figures(page, EXAMPLE)
 
 
 @pytest.mark.linux
@@ -302,7 +350,9 @@ def test_report_is_reproducible_from_saved_results(tmp_path: Path) -> None:
     page = report.page(again, names)
     assert all(f"]({name})" in page for name in names)
     assert page.index("\n## ") == page.index("\n## Transfer\n")
-    assert "plain / its reference, 16 clients | at least 80% | 90% | met |" in page
+    assert "| Go over HTTP | 90/s | 90/s | 90/s | 2.0 ms | 2.0 ms | 2.0 ms |" in page
+    assert "| plain | calls | 543 | 664 | 1.22 | at most 1.05 | missed by 16% |" in page
+    assert "its reference, banks on PostgreSQL, 1 client | at least 80% | 90% | met |" in page
     assert "2 instances / 1 instance | at least 70% | 60% | missed by 14% |" in page
     assert "2 instances / 1 instance | at least 50% | 60% | met |" in page
     assert "| ten times slower for 30 s | 499 | 5.0 | 11.0 | 0 | 7.5 |" in page
@@ -328,7 +378,8 @@ def _transfer(load: results.TransferLoad) -> results.Transfer:
 EXAMPLE = BenchmarkResults(
     "2026-01-01",
     "a machine with 2 cores",
-    transfers=[_transfer(load) for handler in HANDLERS for load in loads_of(handler)],
+    transfers=[_transfer(load) for load in LOADS],
+    comparisons=[results.Comparison("plain", "calls", 543, 664, 1.05, is_count=True)],
     loads=[_load("postgresql", clients, clients * 50.0) for clients in (1, 8, 64)],
     recoveries=[results.Recovery("sqlite", 100, 0.25, 0.5, 50.0, 60.0, 55.0)],
     soaks=[results.Soak("postgresql", 16, 2.0, [results.Sample(1.0, 100.0, 2.0, 4.0, 60.0)] * 2)],

@@ -17,8 +17,8 @@ from trypact.v1 import access_pb2, access_pb2_grpc
 
 from tests.bench.client import LoadSpec
 from tests.bench.closed_loop_client import PARTICIPANTS
-from tests.bench.plan import STARTUP_SECONDS, Plan, Step
-from tests.bench.processes import Processes, path_of, temporary_folder
+from tests.bench.plan import STARTUP_SECONDS, Plan, Step, in_turns
+from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Table
 from tests.servers.process import ServerProcess
 
@@ -30,7 +30,7 @@ UPDATE_SECONDS = 2.0
 PAGES = ("/", "/transactions")
 COLUMNS = ["load", "tx/s", "p50 ms", "p99 ms", "coordinator µs/tx"]
 # Transactions per second, p50, p99 in ms, and the coordinator's CPU in µs for each transaction.
-Turn = tuple[float, float, float, float]
+Turn = tuple[float, ...]
 
 
 def tokens(plan: Plan) -> Iterator[Step]:
@@ -38,8 +38,8 @@ def tokens(plan: Plan) -> Iterator[Step]:
 
     def run(processes: Processes, results: BenchmarkResults) -> str:
         with temporary_folder() as folder:
-            socket = path_of(folder, "private/admin")
-            with _coordinator(processes, "--admin-socket", str(socket)) as (coordinator, address):
+            socket = f"{folder}/private/admin"
+            with _coordinator(processes, "--admin-socket", socket) as (coordinator, address):
                 token = _create_token(f"unix:{socket}")
 
                 def turn(**variables: str) -> Turn:
@@ -103,22 +103,9 @@ def _create_token(socket: str) -> str:
 
 def _in_turns(sides: Mapping[str, Callable[[], Turn]]) -> dict[str, Turn]:
     """Run both sides alternately; return the median of each figure."""
-    turns: dict[str, list[Turn]] = {name: [] for name in sides}
-    order = list(sides)
-    for _ in range(TURNS):
-        for name in order:
-            turns[name].append(sides[name]())
-        # The load of a turn affects the next one.
-        order.reverse()
-    return {
-        name: (
-            statistics.median(turn[0] for turn in seen),
-            statistics.median(turn[1] for turn in seen),
-            statistics.median(turn[2] for turn in seen),
-            statistics.median(turn[3] for turn in seen),
-        )
-        for name, seen in turns.items()
-    }
+    turns = in_turns(list(sides.values()), lambda turn: turn(), TURNS)
+    medians = (tuple(map(statistics.median, zip(*each, strict=True))) for each in turns)
+    return dict(zip(sides, medians, strict=True))
 
 
 def _turn(

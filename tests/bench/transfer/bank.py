@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 import trypact
 import uvicorn
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, postgresql_engine
 
-from tests.bench.transfer.accounts import SQL
+from tests.bench.transfer.loads import SQL
 
 
 @dataclass
@@ -101,6 +101,10 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: s
         # One connection for each worker, as `postgresql_engine` has.
         engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"), pool_size=8)
         participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
+    elif url.startswith("mysql:"):
+        url = url.replace("mysql:", "mysql+pymysql:")
+        fence = SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
+        participant = trypact.Participant(name, fence=fence)
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
     participant.tcc("move", request=Amount)(MOVES[handler](SQL[bank]))

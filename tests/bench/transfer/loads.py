@@ -1,41 +1,102 @@
-"""The kinds of handler and the loads of the transfer case."""
+"""The SQL, the kinds of handler and the loads of the transfer."""
+
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
 from tests.bench.results import TransferLoad
-from tests.bench.transfer.accounts import ACCOUNTS
+from tests.servers.programs import PROGRAMS, find
 
-# The argument of the banks -> the name in tables.
+ACCOUNTS = 10_000
+MONEY = 1_000_000_000
+AMOUNT = 5
+# Bank -> operation -> its statement.
+SQL = {
+    "debit": {
+        "try": "UPDATE account SET free = free - :n, held = held + :n"
+        " WHERE id = :id AND free >= :n",
+        "confirm": "UPDATE account SET held = held - :n WHERE id = :id",
+        "cancel": "UPDATE account SET free = free + :n, held = held - :n WHERE id = :id",
+    },
+    "credit": {
+        "try": "UPDATE account SET held = held + :n WHERE id = :id",
+        "confirm": "UPDATE account SET free = free + :n, held = held - :n WHERE id = :id",
+        "cancel": "UPDATE account SET held = held - :n WHERE id = :id",
+    },
+}
+# The values of a load's fields -> their names in tables.
 HANDLERS = {
     "statement": "statement",
-    "plain": "plain",
     "batch": "batch handler",
+    "plain": "plain",
     "async": "plain, async",
+    "go": "Go over HTTP",
 }
-WITH_REFERENCE = ("statement", "plain")
-# The other journals are measured with the fastest handler, where the journal's share is largest.
-OTHER_JOURNALS = {"mariadb": "MariaDB", "mysql": "MySQL"}
-CLIENTS = (1, 16, 64)
+FORMS = {
+    "interactive": "interactive",
+    "decided": '`wait_until="decided"`',
+    "refusals": "10 % refused",
+}
+DATABASES = {"postgresql": "PostgreSQL", "mysql": "MySQL", "mariadb": "MariaDB"}
 # With so few receiving accounts, concurrent transfers often lock the same row.
 FEW_ACCOUNTS = 100
+USUAL = TransferLoad("statement", 64, ACCOUNTS)
+_MAIN_ROWS = [
+    *(replace(USUAL, handler=handler) for handler in HANDLERS if handler != "async"),
+    *(replace(USUAL, form=form) for form in FORMS),
+]
+# The cells of the README's table, column by column.
+MAIN = [
+    replace(row, database=database, clients=clients)
+    for clients in (64, 1)
+    for database in DATABASES
+    for row in _MAIN_ROWS
+]
+# The CPU of a transfer, as a share of that in the last release.
+RELEASE_CPU_RATIOS_MAX = {
+    replace(USUAL, database="mysql"): 0.45,
+    replace(USUAL, database="mariadb"): 0.45,
+    USUAL: 0.8,
+    replace(USUAL, handler="go"): 0.8,
+    replace(USUAL, handler="plain"): 0.85,
+}
 
 
-def loads_of(handler: str) -> list[TransferLoad]:
-    """Return the loads of a kind of handler. The two sides of each ratio are neighbours."""
-    usual = TransferLoad(handler, CLIENTS[-1], ACCOUNTS)
-    sides = (False, True) if handler in WITH_REFERENCE else (False,)
-    return [
-        *(replace(usual, clients=n, reference=side) for n in CLIENTS for side in sides),
-        *(replace(usual, journal=name) for name in OTHER_JOURNALS if handler == "statement"),
-        replace(usual, http=True),
-        *(replace(usual, receivers=FEW_ACCOUNTS, instances=n) for n in (1, 2)),
-        *(replace(usual, clients=n, distant=True) for n in (CLIENTS[0], CLIENTS[-1])),
-    ]
+def _further() -> Iterator[TransferLoad]:
+    for handler in ("statement", "batch", "plain", "async"):
+        usual = replace(USUAL, handler=handler)
+        yield from (replace(usual, clients=n) for n in (1, 16, 64))
+        yield from (replace(usual, receivers=FEW_ACCOUNTS, instances=n) for n in (1, 2))
+        if handler in ("statement", "plain"):
+            yield from (replace(usual, clients=n, distant=True) for n in (1, 64))
+            yield from (replace(usual, clients=n, reference=True) for n in (1, 64))
+            yield replace(usual, http=True)
+    # With the fastest handler, the journal's share is largest.
+    yield from (replace(USUAL, journal=journal) for journal in ("mysql", "mariadb"))
+    for n in (1, 2):
+        yield replace(USUAL, database="mysql", receivers=FEW_ACCOUNTS, instances=n)
+
+
+FURTHER = list(_further())
+LOADS = list(dict.fromkeys([*MAIN, *FURTHER]))
+
+
+def installed(loads: Iterable[TransferLoad]) -> list[TransferLoad]:
+    """Leave out the loads that need Go, MySQL or MariaDB if that program is missing."""
+    missing = {name for name in PROGRAMS if not find(name)}
+    return [one for one in loads if not missing & {one.handler, one.database, one.journal}]
+
+
+def title(load: TransferLoad) -> str:
+    """Return for example "statement, interactive"."""
+    form = f", {FORMS[load.form]}" if load.form else ""
+    return HANDLERS[load.handler] + form + (" (reference)" if load.reference else "")
 
 
 def describe(load: TransferLoad) -> str:
-    """Return for example "64 clients, 100 accounts, 2 instances"."""
-    parts = ["1 client" if load.clients == 1 else f"{load.clients} clients"]
+    """Return for example "banks on MySQL, 64 clients, 100 accounts, 2 instances"."""
+    clients = "1 client" if load.clients == 1 else f"{load.clients} clients"
+    parts = [f"banks on {DATABASES[load.database]}", clients]
     if load.receivers != ACCOUNTS:
         parts.append(f"{load.receivers} accounts")
     if load.instances > 1:
@@ -44,6 +105,6 @@ def describe(load: TransferLoad) -> str:
         parts.append("database 1 ms away")
     if load.http:
         parts.append("HTTP")
-    if load.journal in OTHER_JOURNALS:
-        parts.append(f"{OTHER_JOURNALS[load.journal]} journal")
+    if load.journal != USUAL.journal:
+        parts.append(f"journal on {DATABASES[load.journal]}")
     return ", ".join(parts)

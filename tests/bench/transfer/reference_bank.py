@@ -22,7 +22,7 @@ from sqlalchemy import create_engine, text
 from trypact.clock import now_us
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
-from tests.bench.transfer.accounts import SQL
+from tests.bench.transfer.loads import SQL
 
 Item = participant_pb2.CallStreamRequest.Item
 

@@ -1,37 +1,45 @@
 """The tables of the transfer case, and their copies in the README and the sizing page."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 
-from tests.bench.results import PROCESSES, BenchmarkResults, Table, Transfer, TransferLoad
-from tests.bench.transfer.accounts import ACCOUNTS
-from tests.bench.transfer.loads import CLIENTS, HANDLERS, describe
+from tests.bench.results import PROCESSES, BenchmarkResults, Table, Transfer
+from tests.bench.transfer.loads import ACCOUNTS, FURTHER, MAIN, USUAL, describe, title
 
 # The pages with blocks that `make bench` rewrites.
 PAGES = ("README.md", "docs/how-to/size-a-deployment.md")
 _BLOCK = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def rates(transfers: Sequence[Transfer], run: str) -> Table:
-    """Return the transfers per second, with a row for each handler and a column for each load."""
-    columns = list(dict.fromkeys(describe(one.load) for one in transfers))
-    cells: dict[str, dict[str, str]] = {}
-    for one in transfers:
-        cells.setdefault(_handler(one.load), {})[describe(one.load)] = f"{one.rate:,.0f}"
-    rows = [[name, *(row.get(column, "-") for column in columns)] for name, row in cells.items()]
+def main_rates(transfers: Sequence[Transfer], run: str) -> Table:
+    """Return the README's table, with a column for each database and number of clients."""
+    cells = {
+        (title(one.load), describe(one.load)): (
+            f"{one.rate:,.0f}/s" if one.load.clients > 1 else f"{one.p50_ms:.1f} ms"
+        )
+        for one in transfers
+        if one.load in MAIN
+    }
     about = (
-        f"Transfers per second between two banks of {ACCOUNTS:,} accounts, with one UPDATE for "
-        "each Try and Confirm. [Run the benchmarks](../how-to/benchmark.md#transfer) describes the "
-        f"loads and the reference banks. Measured on {run}"
+        f"Transfers between two banks of {ACCOUNTS:,} accounts: the throughput of 64 clients, and "
+        "the median latency of one. [Run the benchmarks](../how-to/benchmark.md#transfer) "
+        f"describes the loads and the reference banks. Measured on {run}"
     )
-    return Table("Transfer", about, ["handler", *columns], rows)
+    return _grid("Transfer", about, "handlers", cells)
+
+
+def rates(transfers: Sequence[Transfer]) -> Table:
+    """Return the transfers per second, with a row for each load and a column for each handler."""
+    found = {one.load: f"{one.rate:,.0f}" for one in transfers}
+    cells = {(describe(load), title(load)): found[load] for load in FURTHER if load in found}
+    return _grid("Further loads", "Transfers per second, from the same turns.", "load", cells)
 
 
 def costs(transfers: Sequence[Transfer]) -> Table:
     """Return the latency and the CPU of a transfer, with a row for each handler and load."""
     rows = [
         [
-            _handler(one.load),
+            title(one.load),
             describe(one.load),
             *(f"{ms:.1f}" for ms in (one.p50_ms, one.p99_ms)),
             *(f"{one.cpu_ms[name]:.2f}" for name in PROCESSES),
@@ -48,21 +56,17 @@ def costs(transfers: Sequence[Transfer]) -> Table:
 def with_figures(page: str, results: BenchmarkResults) -> str:
     """Return one of PAGES with the figures of a run in its blocks."""
     ours = [one for one in results.transfers if not one.load.reference]
+    usual = [one for one in ours if one.load in MAIN and one.load.database == USUAL.database]
     run = results.transfers_run
-    usual = {TransferLoad(name, n, ACCOUNTS) for name in HANDLERS for n in CLIENTS}
-    main = [one for one in ours if one.load.receivers == ACCOUNTS and not one.load.distant]
-    blocks: dict[str, Callable[[], str]] = {
-        "rates": lambda: f"{rates(ours, run).markdown}\n\nMeasured on {run}",
-        "main rates": lambda: f"{rates(main, run).markdown}\n\nMeasured on {run}",
-        "costs": lambda: costs([one for one in ours if one.load in usual]).markdown,
+    blocks = {
+        "rates": f"{rates(ours).markdown}\n\nMeasured on {run}",
+        "main rates": f"{main_rates(ours, run).markdown}\n\nMeasured on {run}",
+        "costs": costs([one for one in usual if not one.load.form]).markdown,
     }
-
-    def rewritten(block: re.Match[str]) -> str:
-        figures = blocks[block[2]]() if ours else "`make bench` has not measured this table yet."
-        return f"{block[1]}\n{figures}\n\n{block[3]}"
-
-    return _BLOCK.sub(rewritten, page)
+    return _BLOCK.sub(lambda block: f"{block[1]}\n{blocks[block[2]]}\n\n{block[3]}", page)
 
 
-def _handler(load: TransferLoad) -> str:
-    return HANDLERS[load.handler] + (" (reference)" if load.reference else "")
+def _grid(name: str, about: str, corner: str, cells: Mapping[tuple[str, str], str]) -> Table:
+    rows, columns = (dict.fromkeys(key[side] for key in cells) for side in (0, 1))
+    lines = [[row, *(cells.get((row, column), "-") for column in columns)] for row in rows]
+    return Table(name, about, [corner, *columns], lines)

@@ -1,0 +1,102 @@
+"""Compares the working tree with the last release: CPU in turns, and counts that need no clock."""
+
+import contextlib
+import json
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from statistics import median_low
+
+from msgspec.structs import replace
+
+from tests.bench.plan import Plan, Step, in_turns
+from tests.bench.processes import Processes, temporary_folder
+from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
+from tests.bench.transfer.loads import RELEASE_CPU_RATIOS_MAX, describe, installed, title
+from tests.bench.transfer.system import System
+from tests.support.language_services import run_tool
+from tests.support.repository import ROOT
+from tests.upgrade.last_release import environment_of, extract_release
+
+ORDER_CPU_RATIO_MAX = 0.7
+COUNT_RATIO_MAX = 1.05
+COUNTED_TRANSFERS = 60
+# `python -m tests.bench`, without writing a gigabyte of WAL segments before each turn.
+_BENCH = """
+from tests.bench import __main__, processes
+processes.WAL_SEGMENTS = 3
+raise SystemExit(__main__.main())"""
+
+
+def release(plan: Plan) -> Iterator[Step]:
+    for load in installed(RELEASE_CPU_RATIOS_MAX):
+        # MySQL receives the same statements as MariaDB.
+        if (single := replace(load, clients=1)).database != "mysql":
+            yield _step(f"counts of {_name(single)}", 10.0, partial(counts, single))
+        yield _step(f"CPU of {_name(load)}", 5.0 + 2.5 * plan.seconds, partial(_cpu, plan, load))
+    yield _step("CPU of an order", 2 * plan.rounds * (9.0 + plan.seconds), partial(_order, plan))
+
+
+def counts(load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Comparison]:
+    """Count transfers one by one. Return the first decile, as timers and delays only add work."""
+    seen = []
+    for each in (tree, ROOT):
+        with contextlib.ExitStack() as stack:
+            system = System(processes, stack, tree=each, counted=True)
+            system.prepare(load, 0.0)
+            seen.append([system.count(load) for _ in range(COUNTED_TRANSFERS)])
+            system.audit(load)
+    for figure in seen[0][0]:
+        released, now = (sorted(one[figure] for one in each)[len(each) // 10] for each in seen)
+        yield Comparison(_name(load), figure, released, now, COUNT_RATIO_MAX, is_count=True)
+
+
+def _cpu(plan: Plan, load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Comparison]:
+    def turn(system: System) -> float:
+        return sum(system.turn(load, plan.seconds / 6).cpu_ms.values())
+
+    with contextlib.ExitStack() as stack:
+        systems = [System(processes, stack, tree=each) for each in (tree, ROOT)]
+        for system in systems:
+            system.prepare(load, plan.warm_up_seconds)
+        turns = in_turns(systems, turn, 2 * plan.rounds - 1)
+    yield _median_round(_name(load), turns, RELEASE_CPU_RATIOS_MAX[load])
+
+
+def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]:
+    """Run the case `shop` of each tree, because the shop has no stable interface."""
+
+    def turn(each: Path) -> float:
+        command = [sys.executable, "-c", _BENCH, "--cases=shop", "--journals=postgresql"]
+        command += [f"--seconds={plan.seconds}", f"--out={tree}/order.md"]
+        path = f"{each}/participants:{environment_of(each)['PYTHONPATH']}"
+        run_tool(command, each, {"PYTHONPATH": path})
+        (load,) = json.loads((tree / "order.json").read_text())["loads"]
+        return float(sum(load["cpu_ms"].values()) / 1000)
+
+    turns = in_turns((tree, ROOT), turn, plan.rounds)
+    yield _median_round("order of the shop, 64 buyers", turns, ORDER_CPU_RATIO_MAX)
+
+
+def _median_round(name: str, turns: list[list[float]], ratio_max: float) -> Comparison:
+    rounds = zip(*turns, strict=True)
+    _, released, now = median_low((now / released, released, now) for released, now in rounds)
+    return Comparison(name, "CPU of all processes, ms", released, now, ratio_max)
+
+
+def _name(load: TransferLoad) -> str:
+    return f"{title(load)}, {describe(load)}"
+
+
+def _step(
+    name: str, seconds: float, compare: Callable[[Processes, Path], Iterator[Comparison]]
+) -> Step:
+    def run(processes: Processes, results: BenchmarkResults) -> str:
+        with temporary_folder() as folder:
+            extract_release(Path(folder))
+            found = list(compare(processes, Path(folder)))
+        results.comparisons += found
+        return ", ".join(f"{one.released:.5g} -> {one.now:.5g}" for one in found)
+
+    return Step(name, seconds, run)

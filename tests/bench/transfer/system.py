@@ -1,0 +1,235 @@
+"""The processes and the databases of the transfer, from the working tree or from a release."""
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import httpx
+from msgspec.structs import replace
+from trypact.protocol.signatures import SECRET_VARIABLE
+
+from tests.bench.closed_loop_client import quantile, register
+from tests.bench.host_info import children_of, cpu_ms
+from tests.bench.processes import Processes, temporary_folder
+from tests.bench.results import PROCESSES, Transfer, TransferLoad
+from tests.bench.transfer import accounts, counters
+from tests.bench.transfer.loads import ACCOUNTS, AMOUNT, SQL
+from tests.integration.languages.builds import go
+from tests.servers.process import ServerProcess, free_address, free_port
+from tests.support.repository import ROOT
+from tests.support.routines import Session
+from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.upgrade.last_release import environment_of
+
+_CLI = "trypact_coordinator.cli"
+_POLL_SECONDS = 0.005
+_READY = "listening on|[Rr]unning on|is registered with"
+
+
+@dataclass
+class _Bank:
+    name: str
+    url: str
+    instances: list[ServerProcess] = field(default_factory=list)
+    # Account -> the sum of its confirmed transfers.
+    moved: Counter[int] = field(default_factory=Counter)
+
+
+class System:
+    """A coordinator, with the banks and the clients of the loads that were prepared.
+
+    Args:
+        processes: provides the database servers.
+        stack: stops all processes.
+        journal: the server of the journal.
+        tree: the files from which the coordinator, the SDK and the library for Go come.
+        counted: whether calls, round trips and commits are counted, which is much slower.
+    """
+
+    def __init__(
+        self,
+        processes: Processes,
+        stack: contextlib.ExitStack,
+        journal: str = "postgresql",
+        tree: Path = ROOT,
+        counted: bool = False,
+    ) -> None:
+        self._processes, self._stack, self._tree, self._counted = processes, stack, tree, counted
+        self._folder = Path(stack.enter_context(temporary_folder()))
+        self._http = stack.enter_context(httpx.Client(trust_env=False, timeout=SECONDS_MAX))
+        self._banks: dict[TransferLoad, list[_Bank]] = {}
+        # Whether it is written in Go -> the process of the clients, and its port.
+        self._clients: dict[bool, tuple[ServerProcess, str]] = {}
+        self._scripts: dict[str, str] = {}
+        self._address, http = free_address(), free_address()
+        self._environment = {**environment_of(tree), "TRYPACT_URL": f"http://{http}"}
+        url = stack.enter_context(processes.journal(journal))
+        self._journal = stack.enter_context(contextlib.closing(Session(url, autocommit=True)))
+        self._coordinator = self._start(
+            *self._python(_CLI, "coordinator"),
+            *("serve", "--listen", self._address, "--http-listen", http),
+            *("--journal", self._behind_proxy(url, "coordinator") if counted else url),
+            # The reference banks send no heartbeats.
+            *("--heartbeat-timeout", "24h"),
+        )
+        self._coordinator.wait_for(_READY)
+
+    def prepare(self, load: TransferLoad, warm_up_seconds: float) -> None:
+        """Start and warm up the processes of a load, unless an earlier load has the same."""
+        if _setup(load) in self._banks:
+            return
+        if (is_go := load.handler == "go") not in self._clients:
+            port = str(free_port())
+            command = [*self._python(f"{__package__}.clients"), port, self._address]
+            if is_go:
+                command = [f"{self._folder}/bank", port]
+                source = str(Path(__file__).with_name("bank.go"))
+                go(self._tree / "sdk/go/integration", "build", "-o", command[0], source)
+            self._clients[is_go] = self._start(*command), port
+        debit, credit = self._banks[_setup(load)] = [self._start_bank(load, side) for side in SQL]
+        for process in (*debit.instances, *credit.instances, self._clients[is_go][0]):
+            process.wait_for(_READY)
+        self.turn(load if self._counted else _setup(load), warm_up_seconds)
+
+    def turn(self, load: TransferLoad, seconds: float) -> Transfer:
+        """Run a load from its first transfer to the end of its last one, and audit the accounts."""
+        before = self._cpu_ms(load)
+        took, latencies = self._run(load, seconds)
+        used = dict.fromkeys(PROCESSES, 0.0)
+        for (name, pid), ms in self._cpu_ms(load).items():
+            used[name] += max(0.0, ms - before.get((name, pid), 0.0)) / len(latencies)
+        self.audit(load)
+        p50_ms, p99_ms = quantile(latencies, 0.50), quantile(latencies, 0.99)
+        return Transfer(load, len(latencies) / took, p50_ms, p99_ms, used)
+
+    def count(self, load: TransferLoad) -> Counter[str]:
+        """Run one transfer for each client, and return the increase of the counters."""
+        before = self._counts(load)
+        self._run(load, 0.0)
+        # Otherwise the last record would share a commit with the next transfer only sometimes.
+        self._wait_until_closed()
+        readings = [before]
+
+        def is_idle() -> bool:
+            readings.append(self._counts(load))
+            return readings[-1] == readings[-2]
+
+        wait_until(is_idle, period_s=_POLL_SECONDS)
+        return readings[-1] - before
+
+    def audit(self, load: TransferLoad) -> None:
+        """Require that the banks of a load have moved exactly the confirmed amounts."""
+        if load.form == "decided":
+            self._wait_until_closed()
+        for bank in self._banks[_setup(load)]:
+            accounts.audit(bank.url, bank.moved)
+
+    def _wait_until_closed(self) -> None:
+        """Read the journal itself, because a request to the coordinator would be counted."""
+        query = "SELECT 1 FROM transactions WHERE due_at IS NOT NULL LIMIT 1"
+        wait_until(lambda: not self._journal.execute(query), period_s=_POLL_SECONDS)
+
+    def _run(self, load: TransferLoad, seconds: float) -> tuple[float, list[float]]:
+        """Return the seconds of a turn, and its sorted latencies in milliseconds."""
+        debit, credit = self._banks[_setup(load)]
+        clients, port = self._clients[load.handler == "go"]
+        turn = {
+            "debit": f"{debit.name}.move",
+            "senders": ACCOUNTS,
+            "amount": AMOUNT,
+            "credit": f"{credit.name}.move",
+            "receivers": load.receivers,
+            "clients": load.clients,
+            "seconds": seconds,
+            "form": "http" if load.http else load.form,
+        }
+        response = self._http.post(f"http://127.0.0.1:{port}/", json=turn)
+        assert response.is_success, f"{load}: {clients.output}"
+        took, transfers = response.json()
+        for sender, receiver, amount, _ in transfers:
+            debit.moved[sender] -= amount
+            credit.moved[receiver] += amount
+        return took, sorted(latency * 1000 for *_, latency in transfers)
+
+    def _cpu_ms(self, load: TransferLoad) -> dict[tuple[str, int], float]:
+        """Return the CPU of each process, because those of PostgreSQL start and end in a turn."""
+        servers = [self._processes.server(kind).pid for kind in {load.journal, load.database}]
+        pids = {
+            "database": [pid for server in servers for pid in (server, *children_of(server))],
+            "coordinator": [self._coordinator.pid],
+            "client": [self._clients[load.handler == "go"][0].pid],
+            "participant": [
+                one.pid for bank in self._banks[_setup(load)] for one in bank.instances
+            ],
+        }
+        return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
+
+    def _counts(self, load: TransferLoad) -> Counter[str]:
+        counts: Counter[str] = Counter()
+        for file in ("coordinator", *(bank.name for bank in self._banks[_setup(load)])):
+            owner = "coordinator's" if file == "coordinator" else "banks'"
+            for number, value in enumerate(counters.open_counters(self._folder / file)):
+                counts[f"{owner} {counters.NAMES[number]}"] += value
+        return counts
+
+    def _start_bank(self, load: TransferLoad, side: str) -> _Bank:
+        name = f"{side}_{len(self._banks)}"
+        url = self._stack.enter_context(self._processes.journal(load.database))
+        bank, dialect = _Bank(name, url), urlsplit(url).scheme
+        if dialect not in self._scripts:
+            self._scripts[dialect] = self._cli("fence", "sql", dialect, "--format", "plain")
+        accounts.create_tables(url, self._scripts[dialect])
+        if load.distant or self._counted:
+            url = self._behind_proxy(url, name)
+        port = secret = ""
+        if load.http or load.handler == "go":
+            port = str(free_port())
+            route = ("--url", f"http://127.0.0.1:{port}/", "--action", "move:tcc")
+            secret = self._cli("participant", "add", name, "--server", self._address, *route)
+        if load.handler == "go":
+            command = [f"{self._folder}/bank", port, name, url, *SQL[side].values()]
+        elif load.reference:
+            command = [*self._python(f"{__package__}.reference_bank"), load.handler, side, url]
+        else:
+            command = self._python(f"{__package__}.bank", name)
+            command += [load.handler, side, name, url, self._address, port]
+        bank.instances += [self._start(*command, secret=secret) for _ in range(load.instances)]
+        if load.reference:
+            register(self._address, _address_of(bank.instances[0]), [name], verb="move")
+        return bank
+
+    def _behind_proxy(self, url: str, file: str) -> str:
+        port, module = str(urlsplit(url).port), f"{__package__}.delaying_proxy"
+        proxy = self._start(*self._python(module), url, f"{self._folder}/{file}")
+        return url.replace(f"127.0.0.1:{port}", _address_of(proxy))
+
+    def _python(self, module: str, file: str = "") -> list[str]:
+        """Return the command of a module; `file` is the name of its counters."""
+        counting = [counters.__name__, f"{self._folder}/{file}"] if file and self._counted else []
+        return [sys.executable, "-m", *counting, module]
+
+    def _cli(self, *arguments: str) -> str:
+        command, variables = [*self._python(_CLI), *arguments], os.environ | self._environment
+        ran = subprocess.run(command, env=variables, capture_output=True, text=True)
+        assert ran.returncode == 0, ran.stderr
+        return ran.stdout.strip()
+
+    def _start(self, *command: str, secret: str = "") -> ServerProcess:
+        variables = self._environment | ({SECRET_VARIABLE: secret} if secret else {})
+        process = ServerProcess(command, variables, ROOT)
+        self._stack.callback(process.kill)
+        return process
+
+
+def _setup(load: TransferLoad) -> TransferLoad:
+    """Return the load that stands for all with the same banks, and opens all their connections."""
+    return replace(load, clients=64, receivers=ACCOUNTS, form="")
+
+
+def _address_of(process: ServerProcess) -> str:
+    return process.wait_for(r"listening on (\S+)")[1]
