@@ -464,6 +464,10 @@ components:
         pivot: {type: boolean}
         attempts_max: {$ref: "#/components/schemas/Attempts"}
         retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
+        share_result: {$ref: "#/components/schemas/ShareResult"}
+    ShareResult:
+      type: boolean
+      description: The branches that name this one in `after` receive the result of its Try.
     Deliveries:
       type: array
       description: Messages and notices.
@@ -480,6 +484,7 @@ components:
         after: {$ref: "#/components/schemas/BranchIds"}
         attempts_max: {$ref: "#/components/schemas/Attempts"}
         retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
+        share_result: {$ref: "#/components/schemas/ShareResult"}
         deliveries: {$ref: "#/components/schemas/Deliveries"}
 
     Transaction:
@@ -560,6 +565,17 @@ components:
             result:
               type: string
               description: The JSON text of the first result. Commit nothing if yours differs.
+        shared_results:
+          type: array
+          description: >-
+            Of the branches in `after` that have `share_result`, and whose Try has returned JSON.
+          maxItems: 8
+          items:
+            type: object
+            required: [branch_id, result]
+            properties:
+              branch_id: {type: string}
+              result: {type: string, description: The JSON text of the result.}
         rehearsal:
           type: boolean
           description: >-

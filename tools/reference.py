@@ -32,6 +32,7 @@ LIMIT_DESCRIPTIONS = {
     "decimal must also be below 1.8e308",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
+    "SHARED_RESULTS_MAX": "The results of earlier steps that one branch receives",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",
     "CALL_BODY_MS_MAX": "The time in which that body must arrive at an ASGI application",
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",

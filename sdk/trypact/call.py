@@ -52,6 +52,8 @@ class Call(Generic[RequestT]):
     is_replay: bool = False
     # The name of the call's database, if the participant has several.
     database: str = ""
+    # The results of earlier steps by branch id, which `result_of` decodes.
+    shared_results: Mapping[str, bytes] = field(default_factory=dict, hash=False)
 
     def derived_id(self, name: str) -> str:
         """Return a UUID that is the same in each attempt and replay of this operation.
@@ -74,6 +76,25 @@ class Call(Generic[RequestT]):
         type.
         """
         return after_try(lambda: decode(self.encoded_try_result, as_type))
+
+    @overload
+    def result_of(self, branch_id: str, as_type: type[ResultT]) -> ResultT: ...
+    @overload
+    def result_of(self, branch_id: str, as_type: Any = Any) -> Any: ...
+    def result_of(self, branch_id: str, as_type: Any = Any) -> Any:
+        """Return the result of an earlier step as the given type, or as a plain JSON value.
+
+        All calls of a branch get the same results. A message or notice after a Cancel lacks those
+        of the steps that have not succeeded, so test `branch_id in call.shared_results` there.
+        Raises ParticipantError for a missing result, and PayloadError if it does not fit the type.
+        """
+        if branch_id not in self.shared_results:
+            raise ParticipantError(
+                f"{self.action} has not received a result of {branch_id!r}; that branch needs "
+                f"share_result, a place in the `after` of {self.branch_id!r}, and a successful Try "
+                "(over HTTP, with a result in JSON)"
+            )
+        return decode(self.shared_results[branch_id], as_type)
 
 
 class FenceRequest(NamedTuple):
@@ -129,6 +150,7 @@ class IncomingCall(NamedTuple):
     fence_id: str = ""
     # The database that an earlier call of the branch has chosen.
     database: str = ""
+    shared_results: Mapping[str, bytes] = MappingProxyType({})
 
 
 class PendingType(Enum):

@@ -62,6 +62,8 @@ class Oracle:
         self.reported_decisions: dict[str, Decision] = {}
         # The first result of each Try.
         self.first_results: dict[Key, bytes] = {}
+        # The results of earlier steps that the first handler of each branch has received.
+        self.received_results: dict[Key, object] = {}
         # The branches that existed when an initiator first received the result of a Try.
         self.known_at_result: dict[Key, set[str]] = {}
         # The end of each reservation that expires.
@@ -87,6 +89,11 @@ class Oracle:
         return held[0] if held else None
 
     # ------------------------------------------------------------ participants
+
+    def on_shared_results(self, key: Key, results: object) -> None:
+        """Check that all handlers of a branch receive the same results of earlier steps."""
+        first = self.received_results.setdefault(key, results)
+        self.check(results == first, "shared results", f"{key} got {results} after {first}")
 
     def on_effect(self, site: str, key: Key, operation: Operation) -> None:
         """Check the effect of an operation on a participant's business data."""

@@ -138,6 +138,7 @@ class Site:
     # ------------------------------------------------------------ the handlers
 
     def _run_handler(self, key: Key, call: Call) -> HandlerResult:
+        self.oracle.on_shared_results(key, call.shared_results)
         if call.operation is Operation.TRY:
             return self._try(key, call)
         # The Cancel of a PENDING Try has nothing to release.

@@ -152,6 +152,7 @@ def _draw_branch(
         delay_ms=rng.choice((0, 0, 30, 700)) if delivery else 0,
         attempts_max=rng.choice((0, 0, 0, 2, 6)) if kind is not Kind.MESSAGE else 0,
         retry_for_ms=rng.choice((0, 0, 0, 150)) if kind is not Kind.MESSAGE else 0,
+        share_result=not delivery and len(before) == 1,
     )
 
 

@@ -97,6 +97,9 @@ def _ok(draft: Draft, index: int, branch: Branch, operation: Operation, answer: 
         tried=branch.tried or operation is TRY,
     )
     draft.entries.append(Entry(draft.now, ANSWERED, branch.spec.id, operation, OK))
+    if branch.spec.share_result and operation is TRY:
+        # After a crash, the Cancel of a later step needs the result that its Try has received.
+        draft.write_forced()
     if answer.expires_at_us and branch.role in CANCELLABLE and not draft.tx.decided:
         _shorten_deadline(draft, branch, answer.expires_at_us)
         # The reservation is from an earlier run that the journal has lost, with its decision.

@@ -47,6 +47,15 @@ def _role_beside_pivot(spec: BranchSpec, following: set[str]) -> Role:
     return Role.RETRIABLE if forward else _ROLE_OF[spec.kind]
 
 
+def shared_results(spec: BranchSpec, branches: Iterable[Branch]) -> tuple[tuple[str, bytes], ...]:
+    """Return the results that the calls of a branch carry, each after the id of its branch."""
+    return tuple(
+        (other.spec.id, other.result)
+        for other in branches
+        if other.spec.share_result and other.spec.id in spec.after and (other.tried or other.result)
+    )
+
+
 def descendants(branch_id: str, specs: Iterable[BranchSpec]) -> set[str]:
     """Return the ids of all branches after a branch, directly or indirectly."""
     return _reached(branch_id, _followers(specs))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.dependencies import compensation_order, new_branches
+from trypact_coordinator.core.dependencies import compensation_order, new_branches, shared_results
 from trypact_coordinator.core.enum_members import (
     CANCEL,
     TRIED,
@@ -356,6 +356,7 @@ class Draft:
                 spec.name,
                 branch.tried and operation is Operation.CANCEL,
                 branch.database,
+                shared_results(branch.spec, self.branches) if branch.spec.after else (),
             )
         )
 

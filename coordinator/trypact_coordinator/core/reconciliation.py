@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
 import msgspec
+from msgspec.structs import replace
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Inspected
@@ -298,18 +299,21 @@ def _note_fence(draft: Draft, index: int, fence: FenceStatus) -> None:
         draft.write_forced()
 
 
-def lacks_result(branch: Branch, fence: FenceStatus | None) -> bool:
-    """Whether only the fence has the result of a branch's Try."""
-    return branch.role in VOTING and fence in _HAS_TRIED and not branch.tried
+def lacks_result(branch: Branch, fence: FenceStatus | None, is_confirmed: bool) -> bool:
+    """Whether only the fence has a result that the initiator or a later step will receive."""
+    is_needed = is_confirmed or branch.spec.share_result
+    return is_needed and branch.role in VOTING and fence in _HAS_TRIED and not branch.tried
 
 
 def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
     verdict = _verdict(draft)
-    # The initiator would receive an empty result. The next inspection repeats the Try.
-    if verdict is Decision.CONFIRM and any(
-        lacks_result(b, b.fence) and b.spec.id not in results for b in draft.branches
-    ):
-        verdict = Doubt.NOT_INSPECTED
+    is_confirmed = verdict is Decision.CONFIRM
+    for index, branch in enumerate(draft.branches):
+        if branch.spec.share_result and branch.spec.id in results:
+            draft.branches[index] = replace(branch, result=results[branch.spec.id])
+        elif lacks_result(branch, branch.fence, is_confirmed) and branch.spec.id not in results:
+            # The next inspection repeats the Try.
+            verdict = Doubt.NOT_INSPECTED
     if verdict is Decision.CONFIRM:
         assume_tried(draft, results)
         draft.decide(Decision.CONFIRM)
@@ -400,7 +404,7 @@ def assume_tried(draft: Draft, results: Mapping[str, bytes]) -> None:
                 BranchTrigger.OK,
                 in_flight=False,
                 due_at=0,
-                result=results.get(branch.spec.id, b""),
+                result=results.get(branch.spec.id, branch.result),
                 reason="",
                 stuck=False,
                 last_answer=None,

@@ -210,6 +210,13 @@ class BranchSpec(
     retry_for_ms: int = 0
     # For a message to all subscribers of a topic; see `topics`.
     topic: str = ""
+    # The branches that name this one in `after` receive the result of its Try.
+    share_result: bool = False
+
+    def stored_fields(self) -> tuple[object, ...]:
+        """Return the fields without an unset `share_result`, which release 0.1.0 lacks."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.share_result else fields[:-1]
 
     @property
     def participant(self) -> str:

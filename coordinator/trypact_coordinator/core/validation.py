@@ -169,6 +169,8 @@ def _check_branch(spec: BranchSpec) -> None:
         _check_delivery(spec)
     if spec.attempts_max or spec.retry_for_ms or spec.pivot:
         _check_pivot_and_budget(spec)
+    if spec.share_result and spec.is_delivery:
+        raise InvalidArgument("share_result", "is only for tcc and saga branches")
 
 
 @lru_cache(4096)
@@ -265,6 +267,10 @@ def _check_after(field: str, spec: BranchSpec, by_id: dict[str, BranchSpec]) -> 
                 f"a {spec.kind.name.lower()} branch precedes it",
                 "tcc and saga branches",
             )
+    shared = sum(by_id[named].share_result for named in spec.after)
+    if shared > limits.SHARED_RESULTS_MAX:
+        why = f"names {shared} branches with share_result, whose results may not fit into one call"
+        raise LimitExceeded(field, why, f"at most {limits.SHARED_RESULTS_MAX}")
 
 
 def fingerprint(
@@ -279,7 +285,7 @@ def fingerprint(
     and trace context. It is stored, so a field that a later release adds must not change the
     fingerprints of transactions that leave the field unset.
     """
-    whole = (name, timeout_ms, branches, metadata)
+    whole = (name, timeout_ms, [spec.stored_fields() for spec in branches], metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()
 
 

@@ -89,7 +89,7 @@ _decode_progress = msgspec.msgpack.Decoder(_ProgressBlob).decode
 
 def encode_spec(tx: Transaction) -> bytes:
     """Encode the initiator's request: the specs and the creation time."""
-    branches = [branch.spec for branch in tx.branches]
+    branches = [branch.spec.stored_fields() for branch in tx.branches]
     return _FORMAT + _encode((tx.spec, branches, tx.created_at, tx.former_participants))
 
 

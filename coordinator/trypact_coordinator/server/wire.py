@@ -88,6 +88,7 @@ def _branch_spec(branch: transaction_pb2.Branch) -> BranchSpec:
         branch.attempts_max,
         branch.retry_for_ms,
         _topic(branch) if branch.topic else "",
+        branch.share_result,
     )
 
 

@@ -71,6 +71,8 @@ class CallStream:
             self._loop.call_soon(callback, first_call, replaced)
         pending = self._pending[key] = (call, done, now + call.timeout_ms / 1000)
         size_bytes = len(branch.payload) + (METADATA_BYTES_MAX if call.metadata else 0)
+        for _, result in call.shared_results:
+            size_bytes += len(result)
         self._send_buffer.put(pending, size_bytes + _CALL_BYTES)
         if self._timeout_handle is None:
             self._timeout_handle = self._loop.call_later(_TIMEOUT_INTERVAL, self._check_timeouts)
@@ -151,7 +153,9 @@ class CallStream:
             self._send_buffer.remove_if(lambda pending: pending[2] <= now)
         for key in expired:
             call, done, _ = self._pending.pop(key)
-            without_payload = replace(call, branch=replace(call.branch, payload=b""))
+            without_payload = replace(
+                call, branch=replace(call.branch, payload=b""), shared_results=()
+            )
             self._timed_out[key] = without_payload, done
             if len(self._timed_out) > TIMED_OUT_CALLS_MAX:
                 self._timed_out.popitem(last=False)

@@ -93,6 +93,7 @@ class _Body(msgspec.Struct, gc=False):
     database: str | msgspec.UnsetType
     fence_id: str | msgspec.UnsetType
     replay: dict[str, str] | msgspec.UnsetType
+    shared_results: list[dict[str, str]] | msgspec.UnsetType
     metadata: dict[str, str]
     payload: msgspec.Raw
 
@@ -137,14 +138,23 @@ def body_of(call: Call) -> bytes:
             call.tried or msgspec.UNSET,
             call.database or msgspec.UNSET,
             call.fence_id or msgspec.UNSET,
-            _replay(call.first_result) if call.is_replay else msgspec.UNSET,
+            _result_field(call.first_result) if call.is_replay else msgspec.UNSET,
+            _shared_results(call) if call.shared_results else msgspec.UNSET,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
         )
     )
 
 
-def _replay(result: bytes | None) -> dict[str, str]:
+def _shared_results(call: Call) -> list[dict[str, str]]:
+    return [
+        {"branch_id": branch_id, **_result_field(result)}
+        for branch_id, result in call.shared_results
+        if is_json(result)
+    ]
+
+
+def _result_field(result: bytes | None) -> dict[str, str]:
     # A string, because the routines would take a key "payload" in the result for that of the call.
     return {} if result is None else {"result": (result or _NULL).decode(errors="replace")}
 

@@ -74,6 +74,8 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.tried = True
     if call.database:
         body.database = call.database
+    if call.shared_results:
+        body.shared_results.update(call.shared_results)
     if call.fence_id:
         body.fence_id = call.fence_id
     if call.is_replay:

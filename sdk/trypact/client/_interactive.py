@@ -55,6 +55,7 @@ class TryOptions(TypedDict, total=False):
     after: Sequence[str]
     attempts: int
     retry_for: float
+    share_result: bool
 
 
 class BranchRegistrar:

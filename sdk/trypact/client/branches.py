@@ -49,6 +49,7 @@ class Branch:
     retry_for_ms: int = 0
     # For a message without an action: it is delivered to all subscribers.
     topic: str = ""
+    share_result: bool = False
 
     @property
     def is_delivery(self) -> bool:
@@ -67,6 +68,7 @@ def tcc(
     after: Sequence[str] = (),
     attempts: int = 0,
     retry_for: float = 0.0,
+    share_result: bool = False,
 ) -> Branch:
     """Return a tcc branch: Try reserves, Confirm uses the reservation, Cancel releases it.
 
@@ -80,6 +82,8 @@ def tcc(
             is not a failure.
         retry_for: seconds from the first failed call until the transaction is cancelled. Without
             either limit, the Try is retried until the deadline or its handler's fifth exception.
+        share_result: pass the result of the Try to the branches that name this one in `after`.
+            Their handlers read it with `Call.result_of`.
 
     Raises PayloadError, LimitExceeded or InvalidRequest.
 
@@ -88,7 +92,14 @@ def tcc(
         {'pieces': 2}
     """
     return branch_of(
-        Kind.TCC, action, payload, id=id, after=after, attempts=attempts, retry_for=retry_for
+        Kind.TCC,
+        action,
+        payload,
+        id=id,
+        after=after,
+        attempts=attempts,
+        retry_for=retry_for,
+        share_result=share_result,
     )
 
 
@@ -101,6 +112,7 @@ def saga(
     attempts: int = 0,
     retry_for: float = 0.0,
     pivot: bool = False,
+    share_result: bool = False,
 ) -> Branch:
     """Return a saga step: Try does the work, Cancel compensates it in reverse order of the steps.
 
@@ -124,6 +136,7 @@ def saga(
         attempts=attempts,
         retry_for=retry_for,
         pivot=pivot,
+        share_result=share_result,
     )
 
 
@@ -214,6 +227,7 @@ def branch_of(
     attempts: int = 0,
     retry_for: float = 0.0,
     pivot: bool = False,
+    share_result: bool = False,
 ) -> Branch:
     """Return a branch of any kind; see the functions above for the arguments."""
     name = action.name if isinstance(action, Action) else action
@@ -233,6 +247,7 @@ def branch_of(
         on=on if type(on) is DeliverOn else parse_enum(DeliverOn, "on", on),
         delay_ms=round(delay * 1000),
         pivot=pivot,
+        share_result=share_result,
         attempts_max=attempts,
         retry_for_ms=math.ceil(retry_for * 1000),
     )
@@ -322,6 +337,8 @@ def write_branch(branch: Branch, wire: transaction_pb2.Branch) -> None:
             wire.delay_ms = branch.delay_ms
         if branch.pivot:
             wire.pivot = True
+        if branch.share_result:
+            wire.share_result = True
         if branch.attempts_max:
             wire.attempts_max = branch.attempts_max
         if branch.retry_for_ms:
@@ -350,4 +367,5 @@ def from_wire(wire: transaction_pb2.Branch) -> Branch:
         attempts_max=wire.attempts_max,
         retry_for_ms=wire.retry_for_ms,
         topic=wire.topic,
+        share_result=wire.share_result,
     )

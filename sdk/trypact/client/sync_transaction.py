@@ -77,6 +77,7 @@ class _Block(BranchRegistrar):
         after: Sequence[str] = (),
         attempts: int = 0,
         retry_for: float = 0.0,
+        share_result: bool = False,
     ) -> Any:
         """Register a branch, call its Try and return its result; see `Transaction.try_`."""
         tried = self._try(
@@ -88,6 +89,7 @@ class _Block(BranchRegistrar):
             after=after,
             attempts=attempts,
             retry_for=retry_for,
+            share_result=share_result,
         )
         return self._run(tried)
 

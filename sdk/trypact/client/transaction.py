@@ -79,6 +79,7 @@ class _Block(BranchRegistrar):
         after: Sequence[str] = (),
         attempts: int = 0,
         retry_for: float = 0.0,
+        share_result: bool = False,
     ) -> Coroutine[Any, Any, Any]:
         """Register a branch durably, call its Try, and return the participant's result.
 
@@ -92,7 +93,7 @@ class _Block(BranchRegistrar):
                 order can differ in a repeated run.
             after: for a saga step: the steps that are compensated after it.
 
-        For `attempts` and `retry_for`, see `trypact.tcc`.
+        For `attempts`, `retry_for` and `share_result`, see `trypact.tcc`.
 
         Raises BranchRefused if a participant refuses, TransactionCancelled if the transaction was
         cancelled for another reason, such as its deadline or a branch's budget, XidConflict if an
@@ -108,6 +109,7 @@ class _Block(BranchRegistrar):
             after=after,
             attempts=attempts,
             retry_for=retry_for,
+            share_result=share_result,
         )
         return self._run(tried)
 

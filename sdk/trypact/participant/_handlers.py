@@ -401,6 +401,7 @@ class BoundHandler:
             is_replay=call.is_replay,
             encoded_try_result=try_result and decode_result(try_result).result,
             database=incoming.database,
+            shared_results=incoming.shared_results,
         )
 
     def _encode_item(

@@ -180,7 +180,15 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
         first_result=None if first_result is None else str(first_result).encode(),
+        shared_results=dict(map(_shared_result, field("shared_results", list, []))),
     )
+
+
+def _shared_result(item: object) -> tuple[str, bytes]:
+    match item:
+        case {"branch_id": str(branch_id), "result": str(result)}:
+            return branch_id, b"" if result == "null" else result.encode()
+    raise ValueError("a shared result lacks branch_id or result")
 
 
 def _microseconds(instant: str) -> int:

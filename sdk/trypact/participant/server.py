@@ -492,5 +492,6 @@ def _from_wire(
         rehearsal=call.rehearsal,
         fence_id=call.fence_id,
         database=call.database,
+        shared_results=dict(results) if (results := call.shared_results) else {},
         first_result=call.replay.result if call.replay.HasField("result") else None,
     )

@@ -22,10 +22,12 @@ PAYLOAD_DEPTH_MAX = 64
 DECIMAL_EXPONENT_MAX = 324
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024
-# The body of a call over HTTP, and the time in which it must arrive; checked by the SDK only.
-CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + 32 * 1024
-CALL_BODY_MS_MAX = 30 * 1000
 RESULT_BYTES_MAX = 64 * 1024
+# The results that one branch receives. As strings in JSON, they can have twice their size.
+SHARED_RESULTS_MAX = 8
+# The body of a call over HTTP, and the time in which it must arrive; checked by the SDK only.
+CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + SHARED_RESULTS_MAX * 2 * RESULT_BYTES_MAX + 32 * 1024
+CALL_BODY_MS_MAX = 30 * 1000
 REASON_BYTES_MAX = 1024
 # The code of a refusal, which is a part of its reason.
 REFUSAL_CODE_CHARACTERS_MAX = 64

@@ -85,6 +85,26 @@ class BranchCall(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class SharedResultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Replay(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -121,6 +141,7 @@ class BranchCall(_message.Message):
     REPLAY_FIELD_NUMBER: _builtins.int
     FENCE_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
+    SHARED_RESULTS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -161,6 +182,12 @@ class BranchCall(_message.Message):
     def replay(self) -> Global___BranchCall.Replay:
         """Set if `trypact reconcile` repeats an operation that the fence has lost."""
 
+    @_builtins.property
+    def shared_results(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """By branch id: the results of the branches in `after` that have `share_result`, and whose Try
+        has answered OK.
+        """
+
     def __init__(
         self,
         *,
@@ -179,10 +206,11 @@ class BranchCall(_message.Message):
         replay: Global___BranchCall.Replay | None = ...,
         fence_id: _builtins.str = ...,
         database: _builtins.str = ...,
+        shared_results: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -312,6 +312,7 @@ class Branch(_message.Message):
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     RETRY_FOR_MS_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
+    SHARE_RESULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique in its transaction; 1 to 64 visible ASCII characters."""
     kind: Global___BranchKind.ValueType
@@ -339,6 +340,10 @@ class Branch(_message.Message):
     """For a message, instead of an action: "order.paid". The coordinator replaces the message by one
     for each subscribed participant, with this id, "#" and a number as its id.
     """
+    share_result: _builtins.bool
+    """For tcc and saga branches: the branches that name this one in `after` receive the result of its
+    Try with all their calls. A branch can receive at most 8 results.
+    """
     @_builtins.property
     def after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of branches that must be tried (for a delivery: settled) first."""
@@ -357,10 +362,11 @@ class Branch(_message.Message):
         attempts_max: _builtins.int = ...,
         retry_for_ms: _builtins.int = ...,
         topic: _builtins.str = ...,
+        share_result: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts_max", b"attempts_max", "delay_ms", b"delay_ms", "id", b"id", "kind", b"kind", "on", b"on", "payload", b"payload", "pivot", b"pivot", "retry_for_ms", b"retry_for_ms", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts_max", b"attempts_max", "delay_ms", b"delay_ms", "id", b"id", "kind", b"kind", "on", b"on", "payload", b"payload", "pivot", b"pivot", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

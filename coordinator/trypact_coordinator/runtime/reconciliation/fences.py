@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 
+from trypact_coordinator.core.dependencies import shared_results
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
 from trypact_coordinator.core.reconciliation import row_changed_after
@@ -199,6 +200,7 @@ class Fences:
             metadata=spec.metadata,
             initiator=spec.initiator,
             database=branch.database,
+            shared_results=shared_results(branch.spec, tx.branches),
             is_replay=True,
             first_result=result,
         )

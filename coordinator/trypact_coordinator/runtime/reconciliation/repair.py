@@ -174,11 +174,11 @@ class Repairer:
         refused: str = "",
     ) -> Transaction:
         rows, results = reading.of(tx), []
-        has_calls = not tx.decided and tx.doubt is not Doubt.PAYLOADS_LOST
-        if has_calls and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
+        if not tx.decided and tx.doubt is not Doubt.PAYLOADS_LOST:
+            is_confirmed = any(decision_shown(*row) is Decision.CONFIRM for row in rows)
             for branch, fence in rows:
-                if lacks_result(branch, fence):
-                    # The fence returns the stored result, which the initiator may wait for.
+                if lacks_result(branch, fence, is_confirmed):
+                    # The fence answers with the stored result.
                     answer = await self._fences.call(tx, branch, Operation.TRY)
                     if isinstance(answer, Ok):
                         results.append((branch.spec.id, answer.result))

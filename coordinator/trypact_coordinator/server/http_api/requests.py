@@ -124,6 +124,7 @@ _BRANCH_FIELDS = {
     "on": _word(DeliverOn),
     "delay_ms": _integer(64),
     "pivot": _flag,
+    "share_result": _flag,
     "attempts_max": _integer(32),
     "retry_for_ms": _integer(64),
 }

@@ -1,0 +1,124 @@
+"""A branch receives the shared results of the branches in its `after`."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import Connection
+from trypact import errors, message, saga
+from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact.testing import Environment
+
+from tests.support.world import World
+
+
+@dataclass
+class Booking:
+    number: int
+
+
+class Agency:
+    """Steps that return their request, and record their calls."""
+
+    def __init__(self, folder: Path) -> None:
+        fence = SqlAlchemyFence(sqlite_engine(folder / "agency.db"))
+        fence.create_tables()
+        self.participant = trypact.Participant("agency", fence=fence)
+        self.calls: dict[str, trypact.Call[Any]] = {}
+
+        def record(call: trypact.Call[Any], connection: Connection) -> Any:
+            self.calls[f"{call.operation} {call.branch_id}"] = call
+            if call.request == "refuse":
+                raise trypact.Refuse("no")
+            return call.request
+
+        @self.participant.saga("step")
+        class Step:
+            try_ = cancel = staticmethod(record)
+
+        self.participant.message("mail")(record)
+
+
+@pytest.fixture
+def agency(tmp_path: Path) -> Agency:
+    return Agency(tmp_path)
+
+
+def shared(name: str, result: Any, *after: str) -> trypact.Branch:
+    return saga("agency.step", result, id=name, after=after, share_result=True)
+
+
+async def test_step_receives_only_shared_results_of_its_after(agency: Agency) -> None:
+    steps = [
+        shared("earlier", 1),
+        shared("flight", Booking(7), "earlier"),
+        shared("empty", None),
+        saga("agency.step", "secret", id="private"),
+        saga("agency.step", id="pay", after=["flight", "empty", "private"]),
+    ]
+    async with Environment([agency.participant]) as env:
+        await env.execute("trip", steps)
+
+    call = agency.calls["try pay"]
+    assert set(call.shared_results) == {"flight", "empty"}
+    assert (call.result_of("flight", Booking), call.result_of("empty")) == (Booking(7), None)
+    with pytest.raises(errors.ParticipantError, match="needs share_result"):
+        call.result_of("private")
+
+
+async def test_cancel_receives_the_results_of_its_try_after_a_crash(agency: Agency) -> None:
+    steps = [shared("flight", 7), saga("agency.step", id="pay", after=["flight"])]
+    async with Environment([agency.participant]) as env:
+        env.faults("agency.step", "try").pass_through().lose_reply()
+        await env.execute("trip", steps, wait_until="begun")
+        await env.advance(seconds=1)
+        env.crash()
+        await env.advance(minutes=5)
+        await env.restart()
+        await env.run_until_idle()
+
+    assert agency.calls["cancel pay"].result_of("flight") == 7
+
+
+async def test_message_after_a_cancel_lacks_the_refused_step(agency: Agency) -> None:
+    mail = message("agency.mail", on="cancel", after=["flight", "car"])
+    async with Environment([agency.participant]) as env:
+        with pytest.raises(trypact.TransactionCancelled):
+            await env.execute(
+                "trip", [shared("flight", 7), shared("car", "refuse", "flight"), mail]
+            )
+        await env.run_until_idle()
+
+    assert agency.calls["deliver mail"].shared_results == {"flight": b"7"}
+
+
+async def test_interactive_step_shares_its_result(agency: Agency) -> None:
+    async with Environment([agency.participant]) as env, env.transaction("trip") as tx:
+        await tx.try_("agency.step", 7, kind="saga", id="flight", share_result=True)
+        await tx.try_("agency.step", kind="saga", id="pay", after=["flight"])
+
+    assert agency.calls["try pay"].result_of("flight") == 7
+
+
+async def test_coordinator_sends_the_largest_results_and_rejects_one_more(
+    world: World, client: trypact.Client, agency: Agency
+) -> None:
+    result = "x" * (RESULT_BYTES_MAX - 2)
+
+    def steps(count: int) -> list[trypact.Branch]:
+        names = [f"seat-{number}" for number in range(count)]
+        payments = [saga("agency.step", id=f"pay-{number}", after=names) for number in range(12)]
+        return [*(shared(name, result) for name in names), *payments]
+
+    async with agency.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
+        await server.wait_registered()
+        with pytest.raises(errors.LimitExceeded, match="9 branches with share_result"):
+            await client.execute("trip", steps(SHARED_RESULTS_MAX + 1))
+        assert not agency.calls
+        await client.execute("trip", steps(SHARED_RESULTS_MAX))
+
+    call = agency.calls["try pay-11"]
+    assert list(map(call.result_of, call.shared_results)) == [result] * SHARED_RESULTS_MAX
