@@ -21,6 +21,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import full_tra
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.runtime.dispatch.dispatcher import (
     AVOID_MS,
+    NEW_QUEUES_MAX,
     UNRESPONSIVE_FAILURES,
     Dispatcher,
 )
@@ -449,3 +450,17 @@ def test_new_instance_gets_the_calls_that_wait_for_a_hung_one() -> None:
     bench.dispatcher.resume()
 
     assert bench.transport.endpoints == ["i:1"] * 4 + ["i:2"]
+
+
+def test_dispatcher_forgets_invented_databases_but_not_busy_ones() -> None:
+    bench = Bench()
+    bench.submit(replace(call(branch_id="in flight"), database="busy"))
+    for number in range(NEW_QUEUES_MAX + 10):
+        bench.submit(replace(call(), database=str(number)))
+        bench.transport.answer(Ok(), -1)
+
+    assert len(bench.dispatcher._queues["inventory.reserve"]) < 20
+    bench.submit(replace(call(branch_id="next"), database="busy"))
+    assert "next" not in bench.sent_ids()
+    bench.transport.answer(Ok())
+    assert "next" in bench.sent_ids()

@@ -1,1 +1,1 @@
-"""Calls to participants: queues, circuit breaker, retry on reconnect."""
+"""Calls to participants: queues, in-flight limit, retry on reconnect."""

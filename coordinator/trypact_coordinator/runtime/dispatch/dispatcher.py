@@ -87,6 +87,8 @@ class Routes(Protocol):
 
 # Above this number of endpoints of one action, those without calls in flight are removed.
 INSTANCES_MAX = 64
+# A participant can invent databases, so their idle queues are removed after so many new queues.
+NEW_QUEUES_MAX = 4_096
 
 # After a timeout or an overload, an instance gets one call in this time while others have capacity.
 AVOID_MS = 5_000
@@ -150,7 +152,8 @@ class ParticipantQueue:
         self.responses = 0
         self.failures = 0
         self.queues: list[ActionQueue] = []
-        # Those with queued calls, in the order of their turns.
+        self.queues_max = NEW_QUEUES_MAX
+        # The queues with queued calls, in the order of their turns.
         self.waiting: deque[ActionQueue] = deque()
 
 
@@ -405,9 +408,21 @@ class Dispatcher:
         participant = self._participant(participant_of(action))
         queues = self._queues.setdefault(action, {})
         backlog = next((each.backlog for each in queues.values()), Backlog())
+        if len(participant.queues) >= participant.queues_max:
+            self._remove_idle_databases(participant)
         queues[database] = ActionQueue(participant, action, database, backlog)
         participant.queues.append(queues[database])
         return queues[database]
+
+    def _remove_idle_databases(self, participant: ParticipantQueue) -> None:
+        queues, participant.queues = participant.queues, []
+        for queue in queues:
+            is_busy = queue.length or any(each.in_flight for each in queue.instances.values())
+            if is_busy or not queue.database:
+                participant.queues.append(queue)
+            else:
+                del self._queues[queue.action][queue.database]
+        participant.queues_max = len(participant.queues) + NEW_QUEUES_MAX
 
     def _send_queued(self, participant: ParticipantQueue) -> None:
         """Send one call of each queue in turn, while the participant has capacity."""
