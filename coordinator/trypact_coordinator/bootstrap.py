@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import structlog
 from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
+from trypact.protocol.ids import uuid7
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
@@ -35,7 +36,6 @@ from trypact_coordinator.ports import SETTINGS_FILE, Installation, Instance, Jou
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.transactions.failpoints import Failpoints
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.listen_address import split_address
@@ -224,7 +224,7 @@ def _coordinator(settings: Settings, journal: Journal) -> Coordinator:
             settings.participant_endpoints,
             insecure=settings.insecure,
         ),
-        ids=Uuid7(),
+        term_id=uuid7(),
         clock=JournalClock(),
         policy=settings.policy,
         settings=settings.runtime,

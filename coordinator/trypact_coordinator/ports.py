@@ -1,4 +1,4 @@
-"""The interfaces between the coordinator and its environment: Journal, Transport, Clock, Ids.
+"""The interfaces between the coordinator and its environment: Journal, Transport, Clock.
 
 Each has a production adapter and one for tests. The simulator replaces all four. A Journal also
 provides three smaller ports on the same database: AuditStorage, ObjectStore and Cluster.
@@ -16,7 +16,7 @@ from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call, Record
 from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, State, Transaction
 
-# ---------------------------------------------------------------- time and identity
+# ---------------------------------------------------------------- time
 
 
 class Clock(Protocol):
@@ -24,14 +24,6 @@ class Clock(Protocol):
 
     def now(self) -> int:
         """Return the current time."""
-        ...
-
-
-class Ids(Protocol):
-    """A source of unique, unguessable identifiers."""
-
-    def new(self) -> str:
-        """Return a globally unique id. Ids sort roughly by creation time."""
         ...
 
 

@@ -21,7 +21,7 @@ _BACKED_UP = ("account", "fence", "taken")
 async def reconcile(run: Simulation) -> Counter[Outcome]:
     """Compare in both directions and repair, as the command does; return the outcomes."""
     process = [each for each in run.processes if each.alive][-1]
-    comparer = process.coordinator.reconciler.comparer
+    comparer = process.coordinator.comparer
     found: list[Difference] = [*(await comparer.from_journal(Query(), "", ())).differences]
     for name in run.sites:
         found += (await comparer.from_fence(name, 0, "")).differences
@@ -32,7 +32,7 @@ async def reconcile(run: Simulation) -> Counter[Outcome]:
         address = run.store.shards.get(run.store.shard_of.get(xid, -1))
         alive = (each for each in run.processes if each.alive)
         holder = next((p for p in alive if p.journal.epoch == address), process)
-        return holder.coordinator.reconciler.repairer
+        return holder.coordinator.repairer
 
     def record(subject: object, repaired: Repaired) -> None:
         run.note(f"operator: repair {subject}: {repaired.outcome.name} {repaired.reason}")

@@ -9,7 +9,6 @@ import random
 from collections import Counter
 from collections.abc import Iterable
 
-from trypact.testing.crashable_coordinator import SequentialIds
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Answer, Ok, Retry
@@ -148,7 +147,7 @@ class Slowdown:
         settings = RuntimeSettings(heartbeat_timeout_ms=1 << 40)
         clock = JournalClock(lambda: loop.now_us * 1000)
         coordinator = Coordinator(
-            MemoryJournal(store), self.transport, SequentialIds(), clock, Policy(), settings
+            MemoryJournal(store), self.transport, "term", clock, Policy(), settings
         )
         await coordinator.start("test")
         self.clients = [

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
+from trypact.protocol.ids import uuid7
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import Answer, Ok
@@ -27,7 +28,6 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.participants.registry_exchange import NOT_REGISTERED
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
@@ -96,7 +96,7 @@ class Site:
             coordinator = Coordinator(
                 MemoryJournal(self._store),
                 LoopbackTransport(self._endpoints),
-                Uuid7(),
+                uuid7(),
                 JournalClock(lambda: self._loop.now_us * 1000),
                 Policy(),
                 RuntimeSettings(),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing.crashable_coordinator import SequentialIds, report_positions, wait_forever
+from trypact.testing.crashable_coordinator import report_positions, wait_forever
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core import answers
 from trypact_coordinator.core.errors import ShuttingDown
@@ -53,7 +53,7 @@ class Setup:
         return Coordinator(
             MemoryJournal(self.store),
             LoopbackTransport({"shop": self.serve}),
-            SequentialIds(),
+            "term",
             JournalClock(lambda: self.loop.now_us * 1000),
             replace(POLICY, pending_poll_interval_ms=5_000),
             replace(SETTINGS, heartbeat_timeout_ms=self._heartbeat_timeout_ms),

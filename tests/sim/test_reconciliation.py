@@ -115,7 +115,7 @@ class Site:
 
     async def replay(self, branch_id: str, operation: Operation) -> Repaired:
         step = Step("x", branch_id, operation, AUDIT)
-        return (await self.coordinator.reconciler.repairer.replay([step]))[0]
+        return (await self.coordinator.repairer.replay([step]))[0]
 
     async def lose_decision(self, **rows: FenceStatus) -> Transaction:
         """Restart after a loss, with the undecided transaction "x" and these fence rows."""
@@ -245,13 +245,12 @@ async def test_contradiction_stays_stuck_after_the_decision_of_an_operator(site:
 async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Site) -> None:
     await site.lose_decision(a=F.CANCELLED, b=F.CANCELLED, b2=F.TRIED)
     await site.after(15)
-    reconciler = site.coordinator.reconciler
-    assert not (await reconciler.comparer.from_journal(Query(), "", ())).differences
-    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
+    assert not (await site.coordinator.comparer.from_journal(Query(), "", ())).differences
+    (found,) = (await site.coordinator.comparer.from_fence("b", T0 - 1, "")).differences
     assert (found.kind, found.branch.id) == (DifferenceKind.LOST_BRANCH, "b2")
 
     for _ in range(2):
-        repaired = await reconciler.repairer.resolve("x", [("b", "b2")], AUDIT)
+        repaired = await site.coordinator.repairer.resolve("x", [("b", "b2")], AUDIT)
 
     assert repaired.outcome is Outcome.STUCK
     tx = await site.after(0)
@@ -262,7 +261,7 @@ async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Sit
 @on_virtual_time
 async def test_decision_on_a_lost_transaction_must_agree_with_its_fences(site: Site) -> None:
     site.rows |= {("x", "a"): F.CANCELLED, ("x", "b"): F.TRIED}
-    await site.coordinator.reconciler.repairer.resolve("x", [("a", "a"), ("b", "b")], AUDIT)
+    await site.coordinator.repairer.resolve("x", [("a", "a"), ("b", "b")], AUDIT)
     run = site.coordinator.operators.run_command
     # The last known status of a fence counts while it cannot be read.
     site.errors["a"] = Unknown("connection refused", Failure.UNREACHABLE)
@@ -278,10 +277,9 @@ async def test_decision_on_a_lost_transaction_must_agree_with_its_fences(site: S
 @on_virtual_time
 async def test_lost_branch_is_listed_before_the_decision(site: Site) -> None:
     await site.lose_decision(a=F.TRIED, b=F.TRIED, b2=F.TRIED)
-    reconciler = site.coordinator.reconciler
 
-    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
-    repaired = await reconciler.repairer.resolve("x", [("b", "b2")], AUDIT)
+    (found,) = (await site.coordinator.comparer.from_fence("b", T0 - 1, "")).differences
+    repaired = await site.coordinator.repairer.resolve("x", [("b", "b2")], AUDIT)
 
     assert (found.kind, repaired.outcome) == (DifferenceKind.LOST_BRANCH, Outcome.PENDING)
     assert "It may have had further branches" in explain(await site.after(60), T0)
@@ -293,10 +291,9 @@ async def test_lost_message_of_a_cancelled_transaction_becomes_stuck(site: Site)
     site.messages.add("b2")
     await site.lose_decision(a=F.TRIED, b=F.TRIED, b2=F.DELIVERED)
     await site.coordinator.operators.run_command("x", DecideCommand("ada", "?", Decision.CANCEL))
-    reconciler = site.coordinator.reconciler
 
-    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
-    await reconciler.repairer.resolve("x", [("b", found.branch.id)], AUDIT)
+    (found,) = (await site.coordinator.comparer.from_fence("b", T0 - 1, "")).differences
+    await site.coordinator.repairer.resolve("x", [("b", found.branch.id)], AUDIT)
 
     tx = await site.after(60)
     assert stuck_reason(tx).endswith(": b2 is MISSING in the journal and DELIVERED at b")
@@ -306,12 +303,11 @@ async def test_lost_message_of_a_cancelled_transaction_becomes_stuck(site: Site)
 @on_virtual_time
 async def test_lost_transaction_gains_the_branch_of_a_later_comparison(site: Site) -> None:
     site.rows |= {("x", "a"): F.CANCELLED, ("x", "b"): F.TRIED}
-    reconciler = site.coordinator.reconciler
-    await reconciler.repairer.resolve("x", [("b", "b")], AUDIT)
+    await site.coordinator.repairer.resolve("x", [("b", "b")], AUDIT)
 
-    (known,) = (await reconciler.comparer.from_journal(Query(), "", ())).differences
-    (found,) = (await reconciler.comparer.from_fence("a", T0 - 1, "")).differences
-    await reconciler.repairer.resolve("x", [("a", "a")], AUDIT)
+    (known,) = (await site.coordinator.comparer.from_journal(Query(), "", ())).differences
+    (found,) = (await site.coordinator.comparer.from_fence("a", T0 - 1, "")).differences
+    await site.coordinator.repairer.resolve("x", [("a", "a")], AUDIT)
 
     assert (known.kind, found.kind) == (DifferenceKind.CONTRADICTION, DifferenceKind.LOST_BRANCH)
     confirm = DecideCommand("ada", "by hand", Decision.CONFIRM, ("a", "b"))
@@ -430,7 +426,7 @@ async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
 async def test_skipped_branch_is_listed_without_an_alert_or_a_replay(site: Site) -> None:
     await stick_message(site)
     await site.coordinator.operators.run_command("x", SkipCommand("ada", "paid by hand", "b"))
-    comparer = site.coordinator.reconciler.comparer
+    comparer = site.coordinator.comparer
 
     (found,) = (await comparer.from_journal(Query(), "", ())).differences
     await comparer.sample()
@@ -486,12 +482,12 @@ async def test_committed_replay_with_another_result_goes_to_an_operator(site: Si
     site.calls.clear()
 
     steps = [Step("x", branch_id, Operation.TRY, AUDIT) for branch_id in "ab"]
-    (repaired,) = await site.coordinator.reconciler.repairer.replay(steps)
+    (repaired,) = await site.coordinator.repairer.replay(steps)
 
     assert (repaired.outcome, site.calls) == (Outcome.STUCK, ["TRY a"])
     assert 'returned {"seat": 1, "row": 2}, but the replay 7' in repaired.reason
     assert "TRIED at a; its replay has committed another" in stuck_reason(await site.after(0))
-    found = await site.coordinator.reconciler.comparer.from_journal(Query(), "", ())
+    found = await site.coordinator.comparer.from_journal(Query(), "", ())
     assert found.differences[0].kind is DifferenceKind.CONTRADICTION
 
 
@@ -510,7 +506,7 @@ async def test_late_delivery_is_lost_unless_cleanup_can_have_deleted_its_row(sit
     await site.after(400)
     site.cleaned_until = since = T0 + 100_000_000
 
-    found = await site.coordinator.reconciler.comparer.from_journal(Query(), "", (), since)
+    found = await site.coordinator.comparer.from_journal(Query(), "", (), since)
 
     assert [each.branch.id for each in found.differences] == ["a-failed", "b-timer"]
     assert found.cleaned == {"a": 1}
@@ -585,4 +581,4 @@ async def test_periodic_sample_does_not_stop_the_coordinator_after_a_bug(site: S
     assert not site.coordinator.fatal.done()
     del site.rows["x", ""]
     await site.after(300)
-    assert len(site.coordinator.reconciler.comparer.sampled) == 2
+    assert len(site.coordinator.comparer.sampled) == 2

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from trypact.protocol import limits
+from trypact.protocol.ids import uuid7
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.audit import AuditEntry, AuditQuery
 from trypact_coordinator.core.errors import (
@@ -25,7 +26,6 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Credential, Instance, Token
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import LoopbackTransport
@@ -119,7 +119,7 @@ class Scene:
         coordinator = Coordinator(
             MemoryJournal(self.store),
             LoopbackTransport({"bank": bank, "thief": thief}),
-            Uuid7(),
+            uuid7(),
             JournalClock(lambda: self.loop.now_us * 1000),
             Policy(),
             RuntimeSettings(),

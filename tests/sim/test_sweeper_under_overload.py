@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 
-from trypact.testing.crashable_coordinator import SequentialIds
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.events import Answer, Ok
@@ -50,7 +49,7 @@ class Shop:
         transport = LoopbackTransport({"shop": self._serve})
         clock = JournalClock(lambda: loop.now_us * 1000)
         self.coordinator = Coordinator(
-            SlowJournal(store), transport, SequentialIds(), clock, Policy(), SETTINGS
+            SlowJournal(store), transport, "term", clock, Policy(), SETTINGS
         )
         self.orders: list[asyncio.Task[bool]] = []
         # For each delivered message, the time since it was due.

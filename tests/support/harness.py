@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 import pytest
 from google.rpc import error_details_pb2, status_pb2
+from trypact.protocol.ids import uuid7
 from trypact.v1 import (
     admin_pb2_grpc,
     initiator_pb2,
@@ -22,7 +23,6 @@ from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import AppendResult, Write
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.grpc_server import Server
@@ -166,7 +166,7 @@ async def run_harness(
     coordinator = Coordinator(
         journal=MemoryJournal(store),
         transport=TransportByScheme(wall_clock_us),
-        ids=Uuid7(),
+        term_id=uuid7(),
         clock=JournalClock(),
         policy=policy,
         settings=settings,

@@ -13,7 +13,6 @@ from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import (
     Health,
-    Ids,
     Journal,
     Member,
     Page,
@@ -45,8 +44,9 @@ from trypact_coordinator.runtime.participants.registry_exchange import (
     RegistryExchange,
 )
 from trypact_coordinator.runtime.participants.url_probe import UrlProbe
+from trypact_coordinator.runtime.reconciliation.comparison import Comparer
 from trypact_coordinator.runtime.reconciliation.fences import Fences
-from trypact_coordinator.runtime.reconciliation.reconciler import Reconciler
+from trypact_coordinator.runtime.reconciliation.repair import Repairer
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -66,7 +66,7 @@ class Coordinator:
     Args:
         journal: not open; `start` opens it.
         transport: sends calls to participants.
-        ids: generates ids.
+        term_id: unique among all terms, even after a restore has repeated an epoch.
         clock: the journal's time.
         policy: the core's durations and budgets.
         settings: the runtime's limits and intervals.
@@ -87,14 +87,14 @@ class Coordinator:
         self,
         journal: Journal,
         transport: Transport,
-        ids: Ids,
+        term_id: str,
         clock: JournalClock,
         policy: Policy,
         settings: RuntimeSettings,
         failpoints: Failpoints | None = None,
         machine_time: Callable[[], int] | None = None,
     ) -> None:
-        self.ids = ids
+        self._term_id = term_id
         self.clock = clock
         self.stats = stats = RuntimeStats()
         self.jobs = Jobs()
@@ -130,11 +130,15 @@ class Coordinator:
             journal, transport, self.registry, clock, settings, self.membership.position
         )
         self._sweeper = self._create_sweeper(settings)
-        self.reconciler = self._create_reconciler()
+        fences = Fences(transport, self.registry, clock, self.policy)
+        self.comparer = Comparer(journal, fences, clock, self.membership.position)
+        self.repairer = Repairer(journal, self._driver, fences, clock, self.policy)
         self.readiness = self._create_readiness()
         self.starter = self._create_starter()
         self.initiators = self._create_initiators()
-        self.operators = self._create_operators()
+        self.operators = Operators(
+            journal, self._driver, self._dispatcher, self.initiators, self.repairer, self.audit
+        )
         self.registration = Registration(
             journal, self.writer, transport, self.registry, self.membership, self.audit, clock
         )
@@ -238,11 +242,6 @@ class Coordinator:
             self._journal, self._driver, self.writer.flush, self._load, self.clock, settings
         )
 
-    def _create_reconciler(self) -> Reconciler:
-        clock, policy, position = self.clock, self.policy, self.membership.position
-        fences = Fences(self._transport, self.registry, clock, policy)
-        return Reconciler(self._journal, self._driver, fences, clock, policy, position)
-
     def _create_initiators(self) -> Initiators:
         return Initiators(
             self._journal,
@@ -253,12 +252,6 @@ class Coordinator:
             self.tokens,
             self.clock,
             self.policy,
-        )
-
-    def _create_operators(self) -> Operators:
-        repairer = self.reconciler.repairer
-        return Operators(
-            self._journal, self._driver, self._dispatcher, self.initiators, repairer, self.audit
         )
 
     # ------------------------------------------------------------ lifecycle
@@ -272,10 +265,9 @@ class Coordinator:
 
         Raises JournalError if the journal cannot be opened.
         """
-        term_id = self.ids.new()
-        self.term = term = await self._journal.open(owner, address, term_id)
+        self.term = term = await self._journal.open(owner, address, self._term_id)
         self.clock.observe(term.database_time)
-        await self.membership.start(term, term_id, address)
+        await self.membership.start(term, self._term_id, address)
         self._follow_clocks(self.membership.members)
         self._driver.start_term(term.epoch, term.lost_epoch)
         self._sweeper.add_shards(term.shards)
@@ -284,7 +276,7 @@ class Coordinator:
         await self.tokens.load()
         self.registry.apply_tokens()
         await self._read_database_status()
-        self.history.start(term, term_id, instances)
+        self.history.start(term, self._term_id, instances)
         self.writer.start()
         self._start_jobs(term)
         log.info("coordinator started", name=owner, epoch=term.epoch)
@@ -293,7 +285,7 @@ class Coordinator:
     def _start_jobs(self, term: Term) -> None:
         """Start the periodic work. The server adds readiness, the traffic history and alerts."""
         every, settings, lease = self.jobs.every, self._settings, self._lease
-        exchange, sweeper, reconciler = self.registry_exchange, self._sweeper, self.reconciler
+        exchange, sweeper, repairer = self.registry_exchange, self._sweeper, self.repairer
         sweep_s, sample_s = settings.sweep_every_ms / 1000, settings.reconcile_every_ms / 1000
 
         every(lease.interval_s, self.membership.renew, Stage.LEASE, vital=True, wake=lease.wake)
@@ -312,12 +304,12 @@ class Coordinator:
         every(sweep_s, self._prune, vital=True)
         # No transaction depends on the sample. A fatal error would stop every coordinator in turn,
         # because the next one then compares the same rows.
-        every(sample_s, reconciler.sample, delay_s=sample_s)
+        every(sample_s, self.comparer.sample, delay_s=sample_s)
         if settings.clean_fences_every_ms:
             every(settings.clean_fences_every_ms / 1000, self.fence_cleaner.clean)
         if term.lost_epoch:
             doubt_s = settings.inspect_in_doubt_every_ms / 1000
-            every(doubt_s, reconciler.repairer.recover_decisions, vital=True, wake=reconciler.wake)
+            every(doubt_s, repairer.recover_decisions, vital=True, wake=repairer.wake)
 
     async def stop(self, grace_ms: int) -> None:
         """Reject new transactions, wait up to `grace_ms` for the active ones, and close everything.
@@ -380,7 +372,7 @@ class Coordinator:
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
-        self.reconciler.on_taken_over()
+        self.repairer.on_taken_over()
         self._url_probe.reset()
         # Their holder may have acknowledged heartbeats that it could not save.
         self._postpone_expiry(self._lease.duration_s)

@@ -38,18 +38,6 @@ class CoordinatorCrashed(Exception):
     """The coordinator crashed before it answered."""
 
 
-class SequentialIds:
-    """Generates the same ids in every run."""
-
-    def __init__(self) -> None:
-        self._count = 0
-
-    def new(self) -> str:
-        """Return the next id."""
-        self._count += 1
-        return f"id-{self._count}"
-
-
 def report_positions(coordinator: Coordinator) -> None:
     """Report from all participants that they have received no batch of the journal."""
     for participant in coordinator.registry.overview():
@@ -145,7 +133,7 @@ class CrashableCoordinator:
         self.coordinator = Coordinator(
             journal,
             _CrashableTransport(self, endpoints, inspectors),
-            SequentialIds(),
+            "term",
             JournalClock(lambda: (loop.now_us + origin_us) * 1000),
             policy,
             settings,

@@ -11,12 +11,12 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from trypact.protocol.ids import uuid7
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Backlog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.http_server import HttpServer
@@ -355,7 +355,7 @@ def new_coordinator(journal: MemoryJournal) -> Coordinator:
     return Coordinator(
         journal=journal,
         transport=GrpcTransport(),
-        ids=Uuid7(),
+        term_id=uuid7(),
         clock=JournalClock(),
         policy=Policy(),
         settings=RuntimeSettings(),

@@ -10,12 +10,12 @@ import pytest
 import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from trypact.protocol.ids import uuid7
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.core.errors import CannotListen, InvariantViolated, NotLoopback, Overloaded
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server.grpc_server import RECEIVE_WINDOW_BYTES, SERVICES, Server
 from trypact_coordinator.server.listen_address import split_address
@@ -124,7 +124,7 @@ async def test_server_announces_its_receive_window(harness: Harness) -> None:
 async def test_server_rejects_calls_until_coordinator_has_started() -> None:
     server = make_server()
     coordinator = Coordinator(
-        MemoryJournal(), GrpcTransport(), Uuid7(), JournalClock(), POLICY, RuntimeSettings()
+        MemoryJournal(), GrpcTransport(), uuid7(), JournalClock(), POLICY, RuntimeSettings()
     )
     await server.start(coordinator)
     async with grpc.aio.insecure_channel(server.address) as channel:

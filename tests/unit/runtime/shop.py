@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
+from trypact.protocol.ids import uuid7
 from trypact_coordinator.core.events import (
     Ok,
     Pending,
@@ -21,7 +22,6 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import AppendResult, Instance, Write, WriteStatus
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
@@ -79,7 +79,7 @@ class Shop:
         self.coordinator = Coordinator(
             self.journal,
             self.transport,
-            Uuid7(),
+            uuid7(),
             JournalClock(lambda: self.now_us * 1000),
             policy or Policy(),
             settings,

@@ -1,9 +1,9 @@
-"""JournalClock and Uuid7."""
+"""JournalClock and uuid7."""
 
 import re
 
+from trypact.protocol.ids import uuid7
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.ids import Uuid7
 
 
 class Monotonic:
@@ -45,6 +45,6 @@ def test_journal_clock_runs_slower_until_database_clock_has_caught_up() -> None:
 
 def test_ids_are_version_7_uuids() -> None:
     pattern = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
-    ids = {Uuid7().new() for _ in range(1000)}
+    ids = {uuid7() for _ in range(1000)}
     assert len(ids) == 1000
     assert all(pattern.fullmatch(id_) for id_ in ids)

@@ -76,7 +76,6 @@ class Readiness:
         self.problem = ""
         self.lacks_journal = False
         self._not_ready_since = 0.0
-        self._has_handed_over = False
         # Whether the lease was not valid at the last check.
         self._lease_had_expired = False
         # End the requests in progress.
@@ -166,12 +165,12 @@ class Readiness:
         rule, before = self._rule, self.problem
         self._compare()
         self._update(self._lease_problem() or self._write_problem(self._lease.duration_s))
-        if rule.successor and not self._has_handed_over:
+        if rule.successor and not self._jobs.fatal.done():
             self._hand_over()
         return self.problem != before
 
     def _hand_over(self) -> None:
-        self._has_handed_over, now = True, self._lease.elapsed()
+        now = self._lease.elapsed()
         for name in sorted(self._rule.blamed):
             self._damping.on_handover(name, now)
             if self._damping.is_damped(name, now):

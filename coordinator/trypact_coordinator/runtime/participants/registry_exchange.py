@@ -79,8 +79,8 @@ class RegistryExchange:
         self._exchanged_at = clock.elapsed()
         self._gap_s = settings.heartbeat_timeout_ms / 1000 / 3
         self._requested = asyncio.Event()
-        # Has the result of the next exchange.
-        self._next: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # Its result is the error of the next exchange, if it has one.
+        self._next: asyncio.Future[CoordinatorError | None] = asyncio.Future()
 
     def request(self) -> None:
         """Start an exchange soon."""
@@ -89,10 +89,9 @@ class RegistryExchange:
     async def next(self) -> None:
         """Return after an exchange that starts now or later. Raises its JournalError."""
         self.request()
-        current = self._next
         # A cancelled caller must not cancel the future.
-        await asyncio.wait([current])
-        current.result()
+        if error := await asyncio.shield(self._next):
+            raise error
 
     async def refresh(self) -> bool:
         """Load the participants and tokens that other coordinators have changed.
@@ -131,7 +130,7 @@ class RegistryExchange:
             async with asyncio.timeout(self.interval_s):
                 await self._requested.wait()
         self._requested.clear()
-        current, self._next = self._next, asyncio.get_running_loop().create_future()
+        current, self._next = self._next, asyncio.Future()
         error: CoordinatorError | None = None
         try:
             await self._exchange()
@@ -139,7 +138,7 @@ class RegistryExchange:
             error = failure
             raise
         finally:
-            _set_result(current, error)
+            current.set_result(error)
 
     async def _exchange(self) -> None:
         # Tokens expire even while the journal is unavailable.
@@ -174,12 +173,3 @@ class RegistryExchange:
                 client="coordinator",
             )
         )
-
-
-def _set_result(future: asyncio.Future[None], error: CoordinatorError | None) -> None:
-    if error is None:
-        future.set_result(None)
-    else:
-        future.set_exception(error)
-        # Marks the exception as retrieved, because there may be no caller.
-        future.exception()

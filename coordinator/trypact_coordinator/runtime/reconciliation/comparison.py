@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 import structlog
@@ -61,10 +61,17 @@ class Comparer:
         sampled: the differences that `sample` has found, and that still exist.
     """
 
-    def __init__(self, journal: Journal, fences: Fences, clock: Clock) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        fences: Fences,
+        clock: Clock,
+        position: Callable[[], tuple[int, int]],
+    ) -> None:
         self._journal = journal
         self._fences = fences
         self._clock = clock
+        self._position = position
         self.sampled: Sequence[Difference] = ()
 
     async def from_journal(
@@ -139,6 +146,10 @@ class Comparer:
 
     async def sample(self) -> None:
         """Compare a sample of the last hour, and again the transactions that have differed."""
+        # Only the first coordinator compares samples; see `Membership.position`.
+        if self._position()[0] != 0:
+            self.sampled = ()
+            return
         now = self._clock.now()
         xids = list(dict.fromkeys(each.xid for each in self.sampled))[:PAGE_SIZE]
         again = await self._compare(

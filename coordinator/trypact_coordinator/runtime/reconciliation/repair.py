@@ -123,10 +123,13 @@ class Repairer:
         # How often new shards were added, in all and before the last complete search.
         self._takeovers = 1
         self._searched_takeovers = 0
+        # Set when shards were taken over.
+        self.wake = asyncio.Event()
 
-    def search_again(self) -> None:
+    def on_taken_over(self) -> None:
         """Make `recover_decisions` load all undecided transactions again."""
         self._takeovers += 1
+        self.wake.set()
 
     async def recover_decisions(self) -> None:
         """Inspect the fences of this coordinator's transactions whose decision may be lost."""

@@ -298,8 +298,7 @@ class Driver:
         except Exception as error:
             # Only requests may be rejected. An error for an answer or a timer is a bug.
             if isinstance(error, CallerError) and reply is not None:
-                if not reply.done():
-                    reply.set_exception(error)
+                resolve(reply, error)
                 self._evict_if_idle(active)
                 return
             result = self._freeze(tx, events, error)

@@ -72,7 +72,7 @@ class CoordinatorStatus:
         errors, reached = await asyncio.gather(
             self._ping_participants(), asyncio.gather(*map(self._is_reachable, others))
         )
-        differences = coordinator.reconciler.comparer.sampled
+        differences = coordinator.comparer.sampled
         return admin_pb2.Coordinator(
             release=version("trypact"),
             unreachable=[each.name for each, yes in zip(others, reached, strict=True) if not yes],

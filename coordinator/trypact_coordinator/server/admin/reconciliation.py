@@ -35,7 +35,7 @@ class ReconciliationMethods:
         self, request: admin_pb2.CompareFencesRequest, context: object
     ) -> admin_pb2.CompareFencesResponse:
         """Return the differences in one page of transactions, or of a fence's rows."""
-        comparer, name = self._coordinator.reconciler.comparer, request.participant
+        comparer, name = self._coordinator.comparer, request.participant
         since = request.since.seconds * 1_000_000 + request.since.nanos // 1_000
         if not 0 <= since <= self._coordinator.clock.now():
             raise InvalidArgument("since", "is before 1970 or in the future")
@@ -83,7 +83,7 @@ class ReconciliationMethods:
         self, request: admin_pb2.RepairTransactionRequest, context: object
     ) -> admin_pb2.RepairTransactionResponse:
         """Replay one lost operation, or pass the state of the fences to the transaction."""
-        repairer, xid = self._coordinator.reconciler.repairer, wire.xid_of(request.xid)
+        repairer, xid = self._coordinator.repairer, wire.xid_of(request.xid)
         if request.branch_id:
             (repaired,) = await repairer.replay([self._step(request, context, request)])
         else:
@@ -101,7 +101,7 @@ class ReconciliationMethods:
         if not 1 <= (count := len(request.items)) <= REPLAYS_MAX:
             raise InvalidArgument("items", f"has {count}", f"1 to {REPLAYS_MAX}")
         steps = [self._step(request, context, each, each.ignore_result) for each in request.items]
-        results = await self._coordinator.reconciler.repairer.replay(steps)
+        results = await self._coordinator.repairer.replay(steps)
         return admin_pb2.ReplayOperationsResponse(results=map(_response, results))
 
     def _step(self, request: Any, context: object, item: Any, ignores_result: bool = False) -> Step:

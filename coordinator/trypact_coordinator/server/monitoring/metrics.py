@@ -81,7 +81,7 @@ class _RuntimeCollector(Collector):
         yield _family("trypact_transactions_in_memory", {(): len(coordinator)})
         yield _family("trypact_journal_lost_history", {(): int(bool(coordinator.history.loss))})
         differing = Counter({view.name: 0 for view in coordinator.registry.overview()})
-        differing.update(d.branch.participant for d in coordinator.reconciler.comparer.sampled)
+        differing.update(d.branch.participant for d in coordinator.comparer.sampled)
         yield _family("trypact_fence_differences", differing)
         yield _family(
             "trypact_journal_pruning_lag_seconds",
