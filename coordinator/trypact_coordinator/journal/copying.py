@@ -4,7 +4,7 @@ Both journals are owned meanwhile, so no coordinator can run on them. All rows a
 commit, so a failed copy leaves an empty journal, and the command can be repeated.
 """
 
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import aclosing
 from typing import Any
 
 import msgspec
@@ -53,13 +53,13 @@ async def copy(source: str, target: str, owner: str) -> RowCounts:
     """
     async with opened(source, owner) as (original, term), opened(target, owner, create=True):
         await _require_consistent(source)
-        async with _session(target) as new:
+        async with backend(target).session(target) as new:
             if any(astuple(await _count(new))):
                 why = f"the journal {hide_secrets(target)} is not empty"
                 raise InvalidArgument("TO", why, "an empty database")
             await _copy_transactions(source, new)
             # Only now, because the server would end a session that has been idle meanwhile.
-            async with _session(source) as old:
+            async with backend(source).session(source) as old:
                 await _copy_rows(old, new)
                 expected = await _count(old)
             await new.write("copy_term", [asdict(term)])
@@ -110,23 +110,14 @@ async def _copy_rows(old: Session, new: Session) -> None:
     objects = await old.fetch("all_objects", {})
     names = ("kind", "key", "content")
     await new.write("save_object", [dict(zip(names, row, strict=True)) for row in objects])
-    position = (_LAST_CHAIN, 0)
-    while rows := await old.fetch("audit_rows_before", _page_before(position)):
+    page = {"chain": _LAST_CHAIN, "number": 0, "limit": _PAGE_SIZE}
+    while rows := await old.fetch("audit_rows_before", page):
         await new.write("add_audit_row", [audit_parameters(audit_row(row)) for row in rows])
-        position = rows[-1][:2]
-
-
-def _page_before(position: tuple[int, int]) -> dict[str, int]:
-    chain, number = position
-    return {"chain": chain, "number": number, "limit": _PAGE_SIZE}
+        page["chain"], page["number"] = rows[-1][:2]
 
 
 async def _mark_as_replaced(source: str, target: str) -> None:
     """Save the target's address in the source; see `journal.location`."""
-    async with _session(target) as new, _session(source) as old:
+    async with backend(target).session(target) as new, backend(source).session(source) as old:
         address, _ = (await new.fetch("read_location", {}))[0]
         await old.write("save_location", [{"address": address, "identity": REPLACED}])
-
-
-def _session(url: str) -> AbstractAsyncContextManager[Session]:
-    return backend(url).session(url)

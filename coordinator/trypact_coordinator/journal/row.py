@@ -7,7 +7,7 @@ the columns with them.
 """
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -18,6 +18,7 @@ from trypact.protocol.limits import XID_BYTES_MAX
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import UnreadableRow, invariant
+from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import (
     DECISION_OF,
     SETTLED,
@@ -258,32 +259,15 @@ def from_text_columns(row: Sequence[Any]) -> StoredRow:
     return msgspec.convert(converted, StoredRow)
 
 
-# Column -> its value according to the blobs.
-_EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
-    "xid": lambda tx: tx.xid,
-    "name": lambda tx: without_nul(tx.spec.name),
-    "initiator": lambda tx: tx.spec.initiator,
-    "state": lambda tx: tx.state.value,
-    "version": lambda tx: tx.version,
-    "epoch": lambda tx: tx.epoch,
-    "due_at": lambda tx: tx.due_at,
-    "created_at": lambda tx: tx.created_at,
-    "settled_at": lambda tx: tx.settled_at if tx.settled else None,
-    "cause": cause_id,
-    "paused": lambda tx: tx.paused,
-    "scheduled": lambda tx: tx.scheduled,
-    "labels": labels_of,
-    "participants": participants_of,
-}
-
-
 def find_inconsistencies(stored: StoredRow) -> list[str]:
     """Return the contradictions between a row's columns and blobs. Raises UnreadableRow."""
     tx = decode(stored.xid, stored.spec, stored.progress)
+    row = row_of(Write(Record(tx, forced=False, admits=True), write_id=0))
     found = [
         f"column {column} is {getattr(stored, column)!r}, but the transaction has {expected!r}"
-        for column, of in _EXPECTED_COLUMNS.items()
-        if getattr(stored, column) != (expected := of(tx))
+        for column in StoredRow.__struct_fields__
+        if column not in ("spec", "progress")
+        and getattr(stored, column) != (expected := getattr(row, column))
     ]
     closed = tx.settled and all(branch.state in SETTLED for branch in tx.branches)
     if tx.due_at is None and not closed:

@@ -42,20 +42,13 @@ def _quoted(value: str) -> str:
     return f'"{value}"'
 
 
-class ByteaArray:
-    """An array of byte strings or NULL in PostgreSQL's binary format."""
-
-    __slots__ = ("binary",)
-
-    def __init__(self, values: Sequence[bytes | None]) -> None:
-        if not values:
-            self.binary = struct.pack("!iiI", 0, 0, _BYTEA)
-            return
-        parts = [struct.pack("!iiIii", 1, 1, _BYTEA, len(values), 1)]
-        for value in values:
-            if value is None:
-                parts.append(b"\xff\xff\xff\xff")
-            else:
-                parts.append(len(value).to_bytes(4, "big"))
-                parts.append(value)
-        self.binary = b"".join(parts)
+def bytea_array(values: Sequence[bytes | None]) -> bytes:
+    """Return an array of at least one byte string or NULL in PostgreSQL's binary format."""
+    parts = [struct.pack("!iiIii", 1, 1, _BYTEA, len(values), 1)]
+    for value in values:
+        if value is None:
+            parts.append(b"\xff\xff\xff\xff")
+        else:
+            parts.append(len(value).to_bytes(4, "big"))
+            parts.append(value)
+    return b"".join(parts)

@@ -13,8 +13,8 @@ from trypact_coordinator.journal.clustered.journal import ClusteredJournal, Writ
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import outcome_rows
 from trypact_coordinator.journal.postgres.array_literals import (
-    ByteaArray,
     bool_array,
+    bytea_array,
     nested_text_array,
     number_array,
     text_array,
@@ -227,8 +227,8 @@ def _columns(prefix: str, rows: Sequence[Row]) -> dict[str, Value]:
         f"{prefix}_cause": text_array([row.cause for row in rows]),
         f"{prefix}_paused": bool_array([row.paused for row in rows]),
         f"{prefix}_scheduled": bool_array([row.scheduled for row in rows]),
-        f"{prefix}_progress": ByteaArray([row.progress for row in rows]),
-        f"{prefix}_spec": ByteaArray([row.spec for row in rows]),
+        f"{prefix}_progress": bytea_array([row.progress for row in rows]),
+        f"{prefix}_spec": bytea_array([row.spec for row in rows]),
         f"{prefix}_participants": nested_text_array([row.participants for row in rows]),
     }
 

@@ -13,11 +13,10 @@ from psycopg import AsyncConnection, generators
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, Format
 
-from trypact_coordinator.journal.postgres.array_literals import ByteaArray
-
 _PARAMETER = re.compile(rb"%\((\w+)\)[sb]")
 
-Value = str | ByteaArray
+# In the text format or the binary format.
+Value = str | bytes
 
 
 class PreparedStatement:
@@ -55,7 +54,7 @@ class PreparedStatement:
                 parameters.append(value.encode())
                 formats.append(Format.TEXT)
             else:
-                parameters.append(value.binary)
+                parameters.append(value)
                 formats.append(Format.BINARY)
         async with connection.lock:
             connection.pgconn.send_query_prepared(self.name, parameters, formats)

@@ -1,17 +1,15 @@
 """Connections to the SQLite file: its lock, settings, error messages and schema."""
 
-import asyncio
 import errno
 import fcntl
 import os
 import socket
 import sqlite3
 import stat
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import TypeVar
 
 import structlog
 from trypact.protocol.private_files import OWNER_ONLY, create_private
@@ -34,33 +32,9 @@ _ERROR_HELP = {
     sqlite3.SQLITE_PERM: "access is denied; check the permissions",
 }
 
-_P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 log = structlog.get_logger(__name__)
-
-
-class DatabaseThread:
-    """One thread that runs one function at a time, for a connection that must stay in it."""
-
-    def __init__(self, name: str) -> None:
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
-        self._stopped = False
-
-    async def run(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run a function in the thread; return or raise its result.
-
-        Raises JournalUnavailable after `stop`.
-        """
-        if self._stopped:
-            raise JournalUnavailable("the journal is closed")
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._executor, lambda: function(*args, **kwargs))
-
-    def stop(self) -> None:
-        """End the thread after the functions that were already submitted."""
-        self._stopped = True
-        self._executor.shutdown(wait=False)
 
 
 @contextmanager

@@ -5,17 +5,19 @@ waits for the disk, and a read waits neither for a commit nor for a search. A lo
 ensures a single owner.
 """
 
+import asyncio
 import json
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from msgspec.structs import asdict, astuple
 
-from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.audit import RECENT_ROWS, AuditEntry, AuditRow
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.named_queries import Statement
@@ -30,13 +32,11 @@ from trypact_coordinator.journal.row import (
     write_statuses,
 )
 from trypact_coordinator.journal.schema import create_or_require_schema
-from trypact_coordinator.journal.sql_audit import entries_to_write
+from trypact_coordinator.journal.sql_audit import audit_parameters, entries_to_write
 from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
-from trypact_coordinator.journal.sqlite.audit_write import add_audit
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX, append, create_triggers
 from trypact_coordinator.journal.sqlite.connection import (
     SQL,
-    DatabaseThread,
     commit,
     connect_to_read,
     connect_to_write,
@@ -99,22 +99,24 @@ class SqliteJournal(SqlJournal):
         self._path = path
         self._moved = moved
         self._lock: int | None = None
-        self._write_thread: DatabaseThread | None = None
-        self._read_threads: dict[Pool, DatabaseThread] = {}
+        self._write_thread: ThreadPoolExecutor | None = None
+        self._read_threads: dict[Pool, ThreadPoolExecutor] = {}
         self._writer: sqlite3.Connection | None = None
         self._readers: dict[Pool, sqlite3.Connection] = {}
         self._files: FileCheck | None = None
         self._epoch = 0
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        self._write_thread = DatabaseThread("journal-write")
-        self._read_threads = {pool: DatabaseThread(f"journal-{pool.name.lower()}") for pool in Pool}
+        self._write_thread = ThreadPoolExecutor(1, "journal-write")
+        self._read_threads = {
+            pool: ThreadPoolExecutor(1, f"journal-{pool.name.lower()}") for pool in Pool
+        }
         try:
             # Checked before the lock file is created beside it.
             require_not_rescued(self._path)
-            await self._write_thread.run(require_empty_or_journal, self._path)
+            await _run_in(self._write_thread, require_empty_or_journal, self._path)
             self._lock = take_lock(self._path, owner)
-            term = await self._write_thread.run(self._open, owner)
+            term = await _run_in(self._write_thread, self._open, owner)
         except BaseException:
             await self.close()
             raise
@@ -147,9 +149,9 @@ class SqliteJournal(SqlJournal):
         ):
             if thread is not None and connection is not None:
                 with suppress(sqlite3.Error):
-                    await thread.run(connection.close)
+                    await _run_in(thread, connection.close)
         for thread in filter(None, (*self._read_threads.values(), self._write_thread)):
-            thread.stop()
+            thread.shutdown(wait=False)
         self._read_threads, self._readers = {}, {}
         self._write_thread = self._writer = None
         if self._lock is not None:
@@ -157,11 +159,11 @@ class SqliteJournal(SqlJournal):
             self._lock = None
 
     async def _run(
-        self, thread: DatabaseThread | None, function: Callable[..., _ResultT], *arguments: Any
+        self, thread: ThreadPoolExecutor | None, function: Callable[..., _ResultT], *arguments: Any
     ) -> _ResultT:
         """Return the result of a function. Raises OwnershipLost if the files have changed."""
         try:
-            result = await _require_open(thread).run(function, *arguments)
+            result = await _run_in(thread, function, *arguments)
         except JournalUnavailable:
             await self._require_own_files()
             raise
@@ -172,7 +174,7 @@ class SqliteJournal(SqlJournal):
         # The usual case avoids the thread, where each system call waits for the interpreter's lock.
         if self._files is None or self._files.is_unchanged():
             return
-        if loss := await _require_open(self._write_thread).run(self._files.find_loss):
+        if loss := await _run_in(self._write_thread, self._files.find_loss):
             raise OwnershipLost(loss)
 
     # ------------------------------------------------------------ writing
@@ -220,9 +222,21 @@ class SqliteJournal(SqlJournal):
             stored_before = set(self._stored_writes(connection, audited))
             statuses = self._write_valid(connection, rows)
             entries = entries_to_write(audited, statuses, stored_before)
-            added = add_audit(connection, self._audit_chain, self._epoch, entries)
+            added = self._add_audit(connection, entries)
         self._audit_chain.confirm(added)
         return statuses
+
+    def _add_audit(
+        self, connection: sqlite3.Connection, entries: Sequence[AuditEntry]
+    ) -> list[AuditRow]:
+        """Append entries within the current commit; return their rows."""
+        if not entries:
+            return []
+        chain = self._epoch
+        found = connection.execute(SQL["audit_recent"], {"chain": chain, "limit": RECENT_ROWS})
+        rows = self._audit_chain.next_rows(entries, chain, found.fetchall())
+        connection.executemany(SQL["add_audit_row"], [audit_parameters(row) for row in rows])
+        return rows
 
     def _write_valid(
         self, connection: sqlite3.Connection, rows: Sequence[Row]
@@ -273,7 +287,7 @@ class SqliteJournal(SqlJournal):
         with self._commit_with_lease() as connection:
             for query, parameters in statements:
                 returned = len(connection.execute(SQL[query], parameters).fetchall())
-            added = add_audit(connection, self._audit_chain, self._epoch, [*filter(None, audit)])
+            added = self._add_audit(connection, [*filter(None, audit)])
         self._audit_chain.confirm(added)
         return returned
 
@@ -304,7 +318,9 @@ class SqliteJournal(SqlJournal):
             return connection.execute(sql, parameters).fetchall()
 
 
-def _require_open(thread: DatabaseThread | None) -> DatabaseThread:
+async def _run_in(
+    thread: ThreadPoolExecutor | None, function: Callable[..., _ResultT], *arguments: Any
+) -> _ResultT:
     if thread is None:
         raise JournalUnavailable(_CLOSED)
-    return thread
+    return await asyncio.get_running_loop().run_in_executor(thread, function, *arguments)

@@ -1,17 +1,16 @@
-"""The `journal.maintenance.Backend` for SQLite."""
+"""The `journal.maintenance.Backend` for SQLite. It blocks the event loop of its command."""
 
+import asyncio
 import os
 import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
-from pathlib import Path
 from typing import Any
 
 from trypact_coordinator.journal import schema
 from trypact_coordinator.journal.row import Header, StoredRow, from_text_columns, with_text_columns
 from trypact_coordinator.journal.sqlite.connection import (
     SQL,
-    DatabaseThread,
     commit,
     connect_to_read,
     connect_to_write,
@@ -27,40 +26,31 @@ _PAGE_SIZE = 500
 
 async def migrate(url: str) -> schema.MigrationResult:
     """Migrate the file's schema to the newest version, under the journal's lock."""
-    path, thread = sqlite_path(url), DatabaseThread("journal-migrate")
+    path = sqlite_path(url)
+    # Checked before the lock file is created: a file that is not a journal stays untouched.
+    require_empty_or_journal(path)
+    lock = take_lock(path, "journal migrate")
     try:
-        # Checked before the lock file is created: a file that is not a journal stays untouched.
-        await thread.run(require_empty_or_journal, path)
-        lock = take_lock(path, "journal migrate")
-    except BaseException:
-        thread.stop()
-        raise
-    try:
-        return await thread.run(_migrate, path)
+        with mapped_errors(path), closing(connect_to_write(path)) as connection:
+            return run_steps(connection, schema.migrate("sqlite", str(path)))
     finally:
         os.close(lock)
-        thread.stop()
-
-
-def _migrate(path: Path) -> schema.MigrationResult:
-    with mapped_errors(path), closing(connect_to_write(path)) as connection:
-        return run_steps(connection, schema.migrate("sqlite", str(path)))
 
 
 async def read(url: str) -> AsyncGenerator[Header | StoredRow, None]:
-    """Yield the header and then every row, read page by page in a thread."""
-    path, thread = sqlite_path(url), DatabaseThread("journal-verify")
-    connection = await thread.run(_connect, path)
-    try:
-        yield await thread.run(_read_header, connection, path)
-        after = ""
-        while rows := await thread.run(_read_page, connection, path, after):
+    """Yield the header and then every row, read page by page."""
+    path = sqlite_path(url)
+    with mapped_errors(path), closing(connect_to_read(path)) as connection:
+        version = run_steps(connection, schema.require_version("sqlite", str(path)))
+        (instances,) = connection.execute(SQL["count_instances"]).fetchone()
+        yield Header(version, instances)
+        page = {"after": "", "limit": _PAGE_SIZE}
+        while rows := connection.execute(SQL["rows_after"], page).fetchall():
             for row in rows:
                 yield from_text_columns(row)
-            after = rows[-1][0]
-    finally:
-        await thread.run(connection.close)
-        thread.stop()
+            page["after"] = rows[-1][0]
+            # For Ctrl-C, and for the background tasks of the other journal of a copy.
+            await asyncio.sleep(0)
 
 
 class FileSession:
@@ -83,7 +73,7 @@ class FileSession:
 
 @asynccontextmanager
 async def session(url: str) -> AsyncIterator[FileSession]:
-    """Open a session that commits at the end of the block. It blocks the event loop."""
+    """Open a session that commits at the end of the block."""
     path = sqlite_path(url)
     with (
         mapped_errors(path),
@@ -91,21 +81,3 @@ async def session(url: str) -> AsyncIterator[FileSession]:
         commit(connection),
     ):
         yield FileSession(connection)
-
-
-def _connect(path: Path) -> sqlite3.Connection:
-    with mapped_errors(path):
-        return connect_to_read(path)
-
-
-def _read_header(connection: sqlite3.Connection, path: Path) -> Header:
-    with mapped_errors(path):
-        version = run_steps(connection, schema.require_version("sqlite", str(path)))
-        (instances,) = connection.execute(SQL["count_instances"]).fetchone()
-        return Header(version, instances)
-
-
-def _read_page(connection: sqlite3.Connection, path: Path, after: str) -> list[Any]:
-    with mapped_errors(path):
-        parameters = {"after": after, "limit": _PAGE_SIZE}
-        return connection.execute(SQL["rows_after"], parameters).fetchall()
