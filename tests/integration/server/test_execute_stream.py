@@ -216,6 +216,22 @@ async def test_pending_tries_do_not_block_decisions_on_stream(
     assert results[4].rollback.outcome.state == CANCELLED
 
 
+async def test_stream_pauses_reading_while_too_many_requests_wait(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Admission control does not count requests for an existing transaction."""
+    monkeypatch.setattr(execute_stream, "REQUESTS_MAX", 2)
+    harness.participant.on("b", "Try", *[hangs()] * 9)
+    stream = harness.transactions.ExecuteStream()
+    repeated = [tried(number, "x", "b") for number in (1, 2)]
+    repeated[0].timeout_ms = 50
+
+    # The last request is rejected as soon as it is read, because it has no content.
+    await send(stream, *repeated, Item(id=3))
+
+    assert list(await replies(stream, 2)) == [1, 3]
+
+
 async def test_stream_pauses_reading_while_replies_are_unread(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

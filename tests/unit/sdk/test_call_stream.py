@@ -98,6 +98,23 @@ async def test_call_stream_answers_more_calls_than_its_limit(
     assert len(replies) == 10
 
 
+async def test_call_stream_starts_no_call_above_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A coordinator keeps sending calls to hung handlers, because their timeouts make room."""
+    monkeypatch.setattr(_call_stream, "CALLS_MAX", 2)
+    started: asyncio.Queue[object] = asyncio.Queue()
+
+    async def requests() -> AsyncIterator[participant_pb2.CallStreamRequest]:
+        items = [Item(operation=transaction_pb2.OPERATION_TRY)] * 10
+        yield participant_pb2.CallStreamRequest(items=items)
+
+    stream = CallStreamHandler(lambda call, *_: started.put_nowait(call))
+    serving = asyncio.ensure_future(anext(stream.serve(requests())))
+    await started.get()
+    serving.cancel()
+
+    assert started.qsize() == 1
+
+
 async def test_call_stream_drain_answers_running_calls_and_ends() -> None:
     started: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
