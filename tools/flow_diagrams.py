@@ -160,7 +160,8 @@ def background_examples() -> list[Example]:
             "order.dispatch",
             "The warehouse cannot refuse the parcels of new orders, so a message is enough. After a"
             " payment, a cancellation, a refund or a seller's shipment, the action is"
-            " `warehouse.deduct`, `warehouse.unlock`, `warehouse.put_back` or `warehouse.ship`.",
+            " `warehouse.deduct`, `warehouse.unlock`, `warehouse.put_back` or `warehouse.ship`."
+            " Up to 15 orders share a transaction, whose label `order` names each of them.",
             [message("warehouse.lock", {}, id="parcels")],
         ),
         Example(
