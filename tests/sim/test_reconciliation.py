@@ -582,3 +582,22 @@ async def test_periodic_sample_does_not_stop_the_coordinator_after_a_bug(site: S
     del site.rows["x", ""]
     await site.after(300)
     assert len(site.coordinator.comparer.sampled) == 2
+
+
+@on_virtual_time
+async def test_lost_cancel_waits_for_the_fence_with_a_shared_result(site: Site) -> None:
+    steps = (
+        BranchSpec("a", Kind.SAGA, "a.do", share_result=True),
+        BranchSpec("b", Kind.SAGA, "b.do", after=("a",)),
+        BranchSpec("b2", Kind.SAGA, "b.do", after=("b",)),
+    )
+    site.answers["a"] = site.errors["a"] = Unknown("down", Failure.UNREACHABLE)
+    await site.coordinator.initiators.execute(Spec("x", "n", 60_000, b"1"), steps, WaitUntil.BEGUN)
+    await site.lose({"a": F.TRIED, "b": F.TRIED, "b2": F.REFUSED})
+    assert not (await site.after(100)).decided
+
+    site.answers["a"] = Ok(b"7")
+    del site.errors["a"]
+
+    tx = await site.after(100)
+    assert (tx.decision, tx.branches[0].result) == (Decision.CANCEL, b"7")

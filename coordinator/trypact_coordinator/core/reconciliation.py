@@ -314,6 +314,9 @@ def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
         elif lacks_result(branch, branch.fence, is_confirmed) and branch.spec.id not in results:
             # The next inspection repeats the Try.
             verdict = Doubt.NOT_INSPECTED
+        elif branch.spec.share_result and branch.fence is None and not branch.tried:
+            # The unread fence may have a result that the Cancel of a later step needs.
+            verdict = Doubt.NOT_INSPECTED
     if verdict is Decision.CONFIRM:
         assume_tried(draft, results)
         draft.decide(Decision.CONFIRM)
