@@ -19,7 +19,7 @@ def create_table(connection: Any, table: Table) -> None:
     """Create a table unless it exists, and add missing columns and indexes.
 
     Raises WrongTable if another table has its name, and the errors of the database. After an error
-    that a concurrent call has caused, a second call succeeds.
+    that a concurrent call has caused, a further call continues.
     """
     if django.is_django_connection(connection):
         _create_with_django(connection, table)

@@ -359,13 +359,16 @@ class SqlDatabase(ABC):
 
     def create_table(self, table: Table) -> None:
         """Create a table, or add its missing columns. Raises WrongTable."""
-        try:
-            self._create_table(table)
-        except Exception as error:
-            if not error_code(error) or self.classify_error(error) is ErrorClass.UNAVAILABLE:
-                raise
-            # Another instance may have created the table at the same time.
-            self._create_table(table)
+        # Another instance may be ahead with the table, and then with each column and each index.
+        for remaining in reversed(range(len(table.columns) + len(table.indexes))):
+            try:
+                self._create_table(table)
+            except Exception as error:
+                is_down = self.classify_error(error) is ErrorClass.UNAVAILABLE
+                if is_down or not (remaining and error_code(error)):
+                    raise
+            else:
+                return
 
     @abstractmethod
     def _create_table(self, table: Table) -> None: ...
