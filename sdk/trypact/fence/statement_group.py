@@ -22,6 +22,9 @@ from trypact.fence.protocols import CallResult, StatementCall
 from trypact.fence.rows import FenceTable
 from trypact.fence.rules import CallOutcome, Key
 
+# Orders that compete for a last piece would leave a group one at a time, each with a rollback.
+ATTEMPTS_MAX = 3
+
 _Calls = Mapping[Key, StatementCall]
 _Results = list[Result | Exception]
 # These fail if the application has switched the driver to autocommit, in which nothing rolls back.
@@ -40,7 +43,7 @@ class StatementGroup:
 
     def run(self, calls: _Calls) -> dict[Key, CallResult]:
         """Return the answers of the calls that were committed. Raises the database's errors."""
-        while calls:
+        for _ in range(ATTEMPTS_MAX):
             try:
                 outcomes = self._attempt(calls)
             except Exception as error:
@@ -48,7 +51,7 @@ class StatementGroup:
                     raise
                 self._isolates_errors = True
                 continue
-            if len(outcomes) == len(calls):
+            if len(outcomes) in (0, len(calls)):
                 return {key: outcome.answer for key, outcome in outcomes.items()}
             calls = {key: calls[key] for key in outcomes}
         return {}

@@ -100,6 +100,23 @@ def test_group_commits_all_lines_of_a_call_or_none(inventory: Inventory) -> None
     assert inventory.sql("SELECT sold FROM stock") == [(1,), (1,)]
 
 
+@on(["postgresql"])
+def test_group_gives_up_when_its_orders_fail_one_at_a_time(inventory: Inventory) -> None:
+    @inventory.participant.tcc("order", request=Order)
+    class Place:
+        try_ = confirm = cancel = statement(Reserve.try_.sql, each="lines", refuse="no")
+
+    inventory.answers(call("try", "first", {"lines": [B]}, "order"))
+    inventory.sql("UPDATE stock SET sellable = CASE sku WHEN 'a' THEN 2 ELSE 0 END")
+    orders = [call("try", str(n), {"lines": [TWO, B]}, "order") for n in range(20)]
+    # A sequence counts the updates that are rolled back.
+    inventory.sql("CREATE SEQUENCE updates")
+    inventory.sql("ALTER TABLE stock ADD CHECK (nextval('updates') > 0) NOT VALID")
+
+    assert inventory.together(*orders) == [RUN_INDIVIDUALLY] * 20
+    assert inventory.sql("SELECT last_value FROM updates") == [(statement_group.ATTEMPTS_MAX,)]
+
+
 @pytest.fixture
 def threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[ThreadPoolExecutor]:
     """Threads for groups, which wait for locks as long as a test needs."""
