@@ -50,7 +50,7 @@ def _role_beside_pivot(spec: BranchSpec, following: set[str]) -> Role:
 def shared_results(spec: BranchSpec, branches: Iterable[Branch]) -> tuple[tuple[str, bytes], ...]:
     """Return the results that the calls of a branch carry, each after the id of its branch."""
     return tuple(
-        (other.spec.id, other.result)
+        (other.spec.id_for(spec), other.result)
         for other in branches
         if other.spec.share_result and other.spec.id in spec.after and (other.tried or other.result)
     )

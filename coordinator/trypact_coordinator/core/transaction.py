@@ -212,11 +212,18 @@ class BranchSpec(
     topic: str = ""
     # The branches that name this one in `after` receive the result of its Try.
     share_result: bool = False
+    # With `share_result`: the start of the id that comes from the call of a joined service.
+    id_prefix: str = ""
 
     def stored_fields(self) -> tuple[object, ...]:
-        """Return the fields without an unset `share_result`, which release 0.1.0 lacks."""
+        """Return the fields without those of an unshared result, which release 0.1.0 lacks."""
         fields = msgspec.structs.astuple(self)
-        return fields if self.share_result else fields[:-1]
+        return fields if self.share_result else fields[:-2]
+
+    def id_for(self, follower: "BranchSpec") -> str:
+        """Return the id as a follower has named it: a joined service does not know its prefix."""
+        is_same_call = follower.id.startswith(self.id_prefix)
+        return self.id.removeprefix(self.id_prefix) if is_same_call else self.id
 
     @property
     def participant(self) -> str:

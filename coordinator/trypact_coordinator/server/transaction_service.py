@@ -7,6 +7,7 @@ from contextvars import copy_context
 from functools import cache
 from typing import Any
 
+from msgspec.structs import replace
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
 from trypact_coordinator.core.scopes import Rights
@@ -107,6 +108,8 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         spec = self._interactive_spec(request.begin) if request.HasField("begin") else None
         call = wire.joined_call_of(request.call_id, request.secret) if request.call_id else None
         branch = wire.branch_spec(request.branch, "branch")
+        if call and branch.share_result:
+            branch = replace(branch, id_prefix=f"{call.id}/")
         deliveries = wire.branch_specs(request.deliveries, "deliveries")
         tried = await self._coordinator.initiators.try_branch(
             xid, spec, branch, deliveries, _rights(), call
