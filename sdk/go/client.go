@@ -79,6 +79,7 @@ type Branch struct {
 	Pivot       bool     `json:"pivot,omitempty"`
 	AttemptsMax int      `json:"attempts_max,omitempty"`
 	RetryForMs  int64    `json:"retry_for_ms,omitempty"`
+	ShareResult bool     `json:"share_result,omitempty"` // with branches that have this one in After
 }
 
 // Transaction is the state of a transaction.

@@ -31,7 +31,33 @@ type Call[P any] struct {
 	TraceParent string `json:"-"`
 	Payload     P      `json:"-"`
 
-	tryResult func() (string, error)
+	tryResult     func() (string, error)
+	sharedResults []sharedResult
+}
+
+type sharedResult struct {
+	BranchID string `json:"branch_id"`
+	Result   string
+}
+
+// ErrNoResult is the error of [Call.ResultOf] for a result that the call lacks, as a message after
+// a Cancel does if the step has not succeeded.
+var ErrNoResult = errors.New("trypact: the call has not received a result")
+
+// ResultOf decodes the result of an earlier step, and checks its numbers like those of a payload.
+// All calls of a branch receive the same results.
+func (c Call[P]) ResultOf(branchID string, into any) error {
+	for _, shared := range c.sharedResults {
+		if shared.BranchID != branchID {
+			continue
+		}
+		if err := decode([]byte(shared.Result), into); err != nil {
+			return err
+		}
+		return checkNumbers([]byte(shared.Result), into)
+	}
+	return fmt.Errorf("%w of %q; that branch needs share_result, a place in the `after` of %q, "+
+		"and a successful Try with a result in JSON", ErrNoResult, branchID, c.BranchID)
 }
 
 // TryResult decodes the result of the branch's Try, in the handler of a Confirm or Cancel.
@@ -162,7 +188,7 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 	}
 	return Call[P]{
 		raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
-		raw.TraceParent, payload, raw.tryResult,
+		raw.TraceParent, payload, raw.tryResult, raw.sharedResults,
 	}, nil
 }
 

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// Above the largest call, whose payload has at most 256 KiB.
-	bodyBytesMax  = 1 << 20
+	// Above the largest call, with its payload and the results of earlier steps.
+	bodyBytesMax  = 2 << 20
 	reportTimeout = 5 * time.Second
 	// The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
 	ping = "{}"
@@ -85,12 +85,13 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Participant string // of an inspection
 		Tried       bool   // of a Cancel
 		Payload     json.RawMessage
+		Shared      []sharedResult `json:"shared_results"`
 	}
 	body, err := io.ReadAll(io.LimitReader(r.Body, bodyBytesMax+1))
 	if err != nil {
 		reject(http.StatusBadRequest, err)
 	} else if len(body) > bodyBytesMax {
-		reject(http.StatusRequestEntityTooLarge, errors.New("the body is larger than 1 MiB"))
+		reject(http.StatusRequestEntityTooLarge, errors.New("the body is larger than 2 MiB"))
 	} else if string(body) == ping {
 		w.WriteHeader(http.StatusUnauthorized)
 	} else if err := verify(p.key, r.Header, body, time.Now()); err != nil {
@@ -100,6 +101,7 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else {
 		call := envelope.Envelope
 		call.Payload, call.TraceParent = envelope.Payload, r.Header.Get("traceparent")
+		call.sharedResults = envelope.Shared
 		answer, err := p.answer(r.Context(), call, envelope.Tried, envelope.Participant, string(body))
 		p.respond(w, call, answer, err)
 	}

@@ -92,7 +92,7 @@ class Call(Generic[RequestT]):
             raise ParticipantError(
                 f"{self.action} has not received a result of {branch_id!r}; that branch needs "
                 f"share_result, a place in the `after` of {self.branch_id!r}, and a successful Try "
-                "(over HTTP, with a result in JSON)"
+                "(over HTTP, with a result in JSON); to `conformance`, pass shared_results={...}"
             )
         return decode(self.shared_results[branch_id], as_type)
 

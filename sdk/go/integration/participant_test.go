@@ -231,7 +231,7 @@ func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {
 	b.expect(forged, "401")
 	b.expect(signed(body, now.Add(-6*time.Minute)), "401")
 	b.expect(signed(body, now.Add(6*time.Minute)), "401")
-	b.expect(signed(body+strings.Repeat(" ", 1<<20), now), "413")
+	b.expect(signed(body+strings.Repeat(" ", 2<<20), now), "413")
 	b.expect(signed("{", now), "400")
 	b.expect(httptest.NewRequest("GET", "/", nil), "405")
 	otherKind := b.body("bank.debit", "saga", "cancel", "null")

@@ -26,7 +26,8 @@ RESULT_BYTES_MAX = 64 * 1024
 # The results that one branch receives. As strings in JSON, they can have twice their size.
 SHARED_RESULTS_MAX = 8
 # The body of a call over HTTP, and the time in which it must arrive; checked by the SDK only.
-CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + SHARED_RESULTS_MAX * 2 * RESULT_BYTES_MAX + 32 * 1024
+# A replay carries the branch's own result too.
+CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + (SHARED_RESULTS_MAX + 1) * 2 * RESULT_BYTES_MAX + 32 * 1024
 CALL_BODY_MS_MAX = 30 * 1000
 REASON_BYTES_MAX = 1024
 # The code of a refusal, which is a part of its reason.

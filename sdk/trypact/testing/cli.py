@@ -79,6 +79,13 @@ def _pair(text: str) -> tuple[str, str]:
     help="Metadata of each call. Can be repeated.",
 )
 @click.option(
+    "--shared-result",
+    type=_pair,
+    multiple=True,
+    metavar="ID=JSON",
+    help="The result of an earlier step, for each call. Can be repeated.",
+)
+@click.option(
     "--probe",
     metavar="COMMAND",
     help="Prints the business state in any format; needed to check atomicity and effects.",
@@ -103,6 +110,7 @@ def conformance(
     payload: str,
     refused_payload: str | None,
     metadata: tuple[tuple[str, str], ...],
+    shared_result: tuple[tuple[str, str], ...],
     probe: str | None,
     restart: str | None,
     request_timeout: int,
@@ -114,7 +122,7 @@ def conformance(
     to a URL are signed with the secret in TRYPACT_SIGNING_SECRET.
     """
     if _is_url(address):
-        _check_url(address, payload, refused_payload or "")
+        _check_url(address, payload, refused_payload or "", *dict(shared_result).values())
     subject = ActionUnderTest(
         action,
         Kind(kind),
@@ -124,6 +132,7 @@ def conformance(
         restart=None if restart is None else _restart_command(restart),
         request_timeout=request_timeout / 1_000,
         metadata=dict(metadata),
+        shared_results={step: result.encode() for step, result in shared_result},
         # Starts at the current time, so that repeated runs use different numbers.
         numbers=itertools.count(clock.now_us() // 1_000_000),
     )

@@ -609,6 +609,7 @@ class BranchDetail(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
+    SHARE_RESULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
     action: _builtins.str
@@ -636,6 +637,8 @@ class BranchDetail(_message.Message):
     """The state of its fence at the last inspection after lost history; unspecified without one."""
     database: _builtins.str
     """The database that its participant has chosen, if that has several."""
+    share_result: _builtins.bool
+    """Whether the branches that name this one in `after` receive its result."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""
@@ -670,10 +673,11 @@ class BranchDetail(_message.Message):
         payload: _builtins.bytes = ...,
         fence: _participant_pb2.FenceStatus.ValueType = ...,
         database: _builtins.str = ...,
+        share_result: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,6 +22,8 @@ export interface Branch {
   pivot?: boolean;
   attempts_max?: number;
   retry_for_ms?: number;
+  /** Passes the result of the Try to the branches that name this one in `after`. */
+  share_result?: boolean;
 }
 
 export interface RequestOptions {

@@ -8,8 +8,8 @@ import { parse, stringify } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
 
-// Above the largest call, whose payload has at most 256 KiB.
-const BODY_BYTES_MAX = 1 << 20;
+// Above the largest call, with its payload and the results of earlier steps.
+const BODY_BYTES_MAX = 2 << 20;
 const REPORT_TIMEOUT_MS = 5000;
 // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
 const PING = Buffer.from("{}");
@@ -38,6 +38,13 @@ export interface Call<P> extends Key {
   payload: P;
   /** In a Confirm or Cancel, returns the result of the branch's Try. */
   tryResult(): Promise<unknown>;
+  /**
+   * Returns the result of an earlier step, which `parse` checks and converts. All calls of a branch
+   * receive the same results. Throws if the result is missing.
+   */
+  resultOf<R = unknown>(branchId: string, parse?: (result: any) => R): R;
+  /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
+  hasResultOf(branchId: string): boolean;
 }
 
 /**
@@ -103,6 +110,7 @@ export interface ParticipantOptions {
   log?: (message: string, cause: unknown) => void;
 }
 
+type Body = Call<unknown> & { shared_results?: { branch_id: string; result: string }[] };
 type Name = string | null | undefined;
 type Route<C> = Action<C, any, "handle">;
 type Reply = [status: number, headers: Record<string, string>, body: string];
@@ -225,14 +233,14 @@ export class Participant<C> {
     if (!chunks) return reject(500, "the body was read before; add the route before body parsers");
     const bytes = await read(chunks).catch(() => null);
     if (!bytes) return reject(400, "the body is incomplete");
-    if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 1 MiB");
+    if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 2 MiB");
     if (bytes.equals(PING)) return [401, {}, ""];
     const fault = signatureFault(this.#key, header, bytes);
     if (fault) return reject(401, fault);
     const body = bytes.toString();
     let call: Call<unknown>;
     try {
-      call = { ...(parse(body) as Call<unknown>), traceparent: header("traceparent") ?? undefined };
+      call = callOf(body, header("traceparent") ?? undefined);
     } catch {
       return reject(400, "the body is not a call");
     }
@@ -332,6 +340,20 @@ export class Participant<C> {
       return fence.transact(call, (session) => session.call(routine, body, error.reason));
     }
   }
+}
+
+function callOf(body: string, traceparent: string | undefined): Call<unknown> {
+  const { shared_results = [], ...fields } = parse(body) as Body;
+  const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
+  const resultOf = (branchId: string, convert = (result: any) => result) => {
+    const result = results.get(branchId);
+    if (result !== undefined) return convert(parse(result));
+    throw new Error(
+      `the call has not received a result of "${branchId}"; that branch needs share_result, a ` +
+        `place in the \`after\` of "${fields.branch_id}", and a successful Try with a result in JSON`,
+    );
+  };
+  return { ...fields, traceparent, resultOf, hasResultOf: (branchId) => results.has(branchId) };
 }
 
 /** Returns the call with the payload that the action's `parse` returns. */

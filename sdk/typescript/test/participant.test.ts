@@ -282,7 +282,7 @@ test("participant rejects bad requests before the fence", async (t) => {
     [{ ...signed(body), body: `${body} ` }, 401],
     [signed(body, 360), 401],
     [signed(body, -360), 401],
-    [signed(body.padEnd(2 ** 20 + 1)), 413],
+    [signed(body.padEnd(2 ** 21 + 1)), 413],
     [signed("{"), 400],
     [{ method: "GET" }, 405],
   ];

@@ -1,11 +1,11 @@
-// The participant of tests/integration/languages/test_values.py.
+// The participant of test_values.py and test_shared_results.py in tests/integration/languages.
 
 import { createServer } from "node:http";
 
 import mysql from "mysql2/promise";
 import pg from "pg";
 
-import { type Call, Client, ExactDecimal, Participant } from "../src/index.js";
+import { type Branch, type Call, Client, ExactDecimal, Participant } from "../src/index.js";
 
 const url = process.env.DATABASE_URL!;
 const isPostgres = url.startsWith("postgresql");
@@ -26,6 +26,30 @@ async function store(db: any, call: Call<unknown>) {
   else await db.execute("INSERT INTO seen VALUES (?, 0 + ?, ?, ?, ?, ?, ?, ?)", row);
 }
 
+async function read(db: any, call: Call<string[]>) {
+  for (const step of call.payload) {
+    if (call.decision === "cancel" && !call.hasResultOf(step)) continue;
+    const values = call.resultOf(step, (json) => [
+      ExactDecimal.field(json, "amount").text,
+      BigInt(json.id),
+      Buffer.from(json.text).toString("hex"),
+    ]);
+    const row = [call.xid, call.operation, step, ...values];
+    await db.query("INSERT INTO received VALUES (?, ?, ?, ?, ?, ?)", row);
+  }
+}
+
+async function initiate(_: unknown, { payload }: Call<unknown>) {
+  const steps: Branch[] = [
+    { action: "python.echo", kind: "saga", payload, share_result: true },
+    { action: "library.read", kind: "saga", payload: ["echo"], after: ["echo"] },
+  ];
+  await client.execute("trip", steps, { xid: "one-shot" });
+  const tx = await client.begin("trip", { xid: "interactive" });
+  for (const step of steps) await tx.try(step);
+  await tx.commit();
+}
+
 const participant = new Participant(pool);
 participant.tcc("library.store", {
   parse,
@@ -36,6 +60,10 @@ participant.tcc("library.store", {
   confirm: store,
   cancel: store,
 });
+participant.tcc("library.read", { try: read, confirm: read, cancel: read });
+participant.saga("library.read", { try: read, cancel: read });
+participant.message("library.read", { deliver: read });
+participant.message("library.initiate", { deliver: initiate });
 const port = Number(process.env.PORT);
 createServer(participant.listener).listen(port, "127.0.0.1", () =>
   console.log("listening on", port),

@@ -354,7 +354,7 @@ async def test_tx_show_prints_pivot_retry_limits_and_topic(
     harness.participant.on("engine", "Try", aborts(grpc.StatusCode.UNAVAILABLE, "cold"))
     launching = asyncio.create_task(
         harness.execute(
-            branch("fuel", SAGA, attempts_max=5, retry_for_ms=30_000),
+            branch("fuel", SAGA, attempts_max=5, retry_for_ms=30_000, share_result=True),
             branch("engine", SAGA, after=["fuel"], pivot=True),
             branch("radar", SAGA, after=["engine"]),
             branch("up", MESSAGE, action="", topic="rocket.launched"),
@@ -378,6 +378,7 @@ async def test_tx_show_prints_pivot_retry_limits_and_topic(
 
     for words in ("saga, pivot", "1 (max 5, 30s)", "decided by its pivot", "pivot sent"):
         assert words in shown.out
+    assert "saga, shared" in shown.out
     assert "crew.hear on rocket.launched" in shown.out
     assert "inventory: Try engine" in listed.out
     assert cancelled.code

@@ -34,6 +34,13 @@ def go_recipes_command() -> list[Path]:
     return [program]
 
 
+def go_values_command() -> list[str | Path]:
+    """Build the service that stores values and shared results, and return its command."""
+    folder, program = GO_LIBRARY / "integration" / "values", ROOT / "build" / "go-values"
+    build_once("go-values", lambda: go(folder, "build", "-o", str(program)))
+    return [program]
+
+
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
     """Build and start the example in Go. Needs the marker `go`."""
     build_go()
@@ -49,6 +56,12 @@ def build_typescript() -> None:
             npm(folder, "run", "build")
 
     build_once("typescript", build)
+
+
+def typescript_values_command() -> list[str | Path]:
+    """Build the service that stores values and shared results, and return its command."""
+    build_typescript()
+    return [require("node")[0], TS_LIBRARY / "dist/test/values.js"]
 
 
 def start_seats(database_url: str) -> Service:

@@ -29,7 +29,6 @@ from trypact.payload import decode, encode
 
 from tests.integration.languages import builds, wallet
 from tests.servers.process import BIN, free_address, start_coordinator
-from tests.servers.programs import require
 from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
@@ -276,31 +275,17 @@ async def test_statement_keeps_or_refuses_each_value(
         await check_values(fronts, "python.store", url, cases)
 
 
-def go_command(folder: Path) -> list[str | Path]:
-    builds.go(builds.GO_LIBRARY / "integration", "build", "-o", str(folder), "./values")
-    return [folder / "values"]
-
-
-def java_command(folder: Path) -> list[str | Path]:
-    return wallet.source_command(wallet.LIBRARY / "src/test/java/trypact/ValuesService.java")
-
-
-def typescript_command(folder: Path) -> list[str | Path]:
-    builds.build_typescript()
-    return [require("node")[0], builds.TS_LIBRARY / "dist/test/values.js"]
-
-
 @pytest.mark.parametrize(
     ("command", "server"),
     [
-        pytest.param(go_command, "postgres", marks=pytest.mark.go),
-        pytest.param(java_command, "mariadb", marks=pytest.mark.maven),
-        pytest.param(typescript_command, "postgres", marks=pytest.mark.node),
-        pytest.param(typescript_command, "mariadb", marks=pytest.mark.node),
+        pytest.param(builds.go_values_command, "postgres", marks=pytest.mark.go),
+        pytest.param(wallet.values_command, "mariadb", marks=pytest.mark.maven),
+        pytest.param(builds.typescript_values_command, "postgres", marks=pytest.mark.node),
+        pytest.param(builds.typescript_values_command, "mariadb", marks=pytest.mark.node),
     ],
 )
 async def test_library_keeps_or_refuses_each_value(
-    command: Callable[[Path], list[str | Path]],
+    command: Callable[[], list[str | Path]],
     server: str,
     fronts: Fronts,
     request: pytest.FixtureRequest,
@@ -308,15 +293,15 @@ async def test_library_keeps_or_refuses_each_value(
 ) -> None:
     url = request.getfixturevalue(f"{server}_url")
     strings: dict[object, list[str]] = {
-        go_command: ["due", "uuid"],
-        typescript_command: ["instant", "due", "uuid"],
+        builds.go_values_command: ["due", "uuid"],
+        builds.typescript_values_command: ["instant", "due", "uuid"],
     }
     cases = cases_with_strings(*strings.get(command, []))
     install_fence(url)
     create_table(url)
     (tmp_path / "secret").write_text(SECRET)
     add = ("participant", "add", "library", "--action", "store:tcc", "--secret-file", "secret")
-    with Service([*command(tmp_path), fronts.http], url) as service:
+    with Service([*command(), fronts.http], url) as service:
         run_tool([BIN / "trypact", *add, "--url", service.url, "--server", fronts.grpc], tmp_path)
         async with serving(fronts, sqlite_engine(str(tmp_path / "python.db")), "echo", Values):
             await check_values(fronts, "library.store", url, cases)

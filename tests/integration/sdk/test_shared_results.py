@@ -9,8 +9,9 @@ import trypact
 from sqlalchemy import Connection
 from trypact import errors, message, saga
 from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.outbox import BranchPublisher, transaction_message
 from trypact.protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
-from trypact.testing import Environment
+from trypact.testing import Environment, NotConformant, conformance
 
 from tests.support.world import World
 
@@ -101,6 +102,49 @@ async def test_interactive_step_shares_its_result(agency: Agency) -> None:
         await tx.try_("agency.step", kind="saga", id="pay", after=["flight"])
 
     assert agency.calls["try pay"].result_of("flight") == 7
+
+
+async def test_joined_service_finds_a_result_by_its_own_id(
+    world: World, client: trypact.Client, agency: Agency
+) -> None:
+    async with agency.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
+        await server.wait_registered()
+        async with client.transaction("trip") as tx:
+            await tx.try_("agency.step", 1, kind="saga", id="flight", share_result=True)
+            outgoing = await tx.outgoing("agency/book")
+            async with client.joined(outgoing.headers.items()) as joined:
+                await joined.try_("agency.step", 2, kind="saga", id="flight", share_result=True)
+                await joined.try_("agency.step", kind="saga", id="pay", after=["flight"])
+            outgoing.set_status(200)
+            await tx.try_("agency.step", kind="saga", id="pay", after=["flight", "book/flight"])
+
+    assert agency.calls["try book/pay"].shared_results == {"flight": b"2"}
+    assert agency.calls["try pay"].shared_results == {"flight": b"1", "book/flight": b"2"}
+
+
+async def test_transaction_of_an_outbox_shares_results(
+    world: World, client: trypact.Client, agency: Agency
+) -> None:
+    steps = [shared("flight", 7), saga("agency.step", id="pay", after=["flight"])]
+    async with agency.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
+        await server.wait_registered()
+        await BranchPublisher(client).publish([transaction_message("trip", steps, xid="stored")])
+        await client.wait("stored")
+
+    assert agency.calls["try pay"].result_of("flight") == 7
+
+
+async def test_conformance_passes_the_given_results_to_the_handler(
+    agency: Agency, caplog: pytest.LogCaptureFixture
+) -> None:
+    @agency.participant.message("bill")
+    def bill(call: trypact.Call[Any], connection: Connection) -> None:
+        assert call.result_of("flight", Booking) == Booking(7)
+
+    await conformance(agency.participant, "agency.bill", shared_results={"flight": Booking(7)})
+    with pytest.raises(NotConformant):
+        await conformance(agency.participant, "agency.bill")
+    assert "shared_results=" in caplog.text
 
 
 async def test_coordinator_sends_the_largest_results_and_rejects_one_more(

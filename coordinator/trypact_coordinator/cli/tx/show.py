@@ -112,7 +112,7 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
         state = branch_state_name(branch.state)
         cells = [
             f"{_SIGNS.get(state, _IN_PROGRESS)} {branch.id}",
-            kind_name(branch.kind) + (", pivot" if branch.pivot else ""),
+            kind_name(branch.kind) + ", pivot" * branch.pivot + ", shared" * branch.share_result,
             _action(branch),
             state,
             _attempts(branch),

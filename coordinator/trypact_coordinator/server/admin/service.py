@@ -453,6 +453,7 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
         payload_bytes=len(branch.spec.payload),
         first_failure_at=wire.timestamp(first_failure_at(tx, branch)),
         pivot=branch.spec.pivot,
+        share_result=branch.spec.share_result,
         attempts_max=branch.spec.attempts_max,
         retry_for_ms=branch.spec.retry_for_ms,
         topic=branch.spec.topic,

@@ -1,10 +1,12 @@
-// The participant of tests/integration/languages/test_values.py.
+// The participant of test_values.py and test_shared_results.py in tests/integration/languages.
 package main
 
 import (
 	"context"
 	"database/sql"
+	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"log"
 	"net"
 	"net/http"
@@ -46,6 +48,51 @@ func store(ctx context.Context, tx *sql.Tx, call trypact.Call[values]) error {
 	return err
 }
 
+type booking struct {
+	Amount json.Number `json:"amount"`
+	ID     int64       `json:"id"`
+	Text   string      `json:"text"`
+}
+
+func read(ctx context.Context, tx *sql.Tx, call trypact.Call[[]string]) error {
+	for _, step := range call.Payload {
+		var b booking
+		err := call.ResultOf(step, &b)
+		if call.Decision == "cancel" && errors.Is(err, trypact.ErrNoResult) {
+			continue
+		} else if err != nil {
+			return err
+		}
+		_, err = tx.ExecContext(ctx, "INSERT INTO received VALUES ($1, $2, $3, $4, $5, $6)",
+			call.Xid, call.Operation, step, b.Amount, b.ID, hex.EncodeToString([]byte(b.Text)))
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func tryRead(ctx context.Context, tx *sql.Tx, call trypact.Call[[]string]) (any, error) {
+	return nil, read(ctx, tx, call)
+}
+
+func initiate(ctx context.Context, _ *sql.Tx, call trypact.Call[booking]) error {
+	client, after := &trypact.Client{URL: os.Args[1]}, []string{"echo"}
+	steps := []trypact.Branch{
+		{Action: "python.echo", Kind: "saga", Payload: call.Payload, ShareResult: true},
+		{Action: "library.read", Kind: "saga", Payload: after, After: after},
+	}
+	must(client.Execute(ctx, trypact.Request{Xid: "one-shot", Name: "trip", Branches: steps}))
+	tx := must(client.Begin(ctx, trypact.Request{Xid: "interactive", Name: "trip"}))
+	for _, step := range steps {
+		if err := tx.Try(ctx, step, nil); err != nil {
+			return err
+		}
+	}
+	_, err := tx.Commit(ctx)
+	return err
+}
+
 func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
@@ -58,6 +105,10 @@ func main() {
 	secret := os.Getenv("TRYPACT_SIGNING_SECRET")
 	participant := must(trypact.NewParticipant(db, trypact.PostgreSQL, secret))
 	trypact.TCC(participant, "library.store", relay, store, store)
+	trypact.TCC(participant, "library.read", tryRead, read, read)
+	trypact.Saga(participant, "library.read", tryRead, read)
+	trypact.Message(participant, "library.read", read)
+	trypact.Message(participant, "library.initiate", initiate)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())
 	log.Fatal(http.Serve(listener, participant))

@@ -53,6 +53,7 @@ async def conformance(
     *,
     refused_payload: Any = None,
     metadata: Mapping[str, str] | None = None,
+    shared_results: Mapping[str, Any] | None = None,
     probe: Callable[[], Any] | None = None,
     request_timeout: float = 10.0,
 ) -> Report:
@@ -67,6 +68,7 @@ async def conformance(
             branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
         metadata: the metadata of each call, for example its tenant.
+        shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
             Without it, only the answers are checked, and neither atomicity nor effects.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
@@ -88,6 +90,7 @@ async def conformance(
         restart=None if isinstance(participant, Participant) else target.restart,
         request_timeout=request_timeout,
         metadata=metadata or {},
+        shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
     )
     results: list[CaseResult] = []
     try:

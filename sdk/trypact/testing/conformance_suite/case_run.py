@@ -56,8 +56,9 @@ class ActionUnderTest:
     restart: Restart | None = None
     # Seconds within which a call must succeed or be refused, retries included.
     request_timeout: float = 10.0
-    # The metadata of each call.
+    # The metadata of each call, and its results of earlier steps.
     metadata: Mapping[str, str] = field(default_factory=dict)
+    shared_results: Mapping[str, bytes] = field(default_factory=dict)
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
 
@@ -155,6 +156,7 @@ class CaseRun:
             payload=branch.payload,
             attempt=attempt,
             metadata=self.subject.metadata,
+            shared_results=self.subject.shared_results,
             database=self._database,
         )
         if operation is Operation.TRY:

@@ -67,6 +67,7 @@ class HttpTarget:
             not_after=body.not_after_us,
             metadata=tuple(body.metadata.items()),
             database=body.database,
+            shared_results=tuple(body.shared_results.items()),
         )
         data = http_wire.body_of(call)
         if body.rehearsal:

@@ -32,6 +32,11 @@ public final class Branch {
     return new Branch(fields.deepCopy().set(field, Json.MAPPER.valueToTree(value)));
   }
 
+  /** Returns a copy whose result is passed to the branches that name it in "after". */
+  public Branch shareResult() {
+    return with("share_result", true);
+  }
+
   private static Branch of(String kind, Object payload) {
     return new Branch(Json.MAPPER.createObjectNode().put("kind", kind)).with("payload", payload);
   }

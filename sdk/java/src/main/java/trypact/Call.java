@@ -62,6 +62,37 @@ public final class Call<P> {
     return payloads.read(Routines.call(connection, "try_result", body), type);
   }
 
+  /**
+   * Returns the result of an earlier step, which is the same in all calls of this branch.
+   *
+   * @throws IOException if the result is missing, or does not fit the type
+   */
+  public <R> R resultOf(String branchId, Class<R> type) throws IOException {
+    String result = sharedResult(branchId);
+    if (result == null) {
+      String message =
+          "the call has not received a result of '%s'; that branch needs share_result, a place in"
+              + " the `after` of '%s', and a successful Try with a result in JSON";
+      throw new IOException(message.formatted(branchId, branchId()));
+    }
+    // Another service has written the result, so it needs the checks of a new payload.
+    return payloads.payload("{\"payload\":" + result + "}", "try", type);
+  }
+
+  /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
+  public boolean hasResultOf(String branchId) {
+    return sharedResult(branchId) != null;
+  }
+
+  private String sharedResult(String branchId) {
+    for (JsonNode shared : fields.path("shared_results")) {
+      if (shared.path("branch_id").asText().equals(branchId)) {
+        return shared.path("result").asText();
+      }
+    }
+    return null;
+  }
+
   /** Returns the value of a Try that has succeeded. */
   public Accepted ok() {
     return new Accepted();

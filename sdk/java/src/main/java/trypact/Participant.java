@@ -33,7 +33,7 @@ public final class Participant {
 
   private record Route<P>(Class<P> type, Handler<Call<P>> handler) {}
 
-  static final int BODY_BYTES_MAX = 1 << 20;
+  static final int BODY_BYTES_MAX = 2 << 20;
   static final System.Logger LOG = System.getLogger("trypact");
   private static final String JSON = "application/json";
   private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";

@@ -389,7 +389,7 @@ class ParticipantTest {
       assertEquals(401, participant.handle(headers::get, new ByteArrayInputStream(body)).status());
     }
     assertEquals(401, participant.handle(name -> null, new ByteArrayInputStream(body)).status());
-    assertEquals(413, Database.send(participant, new byte[(1 << 20) + 1]).status());
+    assertEquals(413, Database.send(participant, new byte[(2 << 20) + 1]).status());
     assertEquals(400, Database.send(participant, new byte[] {'{'}).status());
     assertEquals("0 null", database.state(xid));
     for (String secret : new String[] {null, "", "whsec_"}) {
