@@ -55,6 +55,7 @@ class Renderer:
         self._templates.globals.update(user=user, us=micros, count=plural, command_texts=COMMANDS)
         self._templates.filters.update(
             duration=times.duration,
+            quantile=times.quantile,
             date=times.date,
             time_of_day=times.time_of_day,
             date_and_time=times.date_and_time,

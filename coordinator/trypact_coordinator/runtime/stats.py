@@ -184,8 +184,10 @@ class RuntimeStats:
     def _on_settled(self, tx: Transaction) -> None:
         duration_us, series = tx.settled_at - tx.created_at, self._series_of(tx.spec.name)
         self.settled[tx.state] += 1
-        self.transaction_seconds.observe(duration_us / SECOND)
-        series[SERIES_DURATIONS + bisect_left(SERIES_BOUNDS_US, duration_us)] += 1
+        # A transaction with only deliveries settles before its first call, in no time.
+        if not all(branch.spec.is_delivery for branch in tx.branches):
+            self.transaction_seconds.observe(duration_us / SECOND)
+            series[SERIES_DURATIONS + bisect_left(SERIES_BOUNDS_US, duration_us)] += 1
         if not tx.failed_branch_id:
             series[SERIES_OK if tx.state is State.CONFIRMED else SERIES_REFUSED] += 1
 

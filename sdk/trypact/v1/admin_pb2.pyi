@@ -1119,8 +1119,9 @@ class Traffic(_message.Message):
     rejected: _builtins.int
     """Rejected requests. They have no name, so they are only in the series of all transactions."""
     median_us: _builtins.int
-    """The time until a transaction is settled, or until a call is answered. Estimated from a
-    histogram; 0 without any.
+    """The time until a transaction with a tcc or saga branch is settled, or until a call is answered;
+    0 without any. It is the upper bound of a histogram's bucket. A value above 24 hours stands for
+    any longer time.
     """
     p99_us: _builtins.int
     failed_calls: _builtins.int

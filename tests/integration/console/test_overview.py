@@ -7,11 +7,12 @@ from trypact.v1 import registry_pb2
 from trypact_coordinator.console.pages import overview
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
+from trypact_coordinator.runtime.stats import SERIES_OK
 from trypact_coordinator.server.explain.findings import FENCE_CLEANUP_LAG_MS_MAX
 
 from tests.servers.process import free_address
 from tests.support.console import Browser, overview_of, text_of
-from tests.support.harness import Harness, branch, refused, run_harness
+from tests.support.harness import MESSAGE, NOTICE, Harness, branch, refused, run_harness
 
 HOURS_2_US = 2 * 3_600_000_000
 
@@ -86,6 +87,39 @@ async def test_overview_counts_the_delayed_transactions_that_it_omits(
     await harness.coordinator.writer.flush()
 
     assert "Not shown: 2 more," in await browser.open("/")
+
+
+@pytest.mark.parametrize(
+    ("duration_us", "shown"),
+    [
+        (2_200, "≤ 2.5 ms"),
+        (140_000, "≤ 250 ms"),
+        (1_000_000, "≤ 1 s"),
+        (12 * HOURS_2_US, "≤ 24 h"),
+        (13 * HOURS_2_US, "> 24 h"),
+    ],
+)
+async def test_traffic_shows_the_bound_of_a_bucket(
+    harness: Harness, browser: Browser, duration_us: int, shown: str
+) -> None:
+    harness.coordinator.stats.on_call("order", "stock.use", SERIES_OK, duration_us)
+
+    page = await browser.open("/?action=stock.use")
+
+    assert f"Median duration {shown} 99th percentile {shown}" in page
+    assert f"stock.use 1 0 0 {shown} {shown}" in page
+
+
+async def test_traffic_has_no_duration_for_transactions_with_only_deliveries(
+    harness: Harness, browser: Browser
+) -> None:
+    await harness.execute(branch("points", MESSAGE), branch("sms", NOTICE), xid="1")
+    await harness.coordinator.writer.flush()
+    assert re.search("Confirmed 1 .* Median duration – ", await browser.open("/"))
+
+    await harness.execute(branch(), branch("points", MESSAGE), xid="2")
+    await harness.coordinator.writer.flush()
+    assert re.search("Confirmed 2 .* Median duration ≤ ", await browser.open("/"))
 
 
 async def test_traffic_counts_a_refused_confirm_as_failed(browser: Browser, stuck: str) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.model.times import duration
+from trypact_coordinator.console.model.times import duration, quantile
 from trypact_coordinator.message_fields import micros
 
 
@@ -67,7 +67,7 @@ def charts(traffic: admin_pb2.GetTrafficResponse, range_: Range, *, are_calls: b
                 round(100 - 50 * high / half, 2),
                 round(max(50 * (high - low) / half, 1), 2),
                 f"{_clock(began_at + index * step)} {name}: "
-                + (duration(high) if unit == "time" else str(high - low)),
+                + (quantile(high) if unit == "time" else str(high - low)),
             )
             for index, ends in enumerate(tops)
             for (tone, name), low, high in zip(key.items(), (0, *ends), ends, strict=False)
@@ -83,10 +83,10 @@ def charts(traffic: admin_pb2.GetTrafficResponse, range_: Range, *, are_calls: b
         results = {"ok": "confirmed", "no": "cancelled"}
         errors = {"failed": "failed calls", "fault": "cancelled by fault", "rejected": "rejected"}
         failures = [tuple(accumulate((r.failed_calls, r.failed, r.rejected))) for r in rows]
-    quantiles = {"median": "median", "slowest": "99 % within"}
+    quantiles = {"median": "median", "slowest": "99 %"}
     return [
         chart(f"Throughput {per}", results, [(r.ok, r.ok + r.refused) for r in rows], "count"),
-        chart("Latency", quantiles, [(r.median_us, r.p99_us) for r in rows], "time"),
+        chart("Duration, at most", quantiles, [(r.median_us, r.p99_us) for r in rows], "time"),
         chart(f"Errors {per}", errors, failures, "count"),
     ]
 

@@ -28,6 +28,15 @@ def duration(micros: int) -> str:
     return f"{seconds // _DAY:.0f} days"
 
 
+def quantile(micros: int) -> str:
+    """Format the upper bound of a histogram's bucket: `≤ 2.5 ms`, `≤ 1 s`; `–` for 0."""
+    if micros > _DAY * 1_000_000:
+        return "> 24 h"
+    if micros >= 1_000_000:
+        return f"≤ {duration(micros).replace('.0', '')}"
+    return f"≤ {micros / 1_000:g} ms" if micros else "–"
+
+
 def ago(at: int, now: int) -> str:
     """Format the time since an instant: `now`, `3 min ago`."""
     return "now" if now - at < 1_000_000 else f"{duration(now - at)} ago"

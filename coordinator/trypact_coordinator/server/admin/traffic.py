@@ -1,6 +1,7 @@
 """Converts the history of the traffic for GetTraffic."""
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate
 
@@ -89,11 +90,7 @@ def _traffic(series: list[int], rejected: int = 0) -> admin_pb2.Traffic:
 
 
 def _quantile_us(share: float, histogram: Sequence[int]) -> int:
-    """Estimate a quantile: linear within a bucket, and 0 without values."""
+    """Return the upper bound of the bucket that contains a quantile, or 0 without values."""
     rank = share * sum(histogram)
-    lower = below = 0
-    for upper, up_to in zip(SERIES_BOUNDS_US, accumulate(histogram), strict=False):
-        if up_to >= rank:
-            return round(lower + (upper - lower) * (rank - below) / (up_to - below)) if rank else 0
-        lower, below = upper, up_to
-    return lower
+    bounds = (*SERIES_BOUNDS_US, SERIES_BOUNDS_US[-1] + 1)
+    return bounds[bisect_left(list(accumulate(histogram)), rank)] if rank else 0

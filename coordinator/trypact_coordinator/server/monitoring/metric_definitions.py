@@ -49,7 +49,7 @@ METRICS = {
         ("reason",),
     ),
     "trypact_transaction_duration_seconds": Metric(
-        MetricType.HISTOGRAM, "Time from the start of a transaction until it is settled."
+        MetricType.HISTOGRAM, "Time until a transaction with a tcc or saga branch is settled."
     ),
     "trypact_branch_attempts_total": Metric(
         MetricType.COUNTER,
