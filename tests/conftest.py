@@ -198,3 +198,10 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
         # tests/tiers.py prints the reason after the run.
         pytest.skip(f"not compared with the last release: {error}")  # noqa: TID251
     return folder
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _tables_without_width() -> None:
+    """Keep each row of a table on one line. Readline sets COLUMNS, unknown to `os.environ`."""
+    os.environ.pop("COLUMNS", None)
+    os.unsetenv("COLUMNS")

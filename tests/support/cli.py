@@ -67,12 +67,17 @@ async def run_process(*arguments: str, server: str = "", cwd: Path | None = None
 
 
 async def run(
-    *arguments: str, server: str = "", token: str = "", stdin: str = "", secret: str = ""
+    *arguments: str,
+    server: str = "",
+    token: str = "",
+    stdin: str = "",
+    secret: str = "",
+    columns: str = "",
 ) -> Result:
     """Run a command on a thread, so that the test's event loop can serve its requests."""
     variables = dict.fromkeys(name for name in os.environ if name.startswith("TRYPACT_"))
-    variables |= {"TRYPACT_SERVER": server or None, "TRYPACT_TOKEN": token or None, "COLUMNS": "80"}
-    variables["TRYPACT_SIGNING_SECRET"] = secret or None
+    variables |= {"TRYPACT_SERVER": server or None, "TRYPACT_TOKEN": token or None}
+    variables |= {"TRYPACT_SIGNING_SECRET": secret or None, "COLUMNS": columns or None}
 
     def invoke() -> Result:
         # A coordinator in this process would otherwise log into the command's output.

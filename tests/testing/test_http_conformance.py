@@ -75,6 +75,15 @@ async def test_conformance_finds_a_faulty_signature_check(check: Check, failing:
     assert {row["status"] for row in rows if row["case"].startswith("inspect")} == {"skipped"}
 
 
+async def test_conformance_table_fits_80_columns() -> None:
+    async with mail_service(with_the_official_library) as url:
+        arguments = ("conformance", url, "mail.send", "--kind", "message")
+        result = await run(*arguments, secret=SECRET, columns="80")
+
+    assert "wrong-signature" in result.out.split()
+    assert max(map(len, result.out.splitlines())) <= 80
+
+
 @pytest.mark.parametrize(
     ("secret", "arguments", "error"),
     [

@@ -3,26 +3,22 @@
 import json
 import re
 import shutil
-import sys
 import textwrap
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any, TypeVar
 
 import click
-from rich.console import Console
-from rich.table import Table
 from rich.text import Text
+from trypact.protocol import tables
 
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import as_json, remaining_text
-from trypact_coordinator.text import csv_text, one_line
+from trypact_coordinator.text import csv_text
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
 
 PROSE_WIDTH_MAX = 88
-# Tables are not wrapped in a pipe.
-_PIPE_WIDTH = 10_000
 # Replaces a space at which a line must not be wrapped.
 _NO_BREAK = "\x1f"
 
@@ -72,7 +68,6 @@ def print_rows(
     wide: Sequence[Column] = (),
     id_of: Callable[[Any], str] = lambda row: str(row.xid),
     empty: str = "Nothing found.",
-    under: Callable[[Any], str] | None = None,
     view: Callable[[Any], dict[str, Any]] = as_json,
 ) -> None:
     """Print rows in the format of `-o`.
@@ -84,7 +79,6 @@ def print_rows(
         wide: further columns of a wide table.
         id_of: returns the id of a row, for `-o ids`.
         empty: printed to stderr instead of an empty table.
-        under: returns a line to print below a row, for text too long for a column.
         view: returns the JSON of a row.
     """
     if output is Format.JSON:
@@ -102,51 +96,12 @@ def print_rows(
     else:
         shown = [*columns, *wide] if output is Format.WIDE else columns
         titles = [title for title, _ in shown]
-        cells = [[read(row) for _, read in shown] for row in rows]
-        if under is None:
-            print_table(titles, cells)
-        else:
-            _print_table_with_lines_under(titles, cells, [under(row) for row in rows])
+        print_table(titles, [[read(row) for _, read in shown] for row in rows])
 
 
 def print_table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print a table; in a terminal its last column is wrapped to the width."""
-    print_rich(_table(titles, rows))
-
-
-def _print_table_with_lines_under(
-    titles: Sequence[str], rows: Sequence[Sequence[str]], under: Sequence[str]
-) -> None:
-    """Print a table without wrapping, and a line below each row."""
-    head, *lines = rich_lines(_table(titles, rows), width=_PIPE_WIDTH)
-    click.echo(head, color=True)
-    for line, below in zip(lines, under, strict=True):
-        click.echo(line, color=True)
-        click.echo(f"    {one_line(below)}")
-
-
-def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
-    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    last = len(titles) - 1
-    for index, title in enumerate(titles):
-        table.add_column(title, no_wrap=index != last, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(one_line(cell), style_of(cell)) for cell in row))
-    return table
-
-
-def print_rich(renderable: Any) -> None:
-    """Print rich text, wrapped to the terminal's width; not wrapped in a pipe."""
-    width = None if sys.stdout.isatty() else _PIPE_WIDTH
-    click.echo("\n".join(rich_lines(renderable, width)), color=True)
-
-
-def rich_lines(renderable: Any, width: int | None = None) -> list[str]:
-    """Return rich text as lines without trailing spaces."""
-    console = Console(file=sys.stdout, highlight=False, width=width)
-    with console.capture() as capture:
-        console.print(renderable)
-    return [line.rstrip() for line in capture.get().splitlines()]
+    """Print a table whose states are coloured."""
+    tables.print_table(titles, ([Text(cell, style_of(cell)) for cell in row] for row in rows))
 
 
 def print_json(value: Any) -> None:
@@ -174,7 +129,6 @@ _STYLES = {
     "REFUSED": "yellow", "SKIPPED": "magenta", "UNDELIVERED": "yellow", "STUCK": "bold red",
     "FROZEN": "bold red", "PAUSED": "magenta", "LIVE": "green", "LAPSED": "red", "OPEN": "red",
     "SERVING": "green", "NOT_SERVING": "red", "investigate": "bold red", "resume": "magenta",
-    "✓": "green", "✗": "bold red", "–": "dim",
 }  # fmt: skip
 
 

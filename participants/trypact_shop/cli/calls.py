@@ -11,6 +11,7 @@ import click
 import grpc
 from google.protobuf import json_format, message_factory
 from trypact.ids import new_xid
+from trypact.protocol.tables import print_table
 
 from trypact_shop.access import OPERATOR, methods_of, server_of
 from trypact_shop.cli.errors import USAGE, USE_KEYS, Failure, from_refusal, from_rpc_error
@@ -52,8 +53,8 @@ def call_command(method: str | None, body: str) -> None:
     The exit code is 1 after a refusal, and if payment.Reconcile leaves differences.
     """
     if method is None:
-        for name, descriptor in _METHODS.items():
-            click.echo(f"{name} {_describe(descriptor.input_type)}")
+        rows = [(name, _describe(each.input_type)) for name, each in _METHODS.items()]
+        print_table(("METHOD", "BODY"), rows)
         return
     if method not in _METHODS:
         why = "the operator has no such method"
@@ -72,7 +73,7 @@ def _describe(message: Any) -> str:
         if field.message_type is not None:
             shape = _describe(field.message_type)
         elif field.enum_type is not None:
-            shape = "|".join(value.name for value in field.enum_type.values if value.number)
+            shape = " | ".join(value.name for value in field.enum_type.values if value.number)
         if field.is_repeated:
             shape = f"[{shape}]"
         fields.append(f"{field.name}: {shape}" if shape else field.name)

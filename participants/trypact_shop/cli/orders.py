@@ -1,11 +1,12 @@
 """The command `place`, and the text of an order."""
 
 import click
+from trypact.protocol.tables import print_line, print_table
 
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal
 from trypact_shop.cli.options import NUMBER, amount, output, repeatable
-from trypact_shop.cli.output import show_json, show_table, word
+from trypact_shop.cli.output import show_json, word
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import full_address
 from trypact_shop.v1 import order_pb2
@@ -121,15 +122,15 @@ def _show_levels(order: order_pb2.Order) -> None:
         for shop in order.shops
         for item in shop.items
     ]
-    numbers = ("pieces", "list price", "discount", "price", "cost")
-    show_table(("shop", "sku", "goods", *numbers), rows, right=numbers)
+    numbers = ("PIECES", "LIST PRICE", "DISCOUNT", "PRICE", "COST")
+    print_table(("SHOP", "SKU", "GOODS", *numbers), rows, right=numbers)
     for shop in order.shops:
         goods = sum(item.price_cents for item in shop.items)
         click.echo(
             f"shop {shop.shop_id}: goods {yuan(goods)}"
             f" - discount {yuan(shop.promotion_amount_cents)} = {yuan(shop.price_cents)}"
             f", shipping {yuan(shop.ship_expense_cents)}"
-            f"  (order {shop.order_id}, {word(order_pb2.OrderStatus, shop.status)})"
+            f"\n  order {shop.order_id}, {word(order_pb2.OrderStatus, shop.status)}"
         )
         if shop.code:
             click.echo(f"  code {shop.code}")
@@ -143,7 +144,7 @@ def _show_levels(order: order_pb2.Order) -> None:
         order_pb2.ORDER_STATUS_CREATED,
         order_pb2.ORDER_STATUS_CANCELLED,
     )
-    click.echo(
+    print_line(
         f"price {yuan(order.price_cents)} + shipping {yuan(order.ship_expense_cents)}"
         f" - coins {yuan(order.coins_paid)} - balance {yuan(order.money_paid_cents)}"
         f" = to pay {yuan(order.pay_amount_cents)}{' (paid)' if is_paid else ''}"

@@ -1,13 +1,9 @@
-"""Prints answers as a table or as JSON, to stdout."""
+"""Converts answers to words and to JSON."""
 
 import json
-from collections.abc import Sequence
 from typing import Any
 
 import click
-
-# Wider than any row, so that none is cut or folded.
-_NEVER_CUT = 10_000
 
 
 def word(enum: Any, value: int) -> str:
@@ -45,24 +41,3 @@ def _single(field: Any, value: Any) -> Any:
     if field.enum_type is not None:
         return field.enum_type.values_by_number[value].name
     return value
-
-
-def show_table(
-    columns: Sequence[str], rows: Sequence[Sequence[object]], *, right: Sequence[str] = ()
-) -> None:
-    """Print rows under their columns, those in `right` flush right."""
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    for name in columns:
-        table.add_column(name.upper(), justify="right" if name in right else "left", no_wrap=True)
-    for row in rows:
-        table.add_row(*(Text(str(cell)) for cell in row))
-    # Rows may be wider than the terminal, because a truncated id is useless.
-    console = Console(width=_NEVER_CUT, highlight=False)
-    with console.capture() as capture:
-        console.print(table)
-    for line in capture.get().splitlines():
-        click.echo(line.rstrip(), color=True)

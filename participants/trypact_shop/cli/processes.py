@@ -184,7 +184,8 @@ def _announce(cluster: ShopCluster, access: str) -> None:
     """Add sample data to an empty shop; print the processes, the accounts and the web pages."""
     children = cluster.children
     for name, child in children.all.items():
-        click.echo(f"{name:<13} {child.endpoint}  log {child.log}", err=True)
+        click.echo(f"{name:<13} {child.endpoint}  log {child.log.name}", err=True)
+    click.echo(f"The logs are in {children.logs}", err=True)
     with _channel("inventory", cluster.endpoints["inventory"]) as inventory:
         is_empty = not seeds.has_goods(inventory)
     if is_empty:

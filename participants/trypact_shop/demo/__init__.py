@@ -1,1 +1,1 @@
-"""The demo: orders, crashes of three processes, refunds, and a check of the invariants."""
+"""The demo: orders, crashes of four processes, refunds, and a check of the invariants."""

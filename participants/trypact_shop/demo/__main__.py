@@ -38,7 +38,8 @@ _SETTINGS = {
 @click.option("--orders", type=click.IntRange(40, 10_000), default=240, show_default=True)
 @click.option("--buyers", type=click.IntRange(4, 64), default=12, show_default=True)
 @click.option("--keep", is_flag=True, help="Keep the databases and logs.")
-def demo(orders: int, buyers: int, keep: bool) -> None:
+@click.option("--details", is_flag=True, help="Print the figures of every invariant.")
+def demo(orders: int, buyers: int, keep: bool, details: bool) -> None:
     """Place orders, crash four processes, recover, refund, and check the invariants."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(highlight=False)
@@ -46,9 +47,10 @@ def demo(orders: int, buyers: int, keep: bool) -> None:
     console.print("[bold]trypact[/]: orders as distributed transactions of many services")
     code = 1
     try:
-        code = _run(console, folder, orders, buyers)
+        code = _run(DemoConsole(console, details=details), folder, orders, buyers)
         if code == 0:
-            console.print("\nTo use the shop in a browser, run `.venv/bin/trypact shop up`.")
+            console.print("\nTo see each invariant, run `make demo ARGS=--details`.")
+            console.print("To use the shop in a browser, run `.venv/bin/trypact shop up`.")
     except (DemoFailed, ChildFailed, ShopError) as error:
         console.print(f"\n[bold red]The demo failed.[/] {escape(str(error))}")
     except grpc.RpcError as error:
@@ -59,27 +61,23 @@ def demo(orders: int, buyers: int, keep: bool) -> None:
         console.print("\ninterrupted; everything is stopped")
         code = INTERRUPTED
     finally:
-        _clean_up(console, folder, keep=keep or code == 1)
+        if keep or code == 1:
+            console.print(f"databases and logs are in {folder}")
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
     raise SystemExit(code)
 
 
-def _run(console: Console, folder: Path, orders: int, buyers: int) -> int:
+def _run(show: DemoConsole, folder: Path, orders: int, buyers: int) -> int:
     with Children(folder) as children:
         cluster = ShopCluster(children, settings=_SETTINGS, with_console=True, with_events=True)
         pool = ThreadPoolExecutor(buyers, "buyer")
         try:
-            return 0 if Demo(cluster, DemoConsole(console), pool, buyers).run(orders) else 1
+            return 0 if Demo(cluster, show, pool, buyers).run(orders) else 1
         finally:
             # Closing the channels ends the calls of buyers that still wait.
             cluster.close()
             pool.shutdown(wait=True, cancel_futures=True)
-
-
-def _clean_up(console: Console, folder: Path, keep: bool) -> None:
-    if keep:
-        console.print(f"databases and logs are in {folder}")
-    else:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -7,15 +7,8 @@ from rich import box
 from rich.console import Console
 from rich.padding import Padding
 from rich.panel import Panel
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    Progress,
-    TaskProgressColumn,
-    TextColumn,
-    TimeElapsedColumn,
-)
-from rich.table import Table
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.table import Column, Table
 from rich.text import Text
 
 from trypact_shop.demo.invariants import Section
@@ -27,10 +20,11 @@ _FRAME = 4
 
 
 class DemoConsole:
-    """Everything that the demo prints."""
+    """Everything that the demo prints; with `details`, also the invariants that hold."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, *, details: bool = False) -> None:
         self.console = console
+        self._details = details
         self._step = 0
         self._started_at = time.monotonic()
 
@@ -49,19 +43,24 @@ class DemoConsole:
 
     def success(self, text: str) -> None:
         """Print a success."""
-        self.console.print(Padding(f"[green]✓[/] {text}", _INDENT))
+        self._item("[green]✓[/]", text)
 
     def transaction(self, text: str, xid: str) -> None:
         """Print a success and its transaction."""
-        self.console.print(Padding(f"[green]✓[/] {text:27} [dim]{xid}[/]", _INDENT))
+        self.success(f"{text:27} [dim]{xid}[/]")
 
     def crash(self, text: str) -> None:
         """Print that the demo has killed a process."""
-        self.console.print(Padding(f"[yellow]![/] {text}", _INDENT))
+        self._item("[yellow]![/]", text)
 
     def failure(self, text: str) -> None:
         """Print a failed check."""
-        self.console.print(Padding(f"[red]✗ {text}[/]", _INDENT))
+        self._item("[red]✗[/]", f"[red]{text}[/]")
+
+    def _item(self, mark: str, text: str) -> None:
+        grid = Table.grid("", Column(overflow="fold"), padding=(0, 1))
+        grid.add_row(mark, text)
+        self.console.print(Padding(grid, _INDENT))
 
     def terminal(self, command: str, output: str) -> None:
         """Print a command and its output."""
@@ -74,7 +73,6 @@ class DemoConsole:
         return Progress(
             TextColumn("     [progress.description]{task.description}"),
             BarColumn(bar_width=36),
-            TaskProgressColumn(),
             MofNCompleteColumn(),
             TimeElapsedColumn(),
             console=self.console,
@@ -89,17 +87,12 @@ class DemoConsole:
         self.console.print(Padding(table, _INDENT))
 
     def invariants(self, sections: Sequence[Section]) -> None:
-        """Print every invariant."""
-        table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), show_header=False)
-        table.add_column()
-        table.add_column(justify="right")
-        table.add_column(justify="center")
-        table.add_column(justify="right")
-        table.add_column()
+        """Print a line for each section, followed by its broken invariants."""
         for section in sections:
-            table.add_row(f"[bold]{section.subject}[/]")
+            held, total = sum(check.holds for check in section.checks), len(section.checks)
+            report = self.success if held == total else self.failure
+            report(f"{held:2} of {total:2}  {section.subject}")
             for check in section.checks:
-                mark = "[green]✓[/]" if check.holds else "[bold red]✗[/]"
-                sign = "=" if check.holds else "[bold red]≠[/]"
-                table.add_row(f"  {check.what}", check.left, sign, check.right, mark)
-        self.console.print(Padding(table, _INDENT))
+                if self._details or not check.holds:
+                    sign = "=" if check.holds else "[bold red]≠[/]"
+                    self._item("   ", f"{check.what}: {check.left} {sign} {check.right}")

@@ -87,10 +87,7 @@ class Demo:
 
     def buy_first(self) -> None:
         """Buy one order step by step."""
-        self._show.step(
-            "One order, from the cart to the receipt",
-            "Each line is a global transaction.",
-        )
+        self._show.step("One order, from the cart to the receipt", "Each line is a transaction.")
         self._first = first_order.buy(self._cluster, 1, self._show.transaction)
 
     def sell(self, count: int) -> None:
@@ -110,7 +107,7 @@ class Demo:
         answers = self._answers
         self._show.success(
             f"{len(answers.confirmed)} confirmed, {len(answers.refused)} refused"
-            f" in {seconds:.1f} s; the reservations of refused orders were released"
+            f" in {seconds:.1f} s; refused orders hold nothing"
         )
         refusals = sorted(
             (order.refusal.participant, order.refusal.code.replace("_", " "))
@@ -126,7 +123,7 @@ class Demo:
         """Kill the payment service after it has accepted a callback."""
         self._show.step(
             "The payment service is killed after it has accepted a payment",
-            "The payment and a message are in its database, so the order must still be paid.",
+            "Its database has the payment and a message, so the order must be paid.",
         )
         cluster, payment = self._cluster, self._cluster.participants["payment"]
         request = orders.simple("payment-crash", 2, money_paid_cents=0)
@@ -149,7 +146,7 @@ class Demo:
         """Kill the balance service between its Try and its Confirm."""
         self._show.step(
             "The balance service is killed between Try and Confirm",
-            "The decision is Confirm, so the restarted service must spend the frozen money.",
+            "The decision is Confirm, so the frozen money must still be spent.",
         )
         cluster, balance = self._cluster, self._cluster.participants["balance"]
         balance.stop()
@@ -172,8 +169,8 @@ class Demo:
     def crash_coordinator(self) -> None:
         """Kill the coordinator after a decision is durable and before it is sent."""
         self._show.step(
-            "The coordinator is killed between its decision and the first Confirm",
-            "The decision is only in the journal. The restarted coordinator must complete it.",
+            "The coordinator is killed between decision and Confirm",
+            "The decision is only in the journal, and must still be applied.",
         )
         cluster, coordinator = self._cluster, self._cluster.coordinator
         coordinator.stop()

@@ -11,6 +11,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlch
 
 from trypact._database.locking import begin_read_committed
 from trypact._optional_imports import requires_extra
+from trypact.protocol.tables import print_table
 from trypact.protocol.urls import hide_secrets, url_problem
 
 ResultT = TypeVar("ResultT")
@@ -119,10 +120,10 @@ def show(
     if not lines:
         click.echo("There are no messages.", err=True)
         return
-    _print([("STATE", "MESSAGES", "OLDEST"), *lines])
+    print_table(("STATE", "MESSAGES", "OLDEST"), lines)
     if entries:
         click.echo()
-        _print([head, *entries])
+        print_table(head, entries)
 
 
 def print_result(count: int, ids: Collection[str], done: str, not_done: str) -> None:
@@ -153,15 +154,3 @@ def ago(microseconds: int) -> str:
 def until(due_at: int, now: int) -> str:
     """Format the time of a retry."""
     return "now" if due_at <= now else f"in {ago(due_at - now)}"
-
-
-def one_line(text: str) -> str:
-    """Return a text as a table cell."""
-    return text.replace("\n", " ")
-
-
-def _print(lines: Sequence[tuple[str, ...]]) -> None:
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        cells = (cell.ljust(width) for cell, width in zip(line, widths, strict=True))
-        click.echo("  ".join(cells).rstrip())

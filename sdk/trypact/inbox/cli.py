@@ -14,7 +14,6 @@ with requires_extra("trypact inbox"):
         NotFound,
         ago,
         id_arguments,
-        one_line,
         print_result,
         run_in_transaction,
         selected_ids,
@@ -100,5 +99,4 @@ def _run(
 def _line(entry: Entry, now: int) -> tuple[str, ...]:
     numbers = (str(entry.attempts), ago(now - entry.created_at))
     retry = "" if entry.due_at is None else until(entry.due_at, now)
-    last_error = one_line(entry.last_error)
-    return (entry.id, entry.topic, entry.key or "", str(entry.state), *numbers, retry, last_error)
+    return (entry.id, entry.topic, entry.key or "", entry.state, *numbers, retry, entry.last_error)

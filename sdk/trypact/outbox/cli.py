@@ -13,7 +13,6 @@ with requires_extra("trypact outbox"):
     from trypact._database.message_cli import (
         ago,
         id_arguments,
-        one_line,
         print_result,
         run_in_transaction,
         selected_ids,
@@ -86,5 +85,4 @@ def _line(entry: Entry, now: int) -> tuple[str, ...]:
     else:
         retry = until(entry.due_at, now)
     numbers = (str(entry.attempts), ago(now - entry.created_at))
-    last_error = one_line(entry.last_error)
-    return (entry.id, entry.topic, entry.key, str(entry.state), *numbers, retry, last_error)
+    return (entry.id, entry.topic, entry.key, entry.state, *numbers, retry, entry.last_error)

@@ -17,6 +17,7 @@ from trypact_coordinator.core.comparison import is_json
 from trypact import clock
 from trypact.enums import Kind
 from trypact.protocol.signatures import SECRET_VARIABLE, key_of
+from trypact.protocol.tables import print_line
 from trypact.protocol.urls import has_secret
 from trypact.testing.conformance_suite import (
     ActionUnderTest,
@@ -218,9 +219,9 @@ def _print(report: Report, output: Format) -> None:
             click.echo(f"\n{result.name}: {result.description}")
             for line in (*result.trace, f"=> {result.message}"):
                 click.echo(f"    {line}")
-    for line in report.skipped:
-        click.echo(f"\n{line}")
-    click.echo(f"\n{report.summary}")
+    for line in (*report.skipped, report.summary):
+        click.echo()
+        print_line(line)
 
 
 def _view(result: CaseResult) -> dict[str, Any]:

@@ -111,7 +111,7 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
 
     delayed = {row["xid"]: row for row in json.loads(stuck.out)}
     table = (await run("tx", "stuck", server=server)).out.splitlines()
-    assert dict(line.split()[:2] for line in table[1::2]) == {
+    assert dict(line.split()[:2] for line in table[1:]) == {
         "stuck": "investigate",
         "failing": "wait",
     }

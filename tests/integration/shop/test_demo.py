@@ -8,7 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 from trypact_shop.demo.cluster import wait_for
+from trypact_shop.demo.console import DemoConsole
+from trypact_shop.demo.invariants import Invariant, Section
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
@@ -17,7 +20,7 @@ TIMEOUT = 220.0
 
 
 def _environment(folder: Path) -> dict[str, str]:
-    return os.environ | {"TMPDIR": str(folder), "COLUMNS": "100"}
+    return os.environ | {"TMPDIR": str(folder), "COLUMNS": "80"}
 
 
 def _children_of(folder: Path) -> list[int]:
@@ -47,18 +50,32 @@ def test_demo_recovers_from_four_crashes_and_all_invariants_hold(tmp_path: Path)
         "$ trypact tx explain order-",
         "the coordinator was killed (kill -9)",
         "the coordinator recovered from its journal: 4 orders were confirmed",
-        "spent = paid - refunded",
+        "2 of  2  Events that the member service has consumed",
         "pieces returned after the shipment",
         "cancelled, and paid after that",
         "hold: no order was lost, duplicated or partially applied",
     ):
         assert expected in done.stdout
     assert re.search(r"inbox ignored [1-9]\d* duplicates and added [1-9]", done.stdout)
-    assert "≠" not in done.stdout
+    assert len(re.findall(r"(?m)^\d/9 .* at \d+ s$", done.stdout)) == 9, "no title is wrapped"
+    assert re.search(r"│ XID +ADVICE +BLOCKED BY .*\n│ order-\d+ ", done.stdout)
+    assert len(done.stdout.partition("sellers have their money")[2].splitlines()) < 24
     for participant in ("order", "inventory", "coupon", "balance"):
         assert f"      {participant} " in done.stdout, "each participant refuses an order"
     assert list(tmp_path.iterdir()) == []
     assert _children_of(tmp_path) == []
+
+
+@pytest.mark.parametrize("details", [False, True])
+def test_demo_prints_an_invariant_when_it_is_broken_or_on_request(
+    details: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    checks = Invariant("frozen", "0", "0", True), Invariant("spent", "7", "9", False)
+
+    DemoConsole(Console(width=80), details=details).invariants([Section("Money", checks)])
+
+    held = "frozen: 0 = 0 " if details else ""
+    assert " ".join(capsys.readouterr().out.split()) == f"✗ 1 of 2 Money {held}spent: 7 ≠ 9"
 
 
 @pytest.mark.parametrize(

@@ -115,11 +115,11 @@ def test_shop_command_prints_json(buyer: Buyer, run: Run, call: Call) -> None:
 
 
 def test_call_lists_and_reaches_each_method_of_the_operator(run: Run) -> None:
-    listed = dict(line.split(" ", 1) for line in run("call")[1].splitlines())
+    listed = dict(line.split(maxsplit=1) for line in run("call")[1].splitlines()[1:])
     assert len(listed) == len(methods_of(OPERATOR))
     assert listed["order.CancelOrder"] == "{order_id, reason}"
     assert "lines: [{sku_id, quantity}], coupon_ids: []" in listed["order.SubmitOrder"]
-    assert "role: ROLE_BUYER|ROLE_SELLER|" in listed["member.Register"]
+    assert "role: ROLE_BUYER | ROLE_SELLER |" in listed["member.Register"]
     for method in listed.keys() - {"payment.Reconcile"}:
         code, _, err = run("call", method)
         # The service answers an empty request, or rejects one of its values.

@@ -192,26 +192,19 @@ def _print_stuck(output: Format, rows: list[Any], now: int) -> None:
 
     columns: list[Column] = [
         ("XID", lambda row: row.xid),
-        ("ACTION", _operator_action),
+        ("ADVICE", _advice),
         ("BLOCKED BY", lambda row: _blocked_by(row) or "-"),
         ("SINCE", since),
         ("ATTEMPTS", lambda row: str(row.waiting_for.attempts or "-")),
         ("NEXT", next_attempt),
+        ("ERROR", lambda row: row.waiting_for.reason or row.stuck_reason or "-"),
     ]
     wide: list[Column] = [
         ("STATE", lambda row: state_name(row.state)),
-        ("BRANCH ACTION", lambda row: row.waiting_for.action or "-"),
+        ("ACTION", lambda row: row.waiting_for.action or "-"),
         ("NAME", lambda row: row.name or "-"),
     ]
-
-    print_rows(
-        output,
-        rows,
-        columns,
-        wide,
-        empty="No transaction is stuck, paused or failing.",
-        under=lambda row: row.waiting_for.reason or row.stuck_reason or "no error",
-    )
+    print_rows(output, rows, columns, wide, empty="No transaction is stuck, paused or failing.")
 
 
 def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
@@ -227,7 +220,7 @@ def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
     return f"{branch.action.partition('.')[0]}: {operation} {branch.id}"
 
 
-def _operator_action(row: Any) -> str:
+def _advice(row: Any) -> str:
     if row.stuck_reason:
         return "investigate"
     return "resume" if row.paused else "wait"

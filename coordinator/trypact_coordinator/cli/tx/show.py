@@ -4,17 +4,10 @@ from collections.abc import Sequence
 from typing import Any
 
 import click
-from rich.table import Table
 from rich.text import Text
+from trypact.protocol import tables
 
-from trypact_coordinator.cli.output import (
-    ago,
-    ahead,
-    print_prose,
-    print_rich,
-    print_table,
-    style_of,
-)
+from trypact_coordinator.cli.output import ago, ahead, print_prose, print_table, style_of
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import (
     answer_name,
@@ -78,10 +71,10 @@ def _print_headline(tx: Any, now: int) -> None:
     for flag, is_set in flags.items():
         if is_set:
             line.append(f"  {flag}", style_of(flag))
-    print_rich(line)
+    tables.print_line(line)
     started = micros(summary, "created_at")
     if tx.lost:
-        print_rich(Text(f"found in the fences {ago(started, now)}", "dim"))
+        tables.print_line(Text(f"found in the fences {ago(started, now)}", "dim"))
         return
     by = f" by {summary.initiator}" if summary.initiator else ""
     facts = [f"started {ago(started, now)}{by}"]
@@ -93,12 +86,12 @@ def _print_headline(tx: Any, now: int) -> None:
         facts.append("decided by its pivot")
     facts.append("interactive" if tx.interactive else "one-shot")
     facts += [f"{key}={one_line(value)}" for key, value in sorted(summary.labels.items())]
-    print_rich(Text(" · ".join(facts), "dim"))
+    tables.print_line(Text(" · ".join(facts), "dim"))
 
 
 def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
     if not tx.branches:
-        print_rich("No branches.")
+        tables.print_line("No branches.")
         return
     if tx.lost:
         found = [[b.id, kind_name(b.kind), _action(b), fence_name(b.fence)] for b in tx.branches]
@@ -142,23 +135,14 @@ def _attempts(branch: Any) -> str:
 def _print_timeline(tx: Any) -> None:
     """Print the timeline, with times relative to the start of the transaction."""
     started = micros(tx.summary, "created_at")
-    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    table.add_column("AT", justify="right", no_wrap=True)
-    table.add_column("EVENT", no_wrap=True)
-    table.add_column("BRANCH", no_wrap=True)
-    table.add_column("DETAIL", overflow="fold")
+    rows = []
     for line in combine_repeated(tx.timeline):
-        detail = Text(one_line(line.first.detail))
+        detail = line.first.detail
         if line.count > 1:
-            times = f"({line.count} times, last at {_offset(line.last_at - started)})"
-            detail.append(f" {times}" if detail else times, "dim")
-        table.add_row(
-            _offset(line.first_at - started),
-            Text(line.event, _entry_style(line.first)),
-            Text(line.first.branch_id),
-            detail,
-        )
-    print_rich(table)
+            detail += f" ({line.count} times, last at {_offset(line.last_at - started)})"
+        event = Text(line.event, _entry_style(line.first))
+        rows.append((_offset(line.first_at - started), event, line.first.branch_id, detail.strip()))
+    tables.print_table(("AT", "EVENT", "BRANCH", "DETAIL"), rows, right=["AT"])
 
 
 _OPEN_BRANCH_STATES = frozenset(
@@ -186,7 +170,7 @@ def print_new_entries(tx: Any, last: Any) -> Any:
         line = Text(f"{_offset(micros(entry, 'at') - started):>9}  ")
         line.append(f"{event_text(entry):<17}", _entry_style(entry))
         line.append(f"  {entry.branch_id}  {one_line(entry.detail)}")
-        print_rich(line)
+        tables.print_line(line)
         last = entry
     return last
 
