@@ -117,6 +117,7 @@ LIMIT_DESCRIPTIONS = {
     "TOKEN_BYTES_MAX": "The longest token; visible ASCII",
     "SIGNING_KEY_BYTES_MIN": "The shortest key in the signing secret of a participant",
     "SIGNING_KEY_BYTES_MAX": "The longest key in the signing secret of a participant",
+    "SECRET_HEADERS_BYTES_MAX": "All secret headers of a participant, as lines",
     "LATE_HTTP_CALLS_MAX": "Calls to one URL whose answers are still accepted after their timeout",
     "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token, and the longest overlap",
 }

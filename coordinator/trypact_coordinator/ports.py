@@ -294,6 +294,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     # When its process registered.
     registered_at: int = 0
     # Distinguishes processes with this name, and sorts by their start; "" if it is unknown.
+    # For a URL, its secret headers as lines. They have no field of their own, because release 0.1.0
+    # would repeat its compare-and-set of a row with an unknown field for ever.
     process_id: str = ""
     credential: Credential = Credential()
     # Whether it could register only because tokens were optional.
@@ -310,6 +312,13 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     def is_http(self) -> bool:
         """Whether the endpoint is a URL. Such an instance sends no heartbeats, and never lapses."""
         return self.endpoint.startswith(URL_PREFIXES)
+
+    @property
+    def headers(self) -> tuple[tuple[str, str], ...]:
+        """The lower-case name and the value of each secret header of a URL."""
+        lines = self.process_id.split("\n") if self.is_http else ()
+        parts = (line.partition(":") for line in lines if line.strip())
+        return tuple((name.lower(), value.strip()) for name, _, value in parts)
 
 
 def instance_key(participant: str, instance: str) -> str:
@@ -747,6 +756,8 @@ class Endpoint(NamedTuple):
     # The number of registrations of the instance. A process that restarts gets a new connection,
     # because the old one may be in back-off and would reject calls.
     registrations: int = 0
+    # Sent with each request to a URL. They are secret.
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 class LateAnswer(msgspec.Struct, frozen=True, gc=False):
@@ -835,8 +846,8 @@ class Transport(Protocol):
         """Close the connection to an endpoint; its calls in flight are soon answered Unknown."""
         ...
 
-    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
-        """Check an address without calling a handler; return the error, or None if it serves."""
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
+        """Check the network to an endpoint, but not its database; return the error or None."""
         ...
 
     async def inspect(

@@ -469,6 +469,8 @@ class _Declaration(msgspec.Struct, forbid_unknown_fields=True, rename="kebab"):
     call_timeouts: tuple[str, ...] = ()
     secret_file: str = ""
     secret_variable: str = ""
+    headers_file: str = ""
+    headers_variable: str = ""
 
 
 def http_instance(
@@ -526,19 +528,25 @@ def _declared(tables: object, environment: Mapping[str, str], source: str) -> tu
 def _declared_instance(name: str, environment: Mapping[str, str], table: object) -> Instance:
     try:
         each = msgspec.convert(table, _Declaration)
-        if bool(each.secret_file) == bool(each.secret_variable):
-            raise ValueError("needs either secret-file or secret-variable")
-        file = each.secret_file
-        secret = (
-            Path(file).read_text("ascii") if file else environment.get(each.secret_variable, "")
-        )
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
+    secret, headers = _secret("secret", each.secret_file, each.secret_variable, environment), ""
+    if each.headers_file or each.headers_variable:
+        headers = _secret("headers", each.headers_file, each.headers_variable, environment)
+    instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
+    credential = Credential(name=SETTINGS_FILE)
+    return replace(instance, call_keys=(secret,), process_id=headers, credential=credential)
+
+
+def _secret(name: str, file: str, variable: str, environment: Mapping[str, str]) -> str:
+    if bool(file) == bool(variable):
+        raise ValueError(f"needs either {name}-file or {name}-variable")
+    try:
+        secret = Path(file).read_text("ascii") if file else environment.get(variable, "")
     except (OSError, UnicodeError) as error:
         # Without the value, which may be the secret itself by mistake.
         why = error.strerror if isinstance(error, OSError) else "it is not text"
-        raise ValueError(f"secret-file cannot be read: {why}") from None
+        raise ValueError(f"{name}-file cannot be read: {why}") from None
     if not secret.strip():
-        raise ValueError("the file or the variable of its secret is empty or not set")
-    instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
-    return replace(instance, call_keys=(secret.strip(),), credential=Credential(name=SETTINGS_FILE))
+        raise ValueError(f"the file or the variable of its {name} is empty or not set")
+    return secret.strip()

@@ -227,6 +227,9 @@ func (c *Client) send(
 	if err != nil {
 		return nil, err
 	}
+	unknown := func(err error) error {
+		return &UnknownOutcomeError{xid, fmt.Sprintf("the coordinator at %s: %v", request.URL.Host, err)}
+	}
 	mayHaveEffect := false
 	for backoff := 50 * time.Millisecond; ; backoff = min(2*backoff, 2*time.Second) {
 		body, retryAfter, err := c.attempt(ctx, request, field)
@@ -245,13 +248,13 @@ func (c *Client) send(
 			return nil, problem
 		default:
 			// A rejection, for example of an expired token, does not undo an earlier attempt.
-			return nil, &UnknownOutcomeError{xid, err.Error()}
+			return nil, unknown(err)
 		}
 		select {
 		case <-time.After(retryAfter + time.Duration(mathrand.Int63n(int64(backoff)))):
 		case <-ctx.Done():
 			if mayHaveEffect {
-				err = &UnknownOutcomeError{xid, err.Error()}
+				err = unknown(err)
 			}
 			return nil, err
 		}

@@ -95,7 +95,7 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else if string(body) == ping {
 		w.WriteHeader(http.StatusUnauthorized)
 	} else if err := verify(p.key, r.Header, body, time.Now()); err != nil {
-		reject(http.StatusUnauthorized, err)
+		reject(http.StatusUnauthorized, fmt.Errorf("invalid_signature: %w", err))
 	} else if json.Unmarshal(body, &envelope) != nil || envelope.Payload == nil {
 		reject(http.StatusBadRequest, errors.New("the body is not a call"))
 	} else {

@@ -117,7 +117,7 @@ class GrayFailure(ClusterSimulation):
         self.ready_min = min(self.ready_min, len(ready))
         for process in ready:
             for site in SITES:
-                is_live = bool(process.coordinator.registry.live_addresses(site))
+                is_live = bool(process.coordinator.registry.live_endpoints(site))
                 self.oracle.check(is_live, "heartbeats", f"{site} has expired at {process.name}")
 
 

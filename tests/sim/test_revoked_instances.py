@@ -458,7 +458,7 @@ def test_lapsed_instance_gets_no_calls_until_its_next_heartbeat(coordinators: in
         assert scene.calls["bank"] == [Operation.DELIVER]
         await asyncio.sleep(3)
         await scene.restart_first()
-        assert scene.last.registry.live_addresses("bank") == ["bank"]
+        assert [each.address for each in scene.last.registry.live_endpoints("bank")] == ["bank"]
 
     run(scenario, coordinators)
 

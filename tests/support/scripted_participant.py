@@ -82,6 +82,8 @@ class ScriptedParticipant:
         self.calls: list[tuple[str, Any]] = []
         self._scripts: dict[tuple[str, str], list[Script]] = defaultdict(list)
         self._counts: Counter[tuple[str, str]] = Counter()
+        # Whether Inspect returns an empty page, instead of UNIMPLEMENTED.
+        self.serves_inspect = False
         self._called = asyncio.Condition()
         self._server = grpc.aio.server()
         methods: dict[str, grpc.RpcMethodHandler] = {
@@ -92,6 +94,7 @@ class ScriptedParticipant:
             )
             for operation in OPERATIONS
         }
+        methods["Inspect"] = grpc.unary_unary_rpc_method_handler(self._inspect)
         if call_stream:
             methods["CallStream"] = grpc.stream_stream_rpc_method_handler(
                 self._call_stream,
@@ -138,6 +141,11 @@ class ScriptedParticipant:
     async def die(self) -> None:
         """Close all connections immediately, as a killed process does."""
         await self._server.stop(None)
+
+    async def _inspect(self, request: bytes, context: Any) -> bytes:
+        if not self.serves_inspect:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        return pb.InspectResponse(now_us=1).SerializeToString()
 
     def _handler(self, operation: str) -> Callable[..., Awaitable[bytes]]:
         async def handle(request: Any, context: Any) -> bytes:

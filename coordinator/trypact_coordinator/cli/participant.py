@@ -60,6 +60,13 @@ def participant() -> None:
     metavar="VERB:DURATION",
     help="Timeout of the calls of an action. Can be repeated.",
 )
+@click.option(
+    "--header",
+    multiple=True,
+    metavar="@FILE",
+    help='Secret headers for a gateway: a file with lines "NAME: VALUE", or one such line, which '
+    'the list of processes shows. Can be repeated; "" removes all.',
+)
 @_secret_file
 @remote_options
 def add(
@@ -68,14 +75,17 @@ def add(
     """Register a participant that is called over HTTP, and print its signing secret.
 
     If the participant is registered, this replaces its URL, actions, topics and call timeouts. It
-    then keeps its secret, unless --secret-file has another one.
+    then keeps its secret, unless --secret-file has another one. At the same URL it keeps its
+    headers, unless --header replaces them.
     """
+    lines = [_read_secret(Path(h[1:])) if h.startswith("@") else h for h in lists.pop("header")]
+    headers = "\n".join(lines) if lines else None
     try:
         instance = http_instance(name, url, **lists)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     request = registry_pb2.AddParticipantRequest(
-        participant=name, url=url, secret=_read_secret(secret_file)
+        participant=name, url=url, secret=_read_secret(secret_file), headers=headers
     )
     for verb, kinds in instance.actions:
         request.actions.add(
@@ -91,6 +101,9 @@ def add(
     _print_secret(response.secret)
     if response.warning:
         click.echo(f"warning: {one_line(response.warning)}", err=True)
+    if request.headers.strip() and not response.has_headers:
+        why = "the coordinator is older than 0.2"
+        raise CommandError("the headers were not stored", why, "Upgrade all coordinators first.")
 
 
 @participant.command("rotate-secret")
@@ -203,10 +216,7 @@ def _instances(row: Any, now: int) -> str:
 @output_option
 @remote_options
 def ping(name: str, output: Format, server: str, timeout: int) -> None:
-    """Call the health service of every instance, from the coordinator.
-
-    A URL gets a request without a signature instead, to which it must respond with 401.
-    """
+    """Check that calls would work, by reading the fence through every instance."""
     request = admin_pb2.PingParticipantRequest(participant=name)
     response = call_once(server, timeout, request, f"participant {name} could not be pinged")
     columns: list[Column] = [
@@ -217,12 +227,12 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
     ]
     pings = response.pings
     print_rows(output, pings, columns, id_of=lambda row: str(row.instance))
-    failing = [row.instance for row in pings if row.failure]
+    failing = [row for row in pings if row.failure]
     if failing:
         raise CommandError(
             f"{len(failing)} of {len(pings)} instances of {name} are not serving",
-            ", ".join(failing),
-            "See their logs. The coordinator retries its calls when they are available again.",
+            ", ".join(row.instance for row in failing),
+            "; ".join(sorted({row.remedy or "see their logs" for row in failing})),
         )
 
 

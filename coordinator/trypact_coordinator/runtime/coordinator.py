@@ -209,7 +209,7 @@ class Coordinator:
         reachability = Reachability(
             self._transport,
             self._dispatcher.traffic,
-            self.registry.live_addresses,
+            self.registry.live_endpoints,
             timeout_ms=round(self._lease.duration_s * 1000 / 2),
         )
         return Readiness(
@@ -389,7 +389,7 @@ class Coordinator:
 
     def _on_instances_removed(self, participant: str) -> None:
         self._dispatcher.on_instances_removed(participant)
-        if self.registry.live_addresses(participant):
+        if self.registry.live_endpoints(participant):
             self._retry_on_reconnect.on_reconnect(participant)
 
     def _observe_time(self, database_time: int) -> None:

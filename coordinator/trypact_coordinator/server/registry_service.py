@@ -159,6 +159,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         instance = replace(
             wire.instance_of(registration, 0),
             call_keys=(request.secret,) if request.secret else (),
+            process_id=request.headers,
             credential=Credential() if is_anonymous else _owner_of_url(),
             is_anonymous=is_anonymous,
         )
@@ -168,11 +169,15 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if is_anonymous:
             entry = replace(entry, actor=UNAUTHENTICATED)
         async with self._limited():
-            secret, warning = await self._coordinator.registration.register_url(instance, entry)
+            secret, warning = await self._coordinator.registration.register_url(
+                instance, entry, keeps_headers=not request.HasField("headers")
+            )
         # Otherwise a message that the caller publishes next could miss the new subscriber.
         await self._coordinator.registration.wait_for_other_coordinators()
         warning = "; ".join(filter(None, (warning, _end_of(instance))))
-        return registry_pb2.AddParticipantResponse(secret=secret, warning=warning)
+        return registry_pb2.AddParticipantResponse(
+            secret=secret, warning=warning, has_headers=bool(instance.headers)
+        )
 
     async def RotateSecret(
         self, request: registry_pb2.RotateSecretRequest, context: object

@@ -56,9 +56,9 @@ class TransportByScheme:
         """Close the connections to an endpoint; its calls in flight are soon answered Unknown."""
         self._of(endpoint.address).disconnect(endpoint)
 
-    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
-        """Check an address without calling a handler; return the error, or None if it serves."""
-        return await self._of(address).ping(address, timeout_ms)
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
+        """Check the network to an endpoint, but not its database; return the error or None."""
+        return await self._of(endpoint.address).ping(endpoint, timeout_ms)
 
     async def inspect(
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int

@@ -118,10 +118,12 @@ class GrpcTransport:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
-    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
         check, parse = "/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse.FromString
-        response = await self._call_once(address, check, b"", ((PING, "1"),), timeout_ms, parse)
+        response = await self._call_once(
+            endpoint.address, check, b"", ((PING, "1"),), timeout_ms, parse
+        )
         if isinstance(response, Unknown):
             return response
         if response.status == health_pb2.HealthCheckResponse.SERVING:

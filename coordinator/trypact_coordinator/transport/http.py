@@ -57,7 +57,6 @@ _LOG_AGAIN_S = 120.0
 _HEADERS = {"user-agent": "trypact", "accept": http_wire.JSON, "accept-encoding": "identity"}
 _TIMED_OUT = Unknown("no answer within the call's timeout", Failure.TIMED_OUT)
 _CLOSED = Unknown("the coordinator has closed the connection")
-_ACCEPTS_UNSIGNED = wire.invalid_answer("a request without a signature must get the status 401")
 # The results of X509_verify_cert in OpenSSL. Any other one stands for an unknown authority.
 _VERIFY_FAULTS = {
     9: Fault.CERTIFICATE_EXPIRED,
@@ -128,7 +127,7 @@ class HttpTransport:
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_TIMEOUT_S):
-                    await self._host(address).addresses()
+                    await self._host(Endpoint(address)).addresses()
         except NoTarget as error:
             if error.fault is Fault.ENDPOINT_NOT_PERMITTED:
                 why = f"{address!r} is not permitted; {HTTP_PARTICIPANT.remedy(error.fault)}"
@@ -140,34 +139,30 @@ class HttpTransport:
             if pool.endpoint == endpoint:
                 pool.abort()
 
-    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
-        """Send a request without a signature; return the error, or None if it gets a 401."""
-        if self._closed:
-            return _CLOSED
-        host = self._host(address)
-        try:
-            connector = host.connector()
-            async with asyncio.timeout(timeout_ms / 1000), connector:
-                answer = await host.post(connector, b"{}", {"content-type": http_wire.JSON})
-        except Exception as error:  # a fault of the connection, or an unreadable file of TLS
-            return host.answer_of(error)
-        if isinstance(answer, Retry):
-            return Unknown(answer.reason, Failure.PARTICIPANT_ERROR)
-        if not isinstance(answer, Unknown):
-            return _ACCEPTS_UNSIGNED
-        return None if answer.failure is Failure.CALL_KEY_REJECTED else answer
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
+        """Send a request without a signature, which gets a 401 even if the database hangs."""
+        headers = {"content-type": http_wire.JSON}
+        answer = await self._request(FenceQuery(""), endpoint, b"{}", headers, timeout_ms)
+        if isinstance(answer, Unknown) and answer.failure is not Failure.CALL_KEY_REJECTED:
+            return answer
+        return None
 
     async def inspect(
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
     ) -> FencePage | Unknown:
         """Read rows of a participant's fence, on a connection of its own."""
+        body = inspection.body_of(query, timeout_ms)
+        headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
+        return await self._request(query, endpoint, body, headers, timeout_ms)
+
+    async def _request(
+        self, query: FenceQuery, to: Endpoint, body: bytes, headers: dict[str, str], timeout_ms: int
+    ) -> FencePage | Unknown:
         if self._closed:
             return _CLOSED
-        host, most = self._host(endpoint.address), limits.INSPECT_ANSWER_BYTES_MAX
-        body = inspection.body_of(query, timeout_ms)
+        host = self._host(to)
         try:
-            headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
-            connector = host.connector(most)
+            connector = host.connector(limits.INSPECT_ANSWER_BYTES_MAX)
             async with asyncio.timeout(timeout_ms / 1000), connector:
                 response = await host.exchange(connector, body, headers)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
@@ -187,14 +182,13 @@ class HttpTransport:
     def _needs_loopback(self, url: str) -> bool:
         return url.startswith("http:") and not self._insecure
 
-    def _host(self, url: str) -> "_Host":
+    def _host(self, endpoint: Endpoint) -> "_Host":
         tls = partial(self._authority.http_context, log.warning)
-        return _Host(
-            url, self._resolver, tls, self._now_s, needs_loopback=self._needs_loopback(url)
-        )
+        needs_loopback = self._needs_loopback(endpoint.address)
+        return _Host(endpoint, self._resolver, tls, self._now_s, needs_loopback=needs_loopback)
 
     def _add_pool(self, endpoint: Endpoint) -> "_Pool":
-        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint.address))
+        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint))
         self._open[pool] = self._loop.create_task(self._replace_later(pool))
         return pool
 
@@ -330,15 +324,16 @@ class _Host(AbstractResolver):
 
     def __init__(
         self,
-        url: str,
+        endpoint: Endpoint,
         resolver: Resolver,
         tls: Callable[[], ssl.SSLContext],
         now_s: Callable[[], float],
         *,
         needs_loopback: bool,
     ) -> None:
-        self._url = URL(url, encoded=True)
-        self._parsed = parse_url(url)
+        self._url = URL(endpoint.address, encoded=True)
+        self._parsed = parse_url(endpoint.address)
+        self._headers = _HEADERS | dict(endpoint.headers)
         self._resolver = resolver
         self._tls = tls
         self.now_s = now_s
@@ -373,7 +368,7 @@ class _Host(AbstractResolver):
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
             await self.addresses()
-        response = await connector.post(body, _HEADERS | headers)
+        response = await connector.post(body, self._headers | headers)
         self.has_responded = True
         return response
 

@@ -48,7 +48,7 @@ _ERRORS = {
 }
 # The statuses that have a meaning whatever their body is.
 _STATUS_FAILURES = {
-    401: (Failure.CALL_KEY_REJECTED, "the participant has rejected the signature"),
+    401: (Failure.CALL_KEY_REJECTED, "a gateway needs a key (--header), or the signature is wrong"),
     502: (Failure.UNREACHABLE, "a proxy cannot reach the participant"),
     503: (Failure.UNREACHABLE, "the participant is unavailable"),
     504: (Failure.NO_ANSWER, "a proxy has received no answer in time"),
@@ -56,7 +56,7 @@ _STATUS_FAILURES = {
 # The usual causes of other statuses. Only some calls may get them, so the URL can be correct.
 _STATUS_HINTS = {
     400: "the participant or its proxy cannot read the call; see their logs",
-    403: "a firewall, a login or a CSRF check rejects the call; exempt the URL",
+    403: "a gateway, a login or a CSRF check rejects the call; use --header, or exempt the URL",
     413: f"the participant or its proxy must accept bodies of {limits.CALL_BYTES_MAX} bytes",
 }
 # The escapes in JSON that are no halves of surrogate pairs, in a group; or such a half.
@@ -199,6 +199,9 @@ def answer_of(
             reason = shorten(answer.retry, limits.REASON_BYTES_MAX)
             after_ms = after_ms if answer.after_ms is None else answer.after_ms
         return Retry(after_ms or 0, reason, Failure.OVERLOADED if status == 429 else None)
+    if status == 401 and b"invalid_signature" in body:
+        why = "HTTP 401: the participant has rejected the signature"
+        return Unknown(why, Failure.CALL_KEY_REJECTED)
     if status in _STATUS_FAILURES:
         failure, why = _STATUS_FAILURES[status]
         return Unknown(f"HTTP {status}: {why}", failure)

@@ -62,9 +62,9 @@ class LoopbackTransport:
                 closed = Unknown("the connection was closed")
                 asyncio.get_running_loop().call_soon(pending.answer, closed)
 
-    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
         """Return an error unless the endpoint exists."""
-        return None if address in self._endpoints else _nothing_serves(address)
+        return None if endpoint.address in self._endpoints else _nothing_serves(endpoint.address)
 
     async def inspect(
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int

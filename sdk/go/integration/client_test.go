@@ -167,6 +167,9 @@ func TestClientReportsARejectionAsUnknownAfterALostResponse(t *testing.T) {
 		if !errors.As(err, &unknown) || unknown.Xid != b.xid || errors.As(err, &rejected) {
 			t.Fatal(err)
 		}
+		if !strings.Contains(err.Error(), "the coordinator at 127.0.0.1:") {
+			t.Fatal(err)
+		}
 	}
 }
 

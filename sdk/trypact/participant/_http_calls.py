@@ -87,7 +87,7 @@ def call_of(
     try:
         verify(keys, headers, body, now_s)
     except InvalidSignature as error:
-        raise NotACall(401, str(error)) from None
+        raise NotACall(401, f"invalid_signature: {error}") from None
     try:
         members = _members(body.decode())
         if json.loads(members.get("operation", "null")) == "inspect":

@@ -129,7 +129,7 @@ class MountedParticipant:
 
     def reject(self, headers: Mapping[str, str], error: NotACall) -> Response:
         """Log why a request is not a call, and return its response."""
-        # Pings of the coordinator have no signature.
+        # The coordinator's checks of the network have no signature.
         if SIGNATURE in headers:
             self._rejection_log.warn(f"{self.participant.name} has rejected a request", str(error))
         return error.response

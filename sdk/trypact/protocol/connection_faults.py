@@ -149,7 +149,8 @@ HTTP_PARTICIPANT = Peer(
         Fault.CERTIFICATE_EXPIRED: "renew its certificate",
         Fault.CALL_KEY_REJECTED: (
             "check its clock, and that it has the current signing secret (`trypact participant "
-            "rotate-secret` replaces a lost one)"
+            "rotate-secret` replaces a lost one); if its log shows no rejection, register the key "
+            "of its gateway with `trypact participant add --header`"
         ),
         Fault.ENDPOINT_NOT_PERMITTED: (
             "register another URL, or add its address to --participant-endpoints of the "

@@ -130,6 +130,7 @@ TOKEN_BYTES_MAX = 512
 # The key in the signing secret of a participant, as Standard Webhooks specifies it.
 SIGNING_KEY_BYTES_MIN = 24
 SIGNING_KEY_BYTES_MAX = 64
+SECRET_HEADERS_BYTES_MAX = 8 * 1024
 # The calls to one URL that have timed out, and whose connections stay open for a late answer.
 LATE_HTTP_CALLS_MAX = 256
 TOKEN_LIFETIME_MS_MAX = 10 * 365 * 24 * 3600 * 1000

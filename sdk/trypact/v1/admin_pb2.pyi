@@ -2246,6 +2246,7 @@ class Ping(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
     endpoint: _builtins.str
     status: _builtins.str
@@ -2253,6 +2254,8 @@ class Ping(_message.Message):
     round_trip_us: _builtins.int
     failure: _transaction_pb2.Failure.ValueType
     """Unspecified if the instance is serving."""
+    remedy: _builtins.str
+    """How to repair the failure."""
     def __init__(
         self,
         *,
@@ -2261,10 +2264,11 @@ class Ping(_message.Message):
         status: _builtins.str = ...,
         round_trip_us: _builtins.int = ...,
         failure: _transaction_pb2.Failure.ValueType = ...,
+        remedy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "failure", b"failure", "instance", b"instance", "round_trip_us", b"round_trip_us", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "failure", b"failure", "instance", b"instance", "remedy", b"remedy", "round_trip_us", b"round_trip_us", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

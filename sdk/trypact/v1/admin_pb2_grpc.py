@@ -214,7 +214,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PingParticipant(self, request, context):
-        """Calls the gRPC health service of each instance of a participant.
+        """Sends an Inspect to each live instance of a participant, for each of its databases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -56,7 +56,7 @@ class AdminServiceStub:
     ListCoordinators: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]
     """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]
-    """Calls the gRPC health service of each instance of a participant."""
+    """Sends an Inspect to each live instance of a participant, for each of its databases."""
     RemoveParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]
     """Removes a participant that has no live instances, and no open or scheduled transactions. Its
     subscriptions end. It can register again.
@@ -104,7 +104,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListCoordinators: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]  # type: ignore[assignment]
     """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]  # type: ignore[assignment]
-    """Calls the gRPC health service of each instance of a participant."""
+    """Sends an Inspect to each live instance of a participant, for each of its databases."""
     RemoveParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]  # type: ignore[assignment]
     """Removes a participant that has no live instances, and no open or scheduled transactions. Its
     subscriptions end. It can register again.
@@ -221,7 +221,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.PingParticipantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.PingParticipantResponse, _abc.Awaitable[_admin_pb2.PingParticipantResponse]]:
-        """Calls the gRPC health service of each instance of a participant."""
+        """Sends an Inspect to each live instance of a participant, for each of its databases."""
 
     @_abc_1.abstractmethod
     def RemoveParticipant(

@@ -378,6 +378,7 @@ class AddParticipantRequest(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     url: _builtins.str
     """`https://HOST[:PORT][/PATH]`, which `--participant-endpoints` must permit. "http://" needs a
@@ -388,6 +389,11 @@ class AddParticipantRequest(_message.Message):
     keeps its signing secret, and a new one gets a generated secret. A secret that is replaced here
     signs calls for another 24 hours.
     """
+    headers: _builtins.str
+    """Secret headers for each request to the URL, as lines "NAME: VALUE"; "" for none. No call
+    returns them. Without this field, a participant keeps its headers, and if it has any, `url`
+    must be unchanged.
+    """
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
     def __init__(
@@ -397,12 +403,15 @@ class AddParticipantRequest(_message.Message):
         url: _builtins.str = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
         secret: _builtins.str = ...,
+        headers: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_headers", b"_headers", "headers", b"headers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "participant", b"participant", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_headers", b"_headers", "actions", b"actions", "headers", b"headers", "participant", b"participant", "secret", b"secret", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__headers: _TypeAlias = _typing.Literal["headers"]  # noqa: Y015
+    _WhichOneofArgType__headers: _TypeAlias = _typing.Literal["_headers", b"_headers"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__headers) -> _WhichOneofReturnType__headers | None: ...
 
 Global___AddParticipantRequest: _TypeAlias = AddParticipantRequest  # noqa: Y015
 
@@ -412,19 +421,23 @@ class AddParticipantResponse(_message.Message):
 
     SECRET_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    HAS_HEADERS_FIELD_NUMBER: _builtins.int
     secret: _builtins.str
     """Only if this call has generated it. No call returns it again."""
     warning: _builtins.str
     """For the user, for example that the registration ends with a token. Empty if there is none."""
+    has_headers: _builtins.bool
+    """Whether the request had headers, which were stored. Release 0.1.0 ignores them."""
     def __init__(
         self,
         *,
         secret: _builtins.str = ...,
         warning: _builtins.str = ...,
+        has_headers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_headers", b"has_headers", "secret", b"secret", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -95,9 +95,13 @@ export class OutcomeUnknown extends Error {
 
   constructor(
     readonly xid: string,
+    address: string,
     cause: unknown,
   ) {
-    super(`the outcome of ${xid} is unknown; repeat the request with this xid`, { cause });
+    // The message of fetch is only "fetch failed".
+    const inner = (cause as { cause?: { code?: string } } | undefined)?.cause;
+    const why = `the coordinator at ${address}: ${inner?.code ?? inner ?? cause}`;
+    super(`the outcome of ${xid} is unknown (${why}); repeat the request with this xid`, { cause });
   }
 }
 
@@ -112,7 +116,7 @@ export class Client {
   /** The defaults are TRYPACT_URL, or else the address of `trypact dev`, and TRYPACT_TOKEN. */
   constructor({ url = process.env.TRYPACT_URL, token = process.env.TRYPACT_TOKEN } = {}) {
     this.#url = (url || "http://127.0.0.1:7080").replace(/\/$/, "");
-    if (!/^https?:\/\//.test(this.#url)) {
+    if (!/^https?:\/\/[^@/]+(\/|$)/.test(this.#url)) {
       throw new TypeError("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST");
     }
     if (token) this.#headers.set("authorization", `Bearer ${token}`);
@@ -179,6 +183,7 @@ export class Client {
     const [xid] = path;
     const url = `${this.#url}/v1/transactions/${path.map(encodeURIComponent).join("/")}`;
     const request = { method, body: value === undefined ? null : stringify(value) };
+    const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.#url, cause);
     let mayHaveEffect = false;
     for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
       const { status, type, retryAfterMs, body, cause } = await this.#attempt(url, request, signal);
@@ -190,12 +195,12 @@ export class Client {
         if (transaction || [409, 410, 422].includes(status)) throw error;
         if (status < 500 && status !== 408 && status !== 429) {
           // A rejection, for example of an expired token, does not undo an earlier attempt.
-          throw mayHaveEffect && method !== "GET" ? new OutcomeUnknown(xid, error) : error;
+          throw mayHaveEffect && method !== "GET" ? unknown(error) : error;
         }
       }
       mayHaveEffect ||= !(error instanceof TrypactError) || status >= 500;
       await sleep(retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        throw mayHaveEffect ? new OutcomeUnknown(xid, error) : error;
+        throw mayHaveEffect ? unknown(error) : error;
       });
     }
   }

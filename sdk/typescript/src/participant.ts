@@ -236,7 +236,7 @@ export class Participant<C> {
     if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 2 MiB");
     if (bytes.equals(PING)) return [401, {}, ""];
     const fault = signatureFault(this.#key, header, bytes);
-    if (fault) return reject(401, fault);
+    if (fault) return reject(401, `invalid_signature: ${fault}`);
     const body = bytes.toString();
     let call: Call<unknown>;
     try {

@@ -86,6 +86,7 @@ test("client reports an unknown outcome when its signal aborts", async (t) => {
   );
   const executed = client.execute("pay", [debit], { xid, signal: deadline.signal });
   await assert.rejects(executed, { name: "OutcomeUnknown", xid });
+  await assert.rejects(executed, /the coordinator at http:..127.0.0.1:\d+: /);
 });
 
 test("interactive transaction commits and rolls back", async (t) => {

@@ -291,12 +291,13 @@ async def test_participant_remove_with_an_instance_removes_it_while_it_is_live(
     removed = await run(*command, server=harness.server.address)
 
     assert (removed.code, removed.out) == (0, "inventory, instance inventory-2: removed\n")
-    assert harness.coordinator.registry.live_addresses("inventory") == [
+    assert [each.address for each in harness.coordinator.registry.live_endpoints("inventory")] == [
         harness.participant.endpoint
     ]
 
 
 async def test_participant_list_and_ping(harness: Harness) -> None:
+    harness.participant.serves_inspect = True
     server = harness.server.address
 
     listed, pinged = await asyncio.gather(

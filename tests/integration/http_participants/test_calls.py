@@ -298,7 +298,6 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
 
         await until(lambda: service.operations("x") and not len(coordinator))
         assert (await deployment.json("participant list"))[0]["breaker"] == "CLOSED"
-        assert "SERVING" in (await deployment.command("participant ping limits")).out
         metrics = await scrape(deployment.server.http_url)
         assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
         assert metrics("participant_unresponsive", participant="limits") == 0

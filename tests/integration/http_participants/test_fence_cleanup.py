@@ -161,6 +161,8 @@ async def check_cleanup(folder: Path, fence: Fence, url: str) -> None:
         assert await lag_s(deployment, fence.name) < 3600
         orphans = await deployment.command(f"participant orphans {fence.name}")
         assert orphans.out.split() == ["a", "cancelled", "confirmed"]
+        [ping] = await deployment.server.coordinator.registration.ping(fence.name, 30_000)
+        assert ping.error is None
 
 
 @pytest.mark.parametrize(

@@ -212,7 +212,7 @@ async def test_methods_for_processes_neither_return_the_secret_nor_change_the_ur
         await registry.Register(process, metadata=metadata)
 
     assert secret not in repr(responses)
-    assert url in harness.coordinator.registry.live_addresses("limits")
+    assert url in [each.address for each in harness.coordinator.registry.live_endpoints("limits")]
 
 
 async def test_settings_file_registers_once_and_rotates_a_changed_secret(

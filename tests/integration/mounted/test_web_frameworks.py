@@ -232,7 +232,7 @@ def test_mounted_participant_rejects_requests_that_are_not_calls(front: Front) -
         assert (got, list(fields)) == (status, ["detail"]), request
     assert front.effects(xid) == []
     assert front.call(xid) == (200, {"ok": None})
-    front.process.wait_for("fees has rejected a request: no signature matches")
+    front.process.wait_for("fees has rejected a request: invalid_signature: no signature")
 
 
 def test_mounted_handler_continues_when_the_caller_disconnects(front: Front) -> None:

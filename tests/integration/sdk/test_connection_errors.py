@@ -75,6 +75,7 @@ async def client_error(address: str) -> str:
     async with trypact.Client(address) as client:
         with pytest.raises(trypact.CoordinatorUnavailable) as raised:
             await client.ping()
+    assert address in str(raised.value)
     return str(raised.value)
 
 
@@ -84,6 +85,7 @@ async def sync_client_error(address: str) -> str:
         pytest.raises(trypact.CoordinatorUnavailable) as raised,
     ):
         await asyncio.to_thread(client.ping)
+    assert address in str(raised.value)
     return str(raised.value)
 
 

@@ -460,7 +460,7 @@ async def test_participant_on_all_addresses_registers_local_address_of_its_conne
         assert server.instance == f"no-such-host.invalid:{port}"
         assert world.coordinator is not None
         [ping] = await world.coordinator.coordinator.registration.ping("inventory")
-        assert (ping.endpoint, ping.error) == (server.endpoint, None)
+        assert (ping.instance.endpoint, ping.error) == (server.endpoint, None)
     assert not caplog.text
 
 

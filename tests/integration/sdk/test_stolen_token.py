@@ -196,6 +196,8 @@ async def test_participant_discards_the_key_of_its_revoked_token(scene: Scene) -
             pass
     scene.token_file.write_text(secret)
     registry = scene.harness.coordinator.registry
-    await scene.until(lambda: registry.live_addresses("inventory") == [scene.endpoint])
+    await scene.until(
+        lambda: [each.address for each in registry.live_endpoints("inventory")] == [scene.endpoint]
+    )
     await scene.execute()
     assert not await scene.accepts(key)

@@ -299,6 +299,7 @@ async def test_ping_calls_every_instance(harness: Harness) -> None:
         )
         await harness.participant.die()
 
+        other.serves_inspect = True
         request = admin_pb2.PingParticipantRequest(participant="inventory")
         pings = (await harness.admin.PingParticipant(request)).pings
 

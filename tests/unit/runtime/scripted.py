@@ -60,7 +60,7 @@ class HandTransport:
     def disconnect(self, endpoint: Endpoint) -> None:
         pass
 
-    async def ping(self, address: str, timeout_ms: int) -> None:
+    async def ping(self, endpoint: Endpoint, timeout_ms: int) -> None:
         return None
 
     async def inspect(self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int) -> Unknown:

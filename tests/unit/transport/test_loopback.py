@@ -87,6 +87,6 @@ async def test_loopback_ping_reports_missing_endpoint():
         return Ok()
 
     transport = LoopbackTransport({"shop": serve})
-    assert await transport.ping("shop", 100) is None
+    assert await transport.ping(Endpoint("shop"), 100) is None
     unreachable = Unknown("nothing serves elsewhere", Failure.UNREACHABLE)
-    assert await transport.ping("elsewhere", 100) == unreachable
+    assert await transport.ping(Endpoint("elsewhere"), 100) == unreachable

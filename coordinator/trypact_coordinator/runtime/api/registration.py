@@ -13,7 +13,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
-from trypact_coordinator.ports import Instance, Journal, Query, Transport
+from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Journal, Query, Transport
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.membership import Membership
@@ -27,10 +27,9 @@ PING_TIMEOUT_MS = 2_000
 
 
 class PingResult(msgspec.Struct, frozen=True):
-    """The result of a health check of one participant instance."""
+    """The result of a ping of one participant instance."""
 
-    instance: str
-    endpoint: str
+    instance: Instance
     # None if the instance is serving.
     error: Unknown | None
     round_trip_us: int
@@ -99,7 +98,9 @@ class Registration:
         unreachable = await self._call_back(instance)
         return instance.instance, "; ".join(filter(None, (unreachable, warning)))
 
-    async def register_url(self, instance: Instance, audit: AuditEntry) -> tuple[str, str]:
+    async def register_url(
+        self, instance: Instance, audit: AuditEntry, *, keeps_headers: bool = False
+    ) -> tuple[str, str]:
         """Register a participant that is called over HTTP; see `Registry.register_url`."""
         async with self._audit.command(audit):
             if not instance.is_http:
@@ -107,11 +108,11 @@ class Registration:
             await self._transport.check_endpoint(instance.endpoint)
             # Only now, because an invalid URL may contain a password.
             audit = replace(audit, detail=instance.endpoint)
-            return await self._registry.register_url(instance, audit)
+            return await self._registry.register_url(instance, audit, keeps_headers=keeps_headers)
 
     async def _call_back(self, instance: Instance) -> str:
         """Return and log a warning if a new instance cannot be called."""
-        failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
+        failed = await self._transport.ping(Endpoint(instance.endpoint), PING_TIMEOUT_MS)
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
             return ""
@@ -163,7 +164,7 @@ class Registration:
             await self._registry.remove_instance(participant, instance, audit)
 
     async def ping(self, participant: str, timeout_ms: int = PING_TIMEOUT_MS) -> list[PingResult]:
-        """Check the health of all instances of a participant. Raises UnknownParticipant."""
+        """Read a participant's fence through each instance. Raises UnknownParticipant."""
         for view in self._registry.overview():
             if view.name == participant:
                 pings = (self._ping(instance, timeout_ms) for instance in view.instances)
@@ -172,9 +173,24 @@ class Registration:
 
     async def _ping(self, instance: Instance, timeout_ms: int) -> PingResult:
         sent_at = self._clock.elapsed()
-        failed = await self._transport.ping(instance.endpoint, timeout_ms)
+        failed = await self._inspect(instance, timeout_ms)
         round_trip_us = round((self._clock.elapsed() - sent_at) * 1e6)
-        return PingResult(instance.instance, instance.endpoint, failed, round_trip_us)
+        return PingResult(instance, failed, round_trip_us)
+
+    async def _inspect(self, instance: Instance, timeout_ms: int, name: str = "") -> Unknown | None:
+        """Look up a row in the database `name`, or else in all; return the first error."""
+        live = {each.address: each for each in self._registry.live_endpoints(instance.participant)}
+        if instance.endpoint not in live:
+            # Another process may have the address by now, and must not receive the call key.
+            return Unknown("lapsed, deregistered or revoked", Failure.NO_INSTANCE)
+        query = FenceQuery(instance.participant, (("ping", "ping"),), database=name)
+        page = await self._transport.inspect(query, live[instance.endpoint], timeout_ms)
+        if isinstance(page, Unknown):
+            return page
+        for database in page.databases or ():
+            if failed := await self._inspect(instance, timeout_ms, database):
+                return replace(failed, error=f"database {database}: {failed.error}")
+        return None
 
     async def close(self) -> None:
         """Cancel the calls to new instances that run in the background."""

@@ -2,6 +2,7 @@
 
 A participant that answers calls is not checked. Its health service is called when its calls get no
 response, and when another coordinator cannot reach it, so that the coordinators can be compared.
+The check is no Inspect, because a database that hangs would then look like a fault of the network.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import structlog
 
-from trypact_coordinator.ports import Transport
+from trypact_coordinator.ports import Endpoint, Transport
 from trypact_coordinator.runtime.dispatch.dispatcher import Traffic
 
 log = structlog.get_logger(__name__)
@@ -23,7 +24,7 @@ class Reachability:
     Args:
         transport: calls the health service of an instance.
         traffic: returns the calls of each participant.
-        live_addresses: returns the addresses of a participant's live instances.
+        live_endpoints: returns the endpoints of a participant's live instances.
         timeout_ms: of a call of the health service.
 
     Attributes:
@@ -36,12 +37,12 @@ class Reachability:
         self,
         transport: Transport,
         traffic: Callable[[], Mapping[str, Traffic]],
-        live_addresses: Callable[[str], Sequence[str]],
+        live_endpoints: Callable[[str], Sequence[Endpoint]],
         timeout_ms: int,
     ) -> None:
         self._transport = transport
         self._traffic = traffic
-        self._live_addresses = live_addresses
+        self._live_endpoints = live_endpoints
         self._timeout_ms = timeout_ms
         # At the start of the last check.
         self._last_traffic: Mapping[str, Traffic] = {}
@@ -69,7 +70,7 @@ class Reachability:
 
         It changes no attribute, so it causes no handover.
         """
-        names, before = sorted(filter(self._live_addresses, participants)), self._traffic()
+        names, before = sorted(filter(self._live_endpoints, participants)), self._traffic()
         pings = (self._ping(name, timeout_ms) for name in names)
         errors = dict(zip(names, await asyncio.gather(*pings), strict=True))
         for name, now in self._traffic().items():
@@ -79,8 +80,8 @@ class Reachability:
 
     async def _ping(self, participant: str, timeout_ms: int) -> str:
         """Return "" if an instance responds, and otherwise the error of one instance."""
-        addresses = self._live_addresses(participant)
-        pings = (self._transport.ping(address, timeout_ms) for address in addresses)
+        endpoints = self._live_endpoints(participant)
+        pings = (self._transport.ping(endpoint, timeout_ms) for endpoint in endpoints)
         errors = ["" if f is None or f.responded else f.error for f in await asyncio.gather(*pings)]
         return min(errors, default="")
 

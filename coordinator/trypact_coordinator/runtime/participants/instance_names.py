@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from trypact.protocol import limits
 
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import Instance, Transport
+from trypact_coordinator.ports import Endpoint, Instance, Transport
 
 # Short, because a restarted process waits for it if its old address is silent. A holder that is
 # too busy to respond loses the name, and receives another one with its next heartbeat.
@@ -55,6 +55,6 @@ async def _is_running(holder: Instance, instance: Instance, transport: Transport
         return True
     if transport is None or holder.endpoint == instance.endpoint:
         return False
-    failed = await transport.ping(holder.endpoint, _PING_TIMEOUT_MS)
+    failed = await transport.ping(Endpoint(holder.endpoint), _PING_TIMEOUT_MS)
     # The health service is optional.
     return failed is None or failed.failure is Failure.NO_HANDLER

@@ -184,7 +184,12 @@ class ParticipantInstances:
         for each in instances:
             keys.setdefault(each.endpoint, set()).update(keys_in_use(each, now))
         return [
-            Endpoint(i.endpoint, tuple(sorted(keys[i.endpoint])), self.registrations[i.instance])
+            Endpoint(
+                i.endpoint,
+                tuple(sorted(keys[i.endpoint])),
+                self.registrations[i.instance],
+                i.headers,
+            )
             for i in instances
             if branch is None or _serves(i, branch)
         ]

@@ -331,7 +331,7 @@ class Registry:
         return "; ".join(filter(None, warnings))
 
     async def register_url(
-        self, instance: Instance, audit: AuditEntry | None = None
+        self, instance: Instance, audit: AuditEntry | None = None, *, keeps_headers: bool = False
     ) -> tuple[str, str]:
         """Register or replace the URL of a participant; return a generated secret and a warning.
 
@@ -346,6 +346,11 @@ class Registry:
                 known = instance.call_keys or (valid.call_keys if valid else ())
                 secret = known[-1] if known else new_signing_secret()
                 row = with_secret(instance, secret, valid, self._clock.now(), SECRET_OVERLAP_MS)
+                if keeps_headers and valid and valid.headers:
+                    if valid.endpoint != row.endpoint:
+                        why = "are secret, and are not passed on to another URL"
+                        raise InvalidArgument("headers", why, '--header again, or --header ""')
+                    row = replace(row, process_id=valid.process_id)
                 if valid and valid == replace(
                     row, renewed_at=valid.renewed_at, registered_at=valid.registered_at
                 ):
@@ -711,10 +716,10 @@ class Registry:
         """Return the route of a participant, valid until it is removed; None if unregistered."""
         return self._participants.get(participant)
 
-    def live_addresses(self, participant: str) -> list[str]:
-        """Return the addresses of a participant's live instances."""
+    def live_endpoints(self, participant: str) -> list[Endpoint]:
+        """Return the endpoints of a participant's live instances."""
         known = self._participants.get(participant)
-        return [endpoint.address for endpoint in known.live(self._clock.now())] if known else []
+        return known.live(self._clock.now()) if known else []
 
     def live_credentials(self, participant: str) -> set[str]:
         """Return the names of the credentials of a participant's live instances.
@@ -725,18 +730,14 @@ class Registry:
         live = [i for i in known.instances.values() if known.is_live(i, now)] if known else []
         return {instance.credential.name or participant for instance in live}
 
-    def urls(self) -> dict[str, str]:
+    def urls(self) -> dict[str, Endpoint]:
         """Return the URL of each participant that has one and is not revoked."""
-        return {
-            name: row.endpoint
-            for name, known in self._participants.items()
-            if known.has_url and not self._is_revoked(row := known.instances[HTTP_INSTANCE])
-        }
+        return {name: url for name in self._participants if (url := self.url_endpoint(name))}
 
     def url_endpoint(self, participant: str) -> Endpoint | None:
         """Return the endpoint of a participant's URL, if it gets calls."""
-        if row := self._row(participant, HTTP_INSTANCE):
-            live = self._participants[participant].live(self._clock.now())
+        if (row := self._row(participant, HTTP_INSTANCE)) and row.is_http:
+            live = self.live_endpoints(participant)
             return next((each for each in live if each.address == row.endpoint), None)
         return None
 

@@ -7,7 +7,7 @@ is in doubt, so a participant that works receives nothing but calls.
 import asyncio
 from collections.abc import Callable, Mapping
 
-from trypact_coordinator.ports import Transport
+from trypact_coordinator.ports import Endpoint, Transport
 from trypact_coordinator.runtime.dispatch.dispatcher import Traffic
 
 _PING_TIMEOUT_MS = 2_000
@@ -37,7 +37,7 @@ class UrlProbe:
         self._last_traffic: Mapping[str, Traffic] = {}
         self._pings: dict[str, asyncio.Task[None]] = {}
 
-    def check(self, urls: Mapping[str, str], traffic: Mapping[str, Traffic]) -> None:
+    def check(self, urls: Mapping[str, Endpoint], traffic: Mapping[str, Traffic]) -> None:
         """Start the pings that are due. Both arguments are by participant."""
         last, self._last_traffic = self._last_traffic, traffic
         self._reachable.intersection_update(urls)
@@ -60,7 +60,7 @@ class UrlProbe:
         if self._pings:
             await asyncio.wait(self._pings.values())
 
-    async def _ping(self, name: str, url: str) -> None:
+    async def _ping(self, name: str, url: Endpoint) -> None:
         try:
             failed = await self._transport.ping(url, _PING_TIMEOUT_MS)
         finally:

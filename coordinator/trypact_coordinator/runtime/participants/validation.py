@@ -1,5 +1,6 @@
 """Rejects invalid registrations, and warns of valid ones that indicate a mistake."""
 
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
@@ -24,16 +25,23 @@ log = structlog.get_logger(__name__)
 
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
+_HEADER = re.compile(r"[a-z0-9_.-]+:[ -~]+")
+# Headers of the protocol and of the connection, and those that select another route than the URL.
+_RESERVED_HEADER = re.compile(
+    r"host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|traceparent|forwarded"
+    r"|(accept|content|webhook|x-forwarded|x-original|x-rewrite|x-http-method|x-method)(-.*)?"
+)
 
 
 def check_registration(instance: Instance) -> None:
     """Raise InvalidArgument or LimitExceeded unless all fields of a registration are valid."""
     check_participant(instance.participant)
     check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
-    check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
+    if instance.is_http:
+        _check_secrets(instance)
+    else:
+        check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
     check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
-    for secret in instance.call_keys if instance.is_http else ():
-        check_signing_secret(secret)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(
             "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"
@@ -57,6 +65,20 @@ def check_registration(instance: Instance) -> None:
                 f"{limits.CALL_TIMEOUT_MS_MIN} to {limits.CALL_TIMEOUT_MS_MAX}",
             )
     _check_topics(instance)
+
+
+def _check_secrets(instance: Instance) -> None:
+    for secret in instance.call_keys:
+        check_signing_secret(secret)
+    check_size("headers", instance.process_id, limits.SECRET_HEADERS_BYTES_MAX)
+    # Errors have only the position, because the name in a malformed line may be the secret.
+    names = [name.replace("_", "-") for name, _ in instance.headers]
+    for index, header in enumerate(instance.headers):
+        field = f"headers[{index}]"
+        if not _HEADER.fullmatch(":".join(header)):
+            raise InvalidArgument(field, "is invalid", "NAME: VALUE in printable ASCII")
+        if _RESERVED_HEADER.fullmatch(names[index]) or names[index] in names[:index]:
+            raise InvalidArgument(field, "has a reserved or repeated name", "a name like x-api-key")
 
 
 def _check_topics(instance: Instance) -> None:

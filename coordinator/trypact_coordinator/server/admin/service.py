@@ -52,7 +52,7 @@ from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import describe_cause
-from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.server.explain.explanation import explain, ping_remedy
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
@@ -342,20 +342,19 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def PingParticipant(
         self, request: admin_pb2.PingParticipantRequest, context: object
     ) -> admin_pb2.PingParticipantResponse:
-        """Check the health of every instance of a participant."""
-        pings = await self._coordinator.registration.ping(request.participant)
-        return admin_pb2.PingParticipantResponse(
-            pings=[
-                admin_pb2.Ping(
-                    instance=ping.instance,
-                    endpoint=ping.endpoint,
-                    status=ping.error.error if ping.error else "SERVING",
-                    failure=wire.number(ping.error.failure if ping.error else None),
-                    round_trip_us=ping.round_trip_us,
-                )
-                for ping in pings
-            ]
-        )
+        """Read a participant's fence through each of its instances."""
+        name, response = request.participant, admin_pb2.PingParticipantResponse()
+        for ping in await self._coordinator.registration.ping(name):
+            instance, error = ping.instance, ping.error
+            response.pings.add(
+                instance=instance.instance,
+                endpoint=instance.endpoint,
+                status=error.error if error else "SERVING",
+                failure=wire.number(error.failure if error else None),
+                remedy=ping_remedy(name, error.failure, is_http=instance.is_http) if error else "",
+                round_trip_us=ping.round_trip_us,
+            )
+        return response
 
     async def RemoveParticipant(
         self, request: admin_pb2.RemoveParticipantRequest, context: object

@@ -85,6 +85,18 @@ _HTTP_REPAIRS: dict[Failure | None, str] = {
         }.items()
     },
 }
+# Where a ping needs another repair than a call.
+_PING_REPAIRS: dict[Failure | None, str] = {
+    Failure.UNREACHABLE: "start {participant}, or check its address, its proxy and the network",
+    Failure.TIMED_OUT: "check whether {participant} or its database hangs, and the network",
+    Failure.NO_HANDLER: "check that the address leads to {participant}, and that it serves Inspect",
+}
+
+
+def ping_remedy(participant: str, failure: Failure, *, is_http: bool) -> str:
+    """Return the repair for a ping that has failed."""
+    repairs = (_HTTP_REPAIRS if is_http else _REPAIRS) | _PING_REPAIRS
+    return repairs.get(failure, _CHECK_LOG).format(participant=participant)
 
 
 def explain(

@@ -129,7 +129,7 @@ public final class Client {
             throw error;
           }
           if (status < 500 && status != 429 && status != 408) {
-            throw mayHaveRun ? new OutcomeUnknown(xid, error) : error;
+            throw mayHaveRun ? new OutcomeUnknown(xid, url, error) : error;
           }
           mayHaveRun |= status >= 500;
           last = error;
@@ -138,13 +138,13 @@ public final class Client {
           last = error;
         }
         if (pause >= end - System.nanoTime()) {
-          throw mayHaveRun ? new OutcomeUnknown(xid, last) : (TrypactException) last;
+          throw mayHaveRun ? new OutcomeUnknown(xid, url, last) : (TrypactException) last;
         }
         NANOSECONDS.sleep(pause);
       }
     } catch (InterruptedException error) {
       Thread.currentThread().interrupt();
-      throw new OutcomeUnknown(xid, error);
+      throw new OutcomeUnknown(xid, url, error);
     }
   }
 

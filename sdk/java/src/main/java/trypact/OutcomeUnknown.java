@@ -1,5 +1,7 @@
 package trypact;
 
+import java.util.concurrent.ExecutionException;
+
 /**
  * The transaction may be confirmed, cancelled, open or not started. This is not a {@link
  * TrypactException}, so that code which catches those as failures does not take it for one.
@@ -7,8 +9,14 @@ package trypact;
 public final class OutcomeUnknown extends RuntimeException {
   private final String xid;
 
-  OutcomeUnknown(String xid, Throwable cause) {
-    super("the outcome of " + xid + " is unknown; repeat the request with this xid", cause);
+  OutcomeUnknown(String xid, String url, Throwable cause) {
+    super(
+        "the outcome of %s is unknown (the coordinator at %s: %s); repeat the request with this xid"
+            .formatted(
+                xid,
+                url.replaceFirst("//.*@", "//"),
+                cause instanceof ExecutionException ? cause.getCause() : cause),
+        cause);
     this.xid = xid;
   }
 

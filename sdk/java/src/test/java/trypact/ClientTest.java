@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
@@ -225,7 +226,9 @@ class ClientTest {
       new Thread(accepted).start();
       var hurried =
           new Client("http://127.0.0.1:" + silent.getLocalPort(), null, Duration.ofMillis(500));
-      assertThrows(OutcomeUnknown.class, () -> hurried.transaction("pay").execute(debit("ok")));
+      var unknown =
+          assertThrows(OutcomeUnknown.class, () -> hurried.transaction("pay").execute(debit("ok")));
+      assertTrue(unknown.getMessage().contains("127.0.0.1:" + silent.getLocalPort()));
     }
   }
 
