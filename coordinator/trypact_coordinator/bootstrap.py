@@ -130,7 +130,9 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
     """Run a term. `unreachable` names the participants that the previous term could not reach."""
     settings, certificate, journal, http, damping, undeclared = process
     webhook = _webhook(settings)
+    coordinator = _coordinator(settings, journal)
     server = Server(
+        coordinator,
         settings.listen,
         insecure=settings.insecure,
         rpcs_max=settings.max_concurrent_rpcs,
@@ -140,9 +142,8 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         secret_keys=settings.secret_keys,
         webhook=webhook,
     )
-    coordinator = _coordinator(settings, journal)
     console = _console(settings)
-    await server.start(coordinator)
+    await server.start()
     try:
         owner, advertised = _identity(settings, server.address)
         await coordinator.start(owner, advertised)

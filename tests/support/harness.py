@@ -156,13 +156,6 @@ async def run_harness(
     admin_socket: str = "off",
     name: str = "test",
 ) -> AsyncIterator[Harness]:
-    server = Server(
-        "127.0.0.1:0",
-        insecure=False,
-        rpcs_max=1_000,
-        admin_socket=admin_socket,
-        secret_keys=("password",),
-    )
     coordinator = Coordinator(
         journal=MemoryJournal(store),
         transport=TransportByScheme(wall_clock_us),
@@ -171,8 +164,16 @@ async def run_harness(
         policy=policy,
         settings=settings,
     )
+    server = Server(
+        coordinator,
+        "127.0.0.1:0",
+        insecure=False,
+        rpcs_max=1_000,
+        admin_socket=admin_socket,
+        secret_keys=("password",),
+    )
     async with ScriptedParticipant() as participant:
-        await server.start(coordinator)
+        await server.start()
         await coordinator.start(name, server.address)
         await server.open()
         harness = Harness(server, coordinator, participant, admin_socket)

@@ -6,6 +6,7 @@ from these tables.
 """
 
 from enum import StrEnum
+from functools import cache
 from typing import NamedTuple
 
 from trypact_coordinator.core.errors import IllegalTransition
@@ -171,27 +172,19 @@ def operation_of_branch(tx: Transaction, branch: Branch) -> Operation | None:
     return next_operation(branch.role, tx.decision, branch.state)
 
 
+@cache
 def settles_without_call(
     role: Role, on: DeliverOn, decision: Decision, state: BranchState
 ) -> BranchTrigger | None:
     """Return the trigger that settles a branch at the decision without a call, or None."""
-    return _SETTLED_WITHOUT_CALL.get((role, on, decision, state))
-
-
-def _settled_without_call() -> dict[tuple[Role, DeliverOn, Decision, BranchState], BranchTrigger]:
-    table: dict[tuple[Role, DeliverOn, Decision, BranchState], BranchTrigger] = {}
-    for role, operations in OPERATIONS.items():
-        delivery = operations.on_confirm is Operation.DELIVER
-        for on, delivered in _DELIVERED_AFTER.items():
-            for decision in (Decision.CONFIRM, Decision.CANCEL):
-                key = (role, on, decision)
-                if delivery and decision not in delivered:
-                    table[*key, BranchState.REGISTERED] = BranchTrigger.NOT_APPLICABLE
-                if not delivery and decision is Decision.CANCEL:
-                    table[*key, BranchState.REGISTERED] = BranchTrigger.RELEASE
-                if operations.on_confirm is None and decision is Decision.CONFIRM:
-                    table[*key, BranchState.TRIED] = BranchTrigger.KEEP
-    return table
+    on_confirm = OPERATIONS[role].on_confirm
+    if state is BranchState.REGISTERED and on_confirm is Operation.DELIVER:
+        return None if decision in _DELIVERED_AFTER[on] else BranchTrigger.NOT_APPLICABLE
+    if state is BranchState.REGISTERED and decision is Decision.CANCEL:
+        return BranchTrigger.RELEASE
+    if state is BranchState.TRIED and decision is Decision.CONFIRM and on_confirm is None:
+        return BranchTrigger.KEEP
+    return None
 
 
 def next_operation(role: Role, decision: Decision, state: BranchState) -> Operation | None:
@@ -199,21 +192,12 @@ def next_operation(role: Role, decision: Decision, state: BranchState) -> Operat
     return _NEXT_OPERATION.get((role, decision, state))
 
 
-def _next_operations() -> dict[tuple[Role, Decision, BranchState], Operation]:
-    table: dict[tuple[Role, Decision, BranchState], Operation] = {}
-    for role, operations in OPERATIONS.items():
-        for decision, operation in (
-            (Decision.UNDECIDED, operations.before),
-            (Decision.CONFIRM, operations.on_confirm),
-            (Decision.CANCEL, operations.on_cancel),
-        ):
-            if operation is None:
-                continue
-            for state in BranchState:
-                if (state, operation) in STATE_AFTER_SEND:
-                    table[role, decision, state] = operation
-    return table
-
-
-_SETTLED_WITHOUT_CALL = _settled_without_call()
-_NEXT_OPERATION = _next_operations()
+# In the order of the fields of `Operations`.
+_DECISIONS = (Decision.UNDECIDED, Decision.CONFIRM, Decision.CANCEL)
+_NEXT_OPERATION = {
+    (role, decision, state): operation
+    for role, operations in OPERATIONS.items()
+    for decision, operation in zip(_DECISIONS, operations, strict=True)
+    for state in BranchState
+    if (state, operation) in STATE_AFTER_SEND
+}

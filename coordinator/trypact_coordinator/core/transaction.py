@@ -483,6 +483,11 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         return self.state in _SETTLED_STATES
 
     @property
+    def is_open(self) -> bool:
+        """Whether the decision, a branch or a delivery remains."""
+        return not self.settled or any(branch.state not in SETTLED for branch in self.branches)
+
+    @property
     def is_in_doubt(self) -> bool:
         """Whether nothing is sent or decided, because another decision may have been lost."""
         return self.doubt is not None and self.doubt is not Doubt.NO_CANCEL_DUE

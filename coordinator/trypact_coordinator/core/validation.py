@@ -39,6 +39,12 @@ def check_size(field: str, value: str | bytes, most: int, what: str = "bytes") -
         raise LimitExceeded(field, f"is {size} {what} long", f"at most {most}")
 
 
+def check_range(field: str, value: int, least: int, most: int) -> None:
+    """Raise InvalidArgument for a number outside of these bounds."""
+    if not least <= value <= most:
+        raise InvalidArgument(field, f"is {value}", f"{least} to {most}")
+
+
 def check_id(field: str, value: str, most: int) -> None:
     """Check that an identifier has 1 to `most` visible ASCII characters."""
     visible = value.isascii() and value.isprintable() and " " not in value
@@ -83,12 +89,7 @@ def check_spec(spec: Spec) -> None:
     check_size("name", spec.name, limits.NAME_BYTES_MAX)
     if not spec.name.isprintable():
         raise InvalidArgument("name", "has an unprintable character")
-    if not limits.TIMEOUT_MS_MIN <= spec.timeout_ms <= limits.TIMEOUT_MS_MAX:
-        raise InvalidArgument(
-            "timeout_ms",
-            f"is {spec.timeout_ms}",
-            f"{limits.TIMEOUT_MS_MIN} to {limits.TIMEOUT_MS_MAX}",
-        )
+    check_range("timeout_ms", spec.timeout_ms, limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX)
     if len(spec.labels) > limits.LABELS_MAX:
         raise LimitExceeded("labels", f"has {len(spec.labels)}", f"at most {limits.LABELS_MAX}")
     for key, value in spec.labels:
@@ -190,8 +191,7 @@ def _check_delivery(spec: BranchSpec) -> None:
     if not spec.is_delivery:
         field = "on" if spec.on is not DeliverOn.CONFIRM else "delay_ms"
         raise InvalidArgument(field, "is only for messages and notices")
-    if not 0 <= spec.delay_ms <= limits.DELAY_MS_MAX:
-        raise InvalidArgument("delay_ms", f"is {spec.delay_ms}", f"0 to {limits.DELAY_MS_MAX}")
+    check_range("delay_ms", spec.delay_ms, 0, limits.DELAY_MS_MAX)
 
 
 def _check_pivot_and_budget(spec: BranchSpec) -> None:
@@ -204,14 +204,8 @@ def _check_pivot_and_budget(spec: BranchSpec) -> None:
         raise InvalidArgument(
             budget, "is not for a message, which is retried until it is delivered"
         )
-    if not 0 <= spec.attempts_max <= limits.ATTEMPTS_MAX:
-        raise InvalidArgument(
-            "attempts_max", f"is {spec.attempts_max}", f"0 to {limits.ATTEMPTS_MAX}"
-        )
-    if not 0 <= spec.retry_for_ms <= limits.TIMEOUT_MS_MAX:
-        raise InvalidArgument(
-            "retry_for_ms", f"is {spec.retry_for_ms}", f"0 to {limits.TIMEOUT_MS_MAX}"
-        )
+    check_range("attempts_max", spec.attempts_max, 0, limits.ATTEMPTS_MAX)
+    check_range("retry_for_ms", spec.retry_for_ms, 0, limits.TIMEOUT_MS_MAX)
 
 
 def _budget_field(spec: BranchSpec) -> str:
@@ -291,9 +285,7 @@ def fingerprint(
 
 def check_lifetime(field: str, duration_ms: int) -> None:
     """Check the time for which a token or a secret stays valid."""
-    if not 0 <= duration_ms <= limits.TOKEN_LIFETIME_MS_MAX:
-        allowed = f"0 to {limits.TOKEN_LIFETIME_MS_MAX}"
-        raise InvalidArgument(field, f"is {duration_ms}", allowed)
+    check_range(field, duration_ms, 0, limits.TOKEN_LIFETIME_MS_MAX)
 
 
 def check_signing_secret(secret: str) -> None:

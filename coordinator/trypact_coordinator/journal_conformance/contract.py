@@ -62,6 +62,13 @@ async def store(journal: Journal, *records: Record) -> None:
     assert set(await append(journal, *records)) == {APPLIED}
 
 
+async def store_closed(journal: Journal, first: Record, at: int | None = None) -> Record:
+    """Store a transaction from its first record until it is closed; return its last record."""
+    for record in (first, decided(first, at), closed(decided(first, at), at)):
+        await store(journal, record)
+    return record
+
+
 # ---------------------------------------------------------------- round trips
 
 
@@ -292,22 +299,16 @@ async def test_records_survive_close_and_open(open_another: Opener) -> None:
     await second.open("second")
     assert await second.load("x") == record.transaction
     assert await second.objects.all(Instance) == [instance("inventory", "i1")]
-    await second.close()
 
 
-async def test_journal_can_be_reopened(open_another: Opener) -> None:
-    journal = open_another()
-    await journal.open("first")
+async def test_journal_can_be_reopened(journal: Journal) -> None:
     await store(journal, created("x"))
     await journal.close()
     assert (await journal.open("again")).epoch == 2
     assert await journal.load("x") is not None
-    await journal.close()
 
 
-async def test_closed_journal_raises_unavailable(open_another: Opener) -> None:
-    journal = open_another()
-    await journal.open("first")
+async def test_closed_journal_raises_unavailable(journal: Journal) -> None:
     await journal.close()
     await journal.close()
     with pytest.raises(JournalUnavailable, match="closed"):
@@ -319,17 +320,13 @@ async def test_closed_journal_raises_unavailable(open_another: Opener) -> None:
 # ---------------------------------------------------------------- recovery
 
 
-async def test_in_flight_pages_transactions_of_a_shard_by_xid(open_another: Opener) -> None:
-    journal = open_another()
-    await journal.open("first")
+async def test_in_flight_pages_transactions_of_a_shard_by_xid(journal: Journal) -> None:
     await store(journal, *(created(f"x{n}") for n in (2, 0, 1)))
     timer = backing_off(created("timer"), T0)
     await store(journal, created("timer"))
     assert timer.due_at not in (IN_FLIGHT, None)
     await store(journal, timer)
-    done = created("done")
-    for record in (done, decided(done), closed(decided(done))):
-        await store(journal, record)
+    await store_closed(journal, created("done"))
     await journal.close()
     term = await journal.open("second")
     found = {}
@@ -341,7 +338,6 @@ async def test_in_flight_pages_transactions_of_a_shard_by_xid(open_another: Open
             after = page[0].xid
             found[after] = page[0]
     assert found == {xid: created(xid).transaction for xid in ("x0", "x1", "x2")}
-    await journal.close()
 
 
 async def test_due_pages_timers_by_time_and_xid(journal: Journal) -> None:
@@ -366,10 +362,7 @@ async def test_due_pages_timers_by_time_and_xid(journal: Journal) -> None:
 
 async def test_prune_keeps_open_and_recent_transactions(journal: Journal) -> None:
     for xid, at in (("old1", T0), ("old2", T0 + 1), ("recent", T0 + 60 * SECOND)):
-        first = created(xid, at=at, labels=(("order", xid),))
-        second = decided(first)
-        for record in (first, second, closed(second)):
-            assert await append(journal, record) == (APPLIED,)
+        await store_closed(journal, created(xid, at=at, labels=(("order", xid),)))
     await store(journal, created("open"))
     undelivered = created("undelivered")
     await store(journal, undelivered)
@@ -388,9 +381,7 @@ async def test_prune_keeps_open_and_recent_transactions(journal: Journal) -> Non
 async def test_prune_and_delete_outcomes_keep_rows_outside_of_their_scope(journal: Journal) -> None:
     times = [T0 + number * PRUNE_SLICE_US for number in range(6)]
     for number, at in enumerate(times):
-        first = created(f"x{number}", at=at)
-        for record in (first, decided(first, at), closed(decided(first, at), at)):
-            await store(journal, record)
+        await store_closed(journal, created(f"x{number}", at=at), at)
     later_odd = PruneScope(since=times[2], part=1, parts=2)
 
     assert await journal.prune(2 * T0, 10, later_odd) == Pruned(2, times[3], times[5])
@@ -403,9 +394,7 @@ async def test_prune_and_delete_outcomes_keep_rows_outside_of_their_scope(journa
 
 async def test_prune_keeps_outcome_that_blocks_its_xid(journal: Journal) -> None:
     first = created("x", labels=(("order", "1"),))
-    last = closed(decided(first))
-    for record in (first, decided(first), last):
-        await store(journal, record)
+    last = await store_closed(journal, first)
     assert (await journal.prune(T0 + SECOND, 10)).count == 1
     assert await append(journal, first, created("y")) == (CONFLICT, APPLIED)
     outcome = await journal.load("x")
@@ -423,9 +412,7 @@ async def test_decisions_describe_transactions_and_outcomes(journal: Journal) ->
             await store(journal, record)
     await store(journal, next_version(closed(decided(first)), version=3, due_at=T0 + 5))
     await journal.prune(T0 + SECOND, 10)
-    first = created('"closed"', initiator='"shop"')
-    for record in (first, decided(first), closed(decided(first))):
-        await store(journal, record)
+    await store_closed(journal, created('"closed"', initiator='"shop"'))
     expected = {
         "trying": (Decision.UNDECIDED, False, False),
         "confirming": (Decision.CONFIRM, False, False),
@@ -458,9 +445,7 @@ async def test_search_finds_the_transactions_of_an_initiator(journal: Journal) -
 
 async def test_xid_can_be_reused_after_its_outcome_is_deleted(journal: Journal) -> None:
     first = created("x", labels=(("order", "1"),))
-    last = closed(decided(first))
-    for record in (first, decided(first), last):
-        await store(journal, record)
+    last = await store_closed(journal, first)
     assert (await journal.prune(T0 + SECOND, 10)).count == 1
     settled_at = last.transaction.settled_at
     assert (await journal.delete_outcomes(settled_at, 10)).count == 0
@@ -474,9 +459,7 @@ async def test_prune_reads_a_limited_number_of_bytes(
 ) -> None:
     monkeypatch.setattr(sql_journal, "PAGE_BYTES_MAX", 1)
     for xid in ("a", "b"):
-        first = created(xid)
-        for record in (first, decided(first), closed(decided(first))):
-            await store(journal, record)
+        await store_closed(journal, created(xid))
     # The memory journal reads no bytes.
     expected = [2, 0, 0] if isinstance(journal, MemoryJournal) else [1, 1, 0]
     assert [(await journal.prune(T0 + SECOND, 10)).count for _ in range(3)] == expected
@@ -498,7 +481,6 @@ async def test_next_term_starts_with_the_last_batch(open_another: Opener) -> Non
     await journal.close()
     journal = open_another()
     assert (await journal.open("third")).incarnation != before.incarnation
-    await journal.close()
 
 
 async def test_loss_is_kept_until_it_is_accepted(open_another: Opener) -> None:
@@ -516,7 +498,6 @@ async def test_loss_is_kept_until_it_is_accepted(open_another: Opener) -> None:
     assert (third.loss, third.lost_epoch) == ("", first.epoch)
     (row,) = await journal.audit.rows_before((9, 9), 9)
     assert row.entry.command == "accept loss"
-    await journal.close()
 
 
 async def test_prune_keeps_a_closed_transaction_that_is_stuck(journal: Journal) -> None:

@@ -33,7 +33,7 @@ class Opener:
 
 @pytest.fixture
 async def open_another(opener: Opener) -> AsyncIterator[Opener]:
-    """Create journals, and close those that a failed test has left open."""
+    """Create journals, and close those that the test has left open."""
     yield opener
     for each in opener.journals:
         await each.close()

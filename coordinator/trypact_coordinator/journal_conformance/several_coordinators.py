@@ -1,7 +1,6 @@
 """The contract of `ports.Journal` for several coordinators."""
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
@@ -10,11 +9,11 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import HeldElsewhere, OwnershipLost
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal_conformance.audit import verified
+from trypact_coordinator.journal_conformance.contract import store_closed
 from trypact_coordinator.journal_conformance.fixtures import Opener
 from trypact_coordinator.journal_conformance.sample_transactions import (
     T0,
     backing_off,
-    closed,
     created,
     decided,
     write,
@@ -53,15 +52,13 @@ class Coordinator:
 
 
 @pytest.fixture
-async def coordinators(open_another: Opener) -> AsyncIterator[list[Coordinator]]:
+async def coordinators(open_another: Opener) -> list[Coordinator]:
     """Three coordinators: "a", "b" and "c"."""
     journals = [open_another() for _ in "abc"]
-    yield [
+    return [
         Coordinator(journal, await journal.open(name, f"{name}:7000"))
         for name, journal in zip("abc", journals, strict=True)
     ]
-    for journal in journals:
-        await journal.close()
 
 
 async def test_coordinators_can_create_a_journal_at_the_same_time(open_another: Opener) -> None:
@@ -72,8 +69,6 @@ async def test_coordinators_can_create_a_journal_at_the_same_time(open_another: 
     assert sorted(term.epoch for term in terms) == [1, 2, 3, 4]
     shards = [shard for term in terms for shard in term.shards]
     assert len(shards) == len(set(shards))
-    for journal in journals:
-        await journal.close()
 
 
 async def test_each_coordinator_drives_its_own_transactions(
@@ -150,7 +145,6 @@ async def test_loss_ends_all_leases_and_is_shown_until_it_is_accepted(
     assert (await again.cluster.read_status()).loss == "a batch is missing"
     await again.accept_loss(AuditEntry(1, "ada", "accept loss"))
     assert (await again.cluster.read_status()).loss == ""
-    await again.close()
 
 
 async def test_read_members_returns_the_members_of_renew_without_a_heartbeat(
@@ -170,9 +164,7 @@ async def test_read_members_returns_the_members_of_renew_without_a_heartbeat(
 async def test_coordinator_without_lease_cannot_write(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
     await a.begin("x")
-    old = created("old")
-    for record in (old, decided(old), closed(decided(old))):
-        await a.journal.append([write(record)])
+    await store_closed(a.journal, created("old"))
     assert await b.journal.cluster.end_lease(await b.member(a.epoch))
     for operation in (
         a.journal.append([write(decided(created("x")))]),
@@ -246,15 +238,11 @@ async def test_restarted_coordinator_continues_its_shards(
         await a.begin("z")
     with pytest.raises(HeldElsewhere):
         await again.load("y")
-    await again.close()
 
 
 async def test_outcomes_are_read_by_every_coordinator(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
-    first = created("x")
-    for record in (first, decided(first), closed(decided(first))):
-        await a.journal.append([write(record)])
-    settled_at = closed(decided(first)).transaction.settled_at
+    settled_at = (await store_closed(a.journal, created("x"))).transaction.settled_at
     assert settled_at
     assert (await b.journal.prune(settled_at + 1, 9)).count == 1
     outcome = await b.journal.load("x")
@@ -326,9 +314,7 @@ async def test_token_of_another_coordinator_is_not_overwritten(
 
 async def test_completed_shards_are_deleted(coordinators: list[Coordinator]) -> None:
     a, b, c = coordinators
-    done = created("done")
-    for record in (done, decided(done), closed(decided(done))):
-        await a.journal.append([write(record)])
+    done = await store_closed(a.journal, created("done"))
     await a.begin("open")
     await a.journal.close()
     taken = set(await b.journal.cluster.take_over(99))
@@ -338,7 +324,7 @@ async def test_completed_shards_are_deleted(coordinators: list[Coordinator]) -> 
     assert deleted < taken
     assert await b.in_flight(a.term.shards) == {"open"}
     # A closed transaction without a holder is read by every coordinator.
-    assert await c.journal.load("done") == closed(decided(done)).transaction
+    assert await c.journal.load("done") == done.transaction
     assert not await c.journal.cluster.delete_empty_shards()
 
 

@@ -144,10 +144,6 @@ class Caller(NamedTuple):
         """Return whether the caller has one of these scopes."""
         return any(map(self.rights.has, scopes))
 
-    def require(self, *scopes: str) -> None:
-        """Raise NotAllowed unless the caller has one of these scopes."""
-        self.rights.require(*scopes)
-
 
 # Marks a request that another coordinator forwards; the value is the signed address of its
 # sender. It is not forwarded again.
@@ -232,7 +228,7 @@ class AccessControl:
         elif not caller.has_any(scopes):
             # The denial names the narrowest scope that the request needs.
             caller.rights.require_branches(_named_branches(request))
-            caller.require(*scopes)
+            caller.rights.require(*scopes)
         return caller
 
     def authorize_http(self, header: str) -> None:
@@ -244,7 +240,7 @@ class AccessControl:
         if caller is None:
             raise Unauthenticated
         _caller.set(caller)
-        caller.require(VIEWER)
+        caller.rights.require(VIEWER)
 
     def is_valid(self, caller: Caller) -> bool:
         """Return whether a caller that was authorized before still is, with the same scopes."""

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from msgspec.structs import asdict
-from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, parse_hashes
@@ -18,7 +17,6 @@ from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller, has_token
 from trypact_coordinator.server.audit_entry import audit_entry
 
-_PAGE_SIZE_DEFAULT = 50
 _PROBLEMS_MAX = 100
 # The latest instant.
 _END = (1 << 63) - 1
@@ -126,8 +124,6 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.ListAuditRequest, context: object
     ) -> access_pb2.ListAuditResponse:
         """List the rows of the audit log, newest first."""
-        if not 0 <= request.page_size <= PAGE_SIZE_MAX:
-            raise InvalidArgument("page_size", f"is {request.page_size}", f"0 to {PAGE_SIZE_MAX}")
         query = AuditQuery(
             request.actor,
             request.command,
@@ -135,7 +131,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             micros(request, "since"),
             micros(request, "until") or _END,
         )
-        limit = request.page_size or _PAGE_SIZE_DEFAULT
+        limit = wire.page_size_of(request.page_size)
         # One row more than the page shows whether there is a next page.
         rows = await self._audit.find(query, _decode_cursor(request.page_token), limit + 1)
         token = _encode_cursor(rows[limit - 1]) if len(rows) > limit else ""

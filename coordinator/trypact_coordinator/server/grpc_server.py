@@ -107,6 +107,7 @@ class Server:
     """Serves one coordinator on one address.
 
     Args:
+        coordinator: processes the requests.
         listen: `HOST:PORT`; port 0 takes a free one.
         insecure: allow non-loopback addresses.
         rpcs_max: maximum concurrent RPCs, including waiting ones; further ones are rejected.
@@ -124,6 +125,7 @@ class Server:
 
     def __init__(
         self,
+        coordinator: Coordinator,
         listen: str,
         *,
         insecure: bool,
@@ -136,23 +138,25 @@ class Server:
     ) -> None:
         host, port = split_address(listen)
         self._certificate = certificate
-        self._requires_token = certificate is not None and not is_loopback(listen, host)
+        requires_token = certificate is not None and not is_loopback(listen, host)
         if not insecure and certificate is None:
             require_loopback(listen, host, "payloads and tokens could be read on the network")
         # gRPC reports no reason if it cannot bind, so bind a plain socket first.
         bind_socket(host, port).close()
         self._ready = False
         self._installation = ""
-        self._secret_keys = secret_keys
-        self._webhook = webhook
-        self.transactions: TransactionService | None = None
-        self.traffic: TrafficHistory | None = None
-        self._admin: AdminService | None = None
-        self._access: AccessControl | None = None
-        self._coordinator: Coordinator | None = None
+        self._coordinator = coordinator
+        self._access = AccessControl(
+            coordinator.tokens,
+            requires_token=requires_token,
+            has_certificates=certificate is not None and certificate.verifies_clients,
+        )
         self._forwarder = Forwarder()
+        self.transactions = TransactionService(coordinator, self._on_failed)
+        self.traffic = TrafficHistory(coordinator)
+        self._admin = AdminService(coordinator, self._forwarder, self.traffic, secret_keys, webhook)
         self.steps = CallSteps(
-            self._admit, self._serving, self._is_valid, self._on_failed, self._forward
+            self._admit, self._serving, self._access.is_valid, self._on_failed, self._forward
         )
         self._server = grpc.aio.server(
             interceptors=(CallInterceptor(self.steps),),
@@ -167,23 +171,12 @@ class Server:
         self.address = f"{bracketed(host)}:{port}"
         self._bind_admin_socket(admin_socket, port)
 
-    async def start(self, coordinator: Coordinator) -> None:
+    async def start(self) -> None:
         """Accept calls, and reject them with STARTING until `open` is called."""
-        server = self._server
-        self._coordinator = coordinator
-        self._access = AccessControl(
-            coordinator.tokens,
-            requires_token=self._requires_token,
-            has_certificates=self._certificate is not None and self._certificate.verifies_clients,
-        )
-        self.transactions = TransactionService(coordinator, self._on_failed)
+        server, coordinator = self._server, self._coordinator
         initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self.transactions, server)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(
             RegistryService(coordinator), server
-        )
-        self.traffic = TrafficHistory(coordinator)
-        self._admin = AdminService(
-            coordinator, self._forwarder, self.traffic, self._secret_keys, self._webhook
         )
         admin_pb2_grpc.add_AdminServiceServicer_to_server(self._admin, server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(coordinator), server)
@@ -209,44 +202,36 @@ class Server:
         """
         self._installation = installation
         self._ready = True
-        if self._coordinator is not None:
-            self._forwarder.open(installation, self._coordinator.secret)
-            self._coordinator.readiness.inherit(unreachable, damping)
-            self._coordinator.readiness.start(self._report_readiness)
-        if self.traffic is not None:
-            self.traffic.start()
+        self._forwarder.open(installation, self._coordinator.secret)
+        self._coordinator.readiness.inherit(unreachable, damping)
+        self._coordinator.readiness.start(self._report_readiness)
+        self.traffic.start()
         await self._report_readiness()
 
     async def drain(self) -> None:
         """Report the shutdown to health checks and on streams. Calls are still served."""
         await self._health.enter_graceful_shutdown()
-        if self.transactions is not None:
-            self.transactions.drain()
-        await self._stop_jobs()
-        if self._ready and self.traffic is not None:
+        self.transactions.drain()
+        await self._coordinator.jobs.stop(Stage.SERVER)
+        if self._ready:
             await self.traffic.save_last()
 
     async def stop(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in progress, then close the port."""
-        await self._stop_jobs()
-        if self._admin is not None:
-            await self._admin.stop()
+        await self._coordinator.jobs.stop(Stage.SERVER)
+        await self._admin.stop()
         await self._server.stop(grace_ms / 1_000)
         # The HTTP server outlasts this term.
         self._ready = False
         await self._forwarder.close()
 
-    async def _stop_jobs(self) -> None:
-        if self._coordinator is not None:
-            await self._coordinator.jobs.stop(Stage.SERVER)
-
     async def _report_readiness(self) -> None:
         statuses = health_pb2.HealthCheckResponse
-        has_problem = self._coordinator is None or self._coordinator.readiness.problem
+        has_problem = self._coordinator.readiness.problem
         await self._set_health(statuses.NOT_SERVING if has_problem else statuses.SERVING)
 
     def _serving(self, method: str) -> AbstractAsyncContextManager[None]:
-        if self._coordinator is not None and method.startswith(_NEED_READINESS):
+        if method.startswith(_NEED_READINESS):
             return self._coordinator.readiness.request()
         return nullcontext()
 
@@ -265,12 +250,12 @@ class Server:
     async def _authorize(self, method: str, context: Any, request: object) -> Caller:
         if method.startswith(_HEALTH):
             return Caller()
-        if not self._ready or self._access is None:
+        if not self._ready:
             raise Starting
         try:
             return self._access.authorize(method, context, request)
         except Unauthenticated:
-            if not has_token(context) or self._coordinator is None:
+            if not has_token(context):
                 raise
             # Another coordinator may have created the token.
             if not await self._coordinator.registry_exchange.refresh():
@@ -282,10 +267,9 @@ class Server:
         try:
             return await self._forwarder.forward(method, request, held, context)
         except HeldElsewhere:
-            if self._coordinator is not None:
-                self._coordinator.stats.not_forwarded += 1
-                if not held.address:
-                    self._coordinator.membership.take_over_soon()
+            self._coordinator.stats.not_forwarded += 1
+            if not held.address:
+                self._coordinator.membership.take_over_soon()
             if held.is_new:
                 # Unlike HeldElsewhere, this makes the client select another coordinator.
                 raise NotReady(
@@ -294,22 +278,19 @@ class Server:
                 ) from None
             raise
 
-    def _is_valid(self, caller: Caller) -> bool:
-        return self._access is None or self._access.is_valid(caller)
-
     @property
     def requires_token(self) -> bool:
         """Whether a caller needs a token or a certificate."""
-        return self._access is None or not self._access.is_open
+        return not self._access.is_open
 
     def count_failure(self, method: str, context: Any, reason: str, *, needs_token: bool) -> None:
         """Count a failed call if it is a rejected request of an initiator.
 
         With `needs_token`, the caller is anonymous unless it has a token, even a revoked one.
         """
-        if (coordinator := self._coordinator) is not None and method in _ADD_WORK:
-            is_anonymous = needs_token and not coordinator.tokens.find(bearer_token(context))
-            coordinator.stats.on_request_failed(reason, is_anonymous=is_anonymous)
+        if method in _ADD_WORK:
+            is_anonymous = needs_token and not self._coordinator.tokens.find(bearer_token(context))
+            self._coordinator.stats.on_request_failed(reason, is_anonymous=is_anonymous)
 
     def _on_failed(self, method: str, context: Any, error: Exception) -> None:
         if isinstance(error, CoordinatorError):
@@ -322,20 +303,19 @@ class Server:
         # The console finds out in this way whether a browser must sign in.
         if method == _SIGN_IN and not has_token(context):
             return
-        if self._coordinator is not None:
-            entry = audit_entry(
-                self._coordinator,
-                context,
-                "call",
-                method.removeprefix("/trypact.v1."),
-                actor=UNAUTHENTICATED,
-                result=DENIED,
-                detail=str(error),
-            )
-            if token := self._coordinator.tokens.find(bearer_token(context)):
-                # An operator needs to see that a revoked token is still in use, and where.
-                entry = replace(entry, actor=token.name, token_id=token.id)
-            self._coordinator.audit.on_denied(entry)
+        entry = audit_entry(
+            self._coordinator,
+            context,
+            "call",
+            method.removeprefix("/trypact.v1."),
+            actor=UNAUTHENTICATED,
+            result=DENIED,
+            detail=str(error),
+        )
+        if token := self._coordinator.tokens.find(bearer_token(context)):
+            # An operator needs to see that a revoked token is still in use, and where.
+            entry = replace(entry, actor=token.name, token_id=token.id)
+        self._coordinator.audit.on_denied(entry)
 
     async def _set_health(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:
         for service in ("", *SERVICES):

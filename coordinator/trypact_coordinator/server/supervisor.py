@@ -18,7 +18,7 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import PIPE, Process
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -365,30 +365,19 @@ async def run_workers(
             log.info("workers restarted", workers=len(workers))
 
     handlers = {signal.SIGTERM: stop, signal.SIGINT: stop, signal.SIGHUP: restarting.set}
-    with _signal_handlers(handlers):
-        # The first worker starts alone, so that it reports an error of the settings once.
-        first, *rest = workers
-        running = [
-            asyncio.create_task(first.run()),
-            *(asyncio.create_task(worker.run(after=first.is_ready)) for worker in rest),
-        ]
-        others = [asyncio.create_task(stopping.wait()), asyncio.create_task(restart_on_request())]
-        tasks = [*running, *others]
-        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        for task in ended:
-            task.result()
-
-
-@contextlib.contextmanager
-def _signal_handlers(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
-    loop = asyncio.get_running_loop()
     for number, handler in handlers.items():
-        loop.add_signal_handler(number, handler)
-    try:
-        yield
-    finally:
-        for number in handlers:
-            loop.remove_signal_handler(number)
+        asyncio.get_running_loop().add_signal_handler(number, handler)
+    # The first worker starts alone, so that it reports an error of the settings once.
+    first, *rest = workers
+    running = [
+        asyncio.create_task(first.run()),
+        *(asyncio.create_task(worker.run(after=first.is_ready)) for worker in rest),
+    ]
+    others = [asyncio.create_task(stopping.wait()), asyncio.create_task(restart_on_request())]
+    tasks = [*running, *others]
+    ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    for task in ended:
+        task.result()

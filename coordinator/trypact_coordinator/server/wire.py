@@ -29,12 +29,19 @@ from trypact_coordinator.core.transaction import (
     Spec,
     Transaction,
 )
-from trypact_coordinator.core.validation import check_id, check_size, check_xid, fingerprint
+from trypact_coordinator.core.validation import (
+    check_id,
+    check_range,
+    check_size,
+    check_xid,
+    fingerprint,
+)
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.cluster.history_check import JournalPosition
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.access import current_caller
 
+PAGE_SIZE_DEFAULT = 50
 _EnumT = TypeVar("_EnumT", bound=Enum)
 
 
@@ -51,6 +58,12 @@ def branch_id_of(branch_id: str) -> str:
     """Validate and return a branch id. Raises InvalidArgument."""
     check_id("branch_id", branch_id, limits.BRANCH_ID_BYTES_MAX)
     return branch_id
+
+
+def page_size_of(requested: int) -> int:
+    """Return the size of a page, or the default for 0. Raises InvalidArgument."""
+    check_range("page_size", requested, 0, limits.PAGE_SIZE_MAX)
+    return requested or PAGE_SIZE_DEFAULT
 
 
 def member_of(enum: type[_EnumT], number: int, field: str) -> _EnumT:

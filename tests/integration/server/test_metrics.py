@@ -244,7 +244,7 @@ async def test_readyz_reports_starting_serving_and_stopping() -> None:
     await http.start()
     assert await status(http) == (503, "starting\n")
     await coordinator.start("test")
-    await http.open(coordinator, Server("127.0.0.1:0", insecure=False, rpcs_max=1))
+    await http.open(coordinator, Server(coordinator, "127.0.0.1:0", insecure=False, rpcs_max=1))
     assert await status(http) == (200, "serving\n")
     http.drain()
     assert await status(http) == (503, "stopping\n")

@@ -37,8 +37,14 @@ SERVING, NOT_SERVING = 1, 2
 INITIAL_WINDOW_SIZE = 4
 
 
-def make_server(listen: str = "127.0.0.1:0", *, insecure: bool = False) -> Server:
-    return Server(listen, insecure=insecure, rpcs_max=10)
+def new_coordinator() -> Coordinator:
+    return Coordinator(
+        MemoryJournal(), GrpcTransport(), uuid7(), JournalClock(), POLICY, RuntimeSettings()
+    )
+
+
+def make_server(listen: str, *, insecure: bool = False) -> Server:
+    return Server(new_coordinator(), listen, insecure=insecure, rpcs_max=10)
 
 
 async def health(channel: grpc.aio.Channel, service: str = "") -> int:
@@ -122,11 +128,9 @@ async def test_server_announces_its_receive_window(harness: Harness) -> None:
 
 
 async def test_server_rejects_calls_until_coordinator_has_started() -> None:
-    server = make_server()
-    coordinator = Coordinator(
-        MemoryJournal(), GrpcTransport(), uuid7(), JournalClock(), POLICY, RuntimeSettings()
-    )
-    await server.start(coordinator)
+    coordinator = new_coordinator()
+    server = Server(coordinator, "127.0.0.1:0", insecure=False, rpcs_max=10)
+    await server.start()
     async with grpc.aio.insecure_channel(server.address) as channel:
         assert await health(channel) == NOT_SERVING
         listing = channel.unary_unary("/trypact.v1.AdminService/ListTransactions")
@@ -266,8 +270,8 @@ async def test_long_error_message_is_cut_to_fit_http2_trailers(
 
 
 async def test_server_rejects_rpcs_above_concurrency_limit(harness: Harness) -> None:
-    server = make_server()
-    await server.start(harness.coordinator)
+    server = Server(harness.coordinator, "127.0.0.1:0", insecure=False, rpcs_max=10)
+    await server.start()
     await server.open()
     await harness.begin("open", timeout_ms=60_000)
     async with grpc.aio.insecure_channel(server.address) as channel:

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 
 from trypact_coordinator.core.causes import cause_id
@@ -67,7 +66,6 @@ from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
 from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 from trypact_coordinator.server.monitoring.webhook import Webhook
 
-PAGE_SIZE_DEFAULT = 50
 # ListTransactions reads at most this number of pages for one response.
 JOURNAL_PAGES_MAX = 20
 ACTOR_DEFAULT = "operator"
@@ -119,7 +117,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.ListTransactionsRequest, context: object
     ) -> admin_pb2.ListTransactionsResponse:
         """List transactions, newest first."""
-        limit = _page_size(request.page_size)
+        limit = wire.page_size_of(request.page_size)
         now, cursor = _decode_token(
             request.page_token, request.filter, self._coordinator.clock.now()
         )
@@ -194,7 +192,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             ) from None
         now = self._coordinator.clock.now()
         if request.include_payloads:
-            current_caller().require(PAYLOADS)
+            current_caller().rights.require(PAYLOADS)
             entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
         transaction = detail(tx, now)
@@ -228,7 +226,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.ListCausesRequest, context: object
     ) -> admin_pb2.ListCausesResponse:
         """Count all stuck transactions by their cause, and describe the most frequent causes."""
-        limit = _page_size(request.page_size)
+        limit = wire.page_size_of(request.page_size)
         async with self._searching():
             counts = await self._coordinator.operators.causes()
             # A cause has no examples if it was resolved after the count.
@@ -373,12 +371,6 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
 
 
 # ---------------------------------------------------------------- page tokens
-
-
-def _page_size(requested: int) -> int:
-    if not 0 <= requested <= PAGE_SIZE_MAX:
-        raise InvalidArgument("page_size", f"is {requested}", f"0 to {PAGE_SIZE_MAX}")
-    return requested or PAGE_SIZE_DEFAULT
 
 
 def _encode_token(cursor: str, filter_: str, now: int) -> str:

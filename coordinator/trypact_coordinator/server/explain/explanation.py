@@ -112,7 +112,7 @@ def explain(
     Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
     """
     paragraphs = [_headline(tx, now), *_suspension(tx)]
-    if stall and _is_open(tx):
+    if stall and tx.is_open:
         paragraphs.append(_journal_stall(*stall))
     elif dispute(tx) and not tx.frozen:
         paragraphs += _dispute(tx)
@@ -185,14 +185,10 @@ def _incomplete_summary(tx: Transaction) -> str:
 
 def _cancel_reason(tx: Transaction) -> str:
     reason = _quoted(cancel_reason(tx))
-    if tx.refused_branch_id:
-        refused = tx.branch(tx.refused_branch_id)
-        action = f" ({refused.spec.action})" if refused else ""
-        return f"branch {tx.refused_branch_id}{action} was refused: {reason}"
-    if tx.failed_branch_id:
-        failed = tx.branch(tx.failed_branch_id)
-        action = f" ({failed.spec.action})" if failed else ""
-        return f"branch {tx.failed_branch_id}{action} failed: {reason}"
+    if branch_id := tx.refused_branch_id or tx.failed_branch_id:
+        action = f" ({branch.spec.action})" if (branch := tx.branch(branch_id)) else ""
+        verb = "was refused" if tx.refused_branch_id else "failed"
+        return f"branch {branch_id}{action} {verb}: {reason}"
     if (why := tx.cancellation) and why.cause is CancelCause.OPERATOR:
         return f"operator {one_line(why.actor)} cancelled it: {_quoted(why.detail)}"
     return reason
@@ -204,14 +200,14 @@ def _suspension(tx: Transaction) -> Iterator[str]:
             f"It is frozen because an invariant was violated: {_quoted(tx.frozen)}. The "
             "coordinator makes no further calls and no decision for it."
         )
-    elif is_paused_by_loss(tx) and _is_open(tx):
+    elif is_paused_by_loss(tx) and tx.is_open:
         yield (
             "The coordinator paused it, because it was stuck when the journal lost history. If an "
             "operator has corrected a branch by hand since, another call would repeat the effect."
         )
     elif tx.paused and not tx.settled:
         yield f"An operator paused it: no calls are made until it is resumed.{deadline_note(tx)}"
-    elif tx.paused and _is_open(tx):
+    elif tx.paused and tx.is_open:
         yield "An operator paused it: nothing is delivered until it is resumed."
 
 
@@ -309,6 +305,9 @@ def _next_attempt(tx: Transaction, branch: Branch, now: int) -> str:
 def _next(tx: Transaction, now: int) -> Iterator[str]:
     if tx.frozen:
         return
+    blocking = blocking_branches(tx)
+    candidates = tx.branches if tx.settled else _non_deliveries(tx)
+    later = [b.spec.id for b in candidates if b.state not in SETTLED and b not in blocking]
     if tx.pivot_sent:
         yield (
             f"The pivot {_pivot(tx).spec.id} was sent, so only its result decides: OK confirms the "
@@ -321,21 +320,10 @@ def _next(tx: Transaction, now: int) -> Iterator[str]:
         yield f"{rule}If it is still undecided, its deadline cancels it {_in(tx.deadline_at, now)}."
     elif not tx.settled:
         outcome = "confirmed" if tx.decision is Decision.CONFIRM else "cancelled"
-        later = [
-            branch.spec.id
-            for branch in _non_deliveries(tx)
-            if branch.state not in SETTLED and branch not in blocking_branches(tx)
-        ]
         if later:
             yield f"These branches follow: {_listed(later)}."
         yield f"It is {outcome} as soon as every tcc and saga branch is settled."
     else:
-        blocking = blocking_branches(tx)
-        later = [
-            branch.spec.id
-            for branch in tx.branches
-            if branch.state not in SETTLED and branch not in blocking
-        ]
         if blocking or later:
             yield "Only deliveries remain. They cannot change the outcome."
         if later:
@@ -370,7 +358,7 @@ def _advice(tx: Transaction, repair: str) -> str:
             f"xid, and report a bug with the output of `trypact tx show {tx.xid} -o json`. "
             "No command changes a frozen transaction."
         )
-    if not _is_open(tx):
+    if not tx.is_open:
         return _advice_closed(tx)
     stuck = next((b for b in tx.branches if b.stuck), None)
     if stuck and is_paused_by_loss(tx):
@@ -516,10 +504,6 @@ def _voting_branches(tx: Transaction) -> list[Branch]:
 
 def _pivot(tx: Transaction) -> Branch:
     return next(branch for branch in tx.branches if branch.role is Role.PIVOT)
-
-
-def _is_open(tx: Transaction) -> bool:
-    return not tx.settled or any(branch.state not in SETTLED for branch in tx.branches)
 
 
 def _settled_branches(tx: Transaction) -> str:

@@ -5,7 +5,7 @@ while transactions are processed. Labels must have few values, so an xid must no
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from typing import Any
 
@@ -25,8 +25,8 @@ from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS, MetricType
 
 
-class Metrics:
-    """The metrics of one coordinator.
+class Metrics(Collector):
+    """The metrics of one coordinator. Must be used in the event loop's thread.
 
     Args:
         coordinator: source of the values.
@@ -40,15 +40,17 @@ class Metrics:
         backlog_timeout_s: float = BACKLOG_TIMEOUT_S,
         certificate: ServerCertificate | None = None,
     ) -> None:
-        self._backlog = BacklogCache(coordinator, backlog_timeout_s)
-        self._runtime = _RuntimeCollector(coordinator, certificate)
+        self._cache = BacklogCache(coordinator, backlog_timeout_s)
+        self._coordinator = coordinator
+        self._certificate = certificate
+        self._counted: Backlog | None = None
         self._registry = CollectorRegistry()
-        self._registry.register(self._runtime)
+        self._registry.register(self)
         ProcessCollector(registry=self._registry)
 
     async def scrape(self, accept: str) -> tuple[bytes, str]:
         """Return the metrics and their content type, in the format of an Accept header."""
-        self._runtime.backlog = await self._backlog.latest()
+        self._counted = await self._cache.latest()
         try:
             encode, content_type = choose_encoder(accept)
         except TypeError:
@@ -58,21 +60,10 @@ class Metrics:
 
     async def close(self) -> None:
         """Stop reading the journal."""
-        await self._backlog.close()
-
-
-class _RuntimeCollector(Collector):
-    """Reads one coordinator's statistics. Must run in the event loop's thread."""
-
-    def __init__(self, coordinator: Coordinator, certificate: ServerCertificate | None) -> None:
-        self._coordinator = coordinator
-        self._certificate = certificate
-        self.backlog: Backlog | None = None
-
-    def describe(self) -> Iterable[Family]:
-        return []
+        await self._cache.close()
 
     def collect(self) -> Iterator[Family]:
+        """Read the coordinator's statistics; the registry calls this at each scrape."""
         yield from self._counters()
         yield from self._histograms()
         yield from self._participants()
@@ -157,19 +148,19 @@ class _RuntimeCollector(Collector):
         )
 
     def _backlog(self) -> Iterator[Family]:
-        if self.backlog is None:
+        if self._counted is None:
             return
         now = self._coordinator.clock.now()
         # Export zeros too, because a missing series looks like a failed scrape.
         counts = {state.name.lower(): 0 for state in State}
         ages = dict.fromkeys(counts, 0.0)
-        for group in self.backlog.open:
+        for group in self._counted.open:
             state = group.state.name.lower()
             counts[state] = group.count
             ages[state] = max(0, now - group.oldest_at) / SECOND
         yield _family("trypact_open_transactions", counts)
         yield _family("trypact_oldest_open_transaction_age_seconds", ages)
-        yield _family("trypact_stuck_transactions", {(): self.backlog.stuck})
+        yield _family("trypact_stuck_transactions", {(): self._counted.stuck})
 
 
 def _outcome(result: CallResult) -> str:
