@@ -2,6 +2,7 @@
 
 import os
 import socket
+from typing import Any
 
 import click
 
@@ -45,11 +46,9 @@ from trypact_shop.storefront.services import Services
     is_flag=True,
     help="Show the sample accounts and their password to all visitors. Only for local trials.",
 )
-def main(
-    listen: str, payment_url: str, console_url: str, https: bool, sample_accounts: bool
-) -> None:
+def main(**options: Any) -> None:
     """Serve the shop's web pages."""
-    run_program(_serve(listen, payment_url, console_url, https, sample_accounts))
+    run_program(_serve(**options))
 
 
 async def _serve(

@@ -4,16 +4,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from trypact_shop.contracts.order import ADDRESS_PARTS
-from trypact_shop.storefront.site import Site, Visit
+from trypact_shop.storefront.site import Pages, Visit
 from trypact_shop.v1 import member_pb2, order_pb2
 
 
-class Addresses:
+class Addresses(Pages):
     """Shows the addresses of a buyer, and changes them."""
-
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._services = site.services
 
     def routes(self) -> list[Route]:
         """Return the routes."""

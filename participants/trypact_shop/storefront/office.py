@@ -9,17 +9,12 @@ from trypact_shop.contracts.errors import Invalid
 from trypact_shop.storefront import work
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import Rejected, check_accepted
-from trypact_shop.storefront.site import Access, Site, Visit, number
+from trypact_shop.storefront.site import Access, Pages, Visit, number
 from trypact_shop.v1 import inventory_pb2, order_pb2, rating_pb2
 
 
-class Office:
+class Office(Pages):
     """Lists the work of a seller. The services return only the orders and stock of its shops."""
-
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._services = site.services
-        self._returns = Returns(site, "/office/returns", Access.SELLERS)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -30,7 +25,7 @@ class Office:
             self._site.page("/office/orders", self._show_orders, self._note, sellers),
             self._site.page("/office/codes", self._show_codes, self._redeem, sellers),
             self._site.page("/office/prices", self._show_prices, self._reprice, sellers),
-            *self._returns.routes(),
+            *Returns(self._site, "/office/returns", sellers).routes(),
             self._site.page("/office/ratings", self._show_ratings, self._answer_rating, sellers),
             self._site.page("/office/stock", self._show_stock, self._add_stock, sellers),
         ]

@@ -11,7 +11,7 @@ from starlette.routing import Route
 from trypact_shop.storefront.next_steps import next_steps
 from trypact_shop.storefront.returns import show_snapshots
 from trypact_shop.storefront.services import Rejected, check_accepted, if_available
-from trypact_shop.storefront.site import Access, Site, Visit, number
+from trypact_shop.storefront.site import Access, Pages, Site, Visit, number
 from trypact_shop.v1 import order_pb2, payment_pb2, rating_pb2, return_pb2
 
 _REFUND_REASON = "requested by the buyer"
@@ -29,7 +29,7 @@ _RETURN_STEPS = {
 }
 
 
-class Orders:
+class Orders(Pages):
     """Shows the orders of a buyer, and changes them.
 
     Args:
@@ -38,8 +38,7 @@ class Orders:
     """
 
     def __init__(self, site: Site, payment_url: str) -> None:
-        self._site = site
-        self._services = site.services
+        super().__init__(site)
         self._payment_url = payment_url
         self._changes: dict[str, Callable[[Visit, order_pb2.Order], Awaitable[None]]] = {
             "cancel": self._cancel,

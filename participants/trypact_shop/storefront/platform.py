@@ -9,25 +9,20 @@ from starlette.routing import Route
 from trypact_shop.storefront.control import ACTIONS, SERVICES, Control
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import LISTED_MAX, Rejected
-from trypact_shop.storefront.site import Access, Site, Visit
+from trypact_shop.storefront.site import Access, Pages, Visit
 from trypact_shop.v1 import payment_pb2
 
 _SERVICES = "/platform/services"
 
 
-class Platform:
+class Platform(Pages):
     """Reviews returns, decides appeals, and shows the money of all shops."""
-
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._services = site.services
-        self._returns = Returns(site, "/platform/returns", Access.PLATFORM)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
         platform = Access.PLATFORM
         routes = [
-            *self._returns.routes(),
+            *Returns(self._site, "/platform/returns", platform).routes(),
             self._site.page("/platform/payments", self._show_payments, self._compare, platform),
             self._site.page("/platform/settlements", self._show_settlements, access=platform),
         ]

@@ -8,7 +8,7 @@ from starlette.routing import Route
 from trypact_shop.contracts.prices import RefundableLine
 from trypact_shop.storefront import work
 from trypact_shop.storefront.services import Rejected
-from trypact_shop.storefront.site import Access, Site, Visit
+from trypact_shop.storefront.site import Access, Pages, Site, Visit
 from trypact_shop.v1 import order_pb2, return_pb2
 
 # The answers of sellers and of the platform, and their words in a notice.
@@ -44,7 +44,7 @@ async def show_snapshots(site: Site, visit: Visit, back: str) -> Response:
     )
 
 
-class Returns:
+class Returns(Pages):
     """Answers returns as their seller, or as the platform.
 
     Args:
@@ -54,8 +54,7 @@ class Returns:
     """
 
     def __init__(self, site: Site, path: str, access: Access) -> None:
-        self._site = site
-        self._services = site.services
+        super().__init__(site)
         self._path = path
         self._access = access
 

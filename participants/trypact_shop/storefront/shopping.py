@@ -12,7 +12,7 @@ from starlette.routing import Route
 from trypact_shop.storefront.addresses import address_of
 from trypact_shop.storefront.filters import reason_text
 from trypact_shop.storefront.services import Goods, Rejected, Wallet
-from trypact_shop.storefront.site import Access, Site, Visit, local_path, problem_of
+from trypact_shop.storefront.site import Access, Pages, Visit, local_path, problem_of
 from trypact_shop.v1 import checkout_pb2, coupon_pb2, order_pb2, rating_pb2
 
 # After these errors the outcome of an order is unknown.
@@ -25,12 +25,8 @@ _UNKNOWN = (
 Choice = ImmutableMultiDict[str, Any]
 
 
-class Shopping:
+class Shopping(Pages):
     """Sells goods."""
-
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._services = site.services
 
     def routes(self) -> list[Route]:
         """Return the routes."""

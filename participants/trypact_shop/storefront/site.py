@@ -244,6 +244,14 @@ class Site:
         return self._templates.TemplateResponse(request, template, context, status_code=status_code)
 
 
+class Pages:
+    """The base class of a group of pages, which has the site and its services."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._services = site.services
+
+
 def _token(request: Request) -> str:
     """Return the token that every form of the session has; other sites cannot read it."""
     return str(request.session.setdefault(TOKEN_FIELD, secrets.token_urlsafe()))
