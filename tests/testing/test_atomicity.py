@@ -15,9 +15,11 @@ from trypact.enums import Kind
 from trypact.errors import InvalidRequest
 from trypact.fence import Effect, EffectState, ExternalFence, SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment, NotConformant, assert_atomic, conformance, simulate
-from trypact.testing.conformance_suite import ActionUnderTest, RemoteTarget, run_cases
+from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite.case_run import ActionUnderTest
 from trypact.testing.conformance_suite.cases import CASES
 from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.conformance_suite.target import RemoteTarget
 
 from tests.testing.warehouse import Warehouse
 

@@ -6,15 +6,11 @@ import pytest
 import trypact
 from trypact.enums import Kind
 from trypact.testing import NotConformant, conformance
-from trypact.testing.conformance_suite import (
-    ActionUnderTest,
-    CaseStatus,
-    NotServed,
-    RemoteTarget,
-    Unreachable,
-    run_cases,
-)
+from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite.case_run import ActionUnderTest, NotServed
 from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.report import CaseStatus
+from trypact.testing.conformance_suite.target import RemoteTarget, Unreachable
 
 from tests.testing.broken_fences import BROKEN_FENCES, CorrectFence, stock_participant
 from tests.testing.warehouse import Warehouse

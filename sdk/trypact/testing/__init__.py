@@ -13,12 +13,12 @@ from trypact._optional_imports import requires_extra
 
 with requires_extra("trypact.testing", "testing"):
     from trypact.testing.atomicity import NotAtomic, assert_atomic
-    from trypact.testing.conformance_suite import (
+    from trypact.testing.conformance_suite import conformance
+    from trypact.testing.conformance_suite.report import (
         CaseResult,
         CaseStatus,
         NotConformant,
         Report,
-        conformance,
     )
     from trypact.testing.environment import Environment
     from trypact.testing.faults import Script

@@ -19,18 +19,11 @@ from trypact.enums import Kind
 from trypact.protocol.signatures import SECRET_VARIABLE, key_of
 from trypact.protocol.tables import print_line
 from trypact.protocol.urls import has_secret
-from trypact.testing.conformance_suite import (
-    ActionUnderTest,
-    CaseResult,
-    CaseStatus,
-    NotServed,
-    RemoteTarget,
-    Report,
-    Target,
-    Unreachable,
-    run_cases,
-)
+from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite.case_run import ActionUnderTest, NotServed
 from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, Report
+from trypact.testing.conformance_suite.target import RemoteTarget, Target, Unreachable
 
 # Characters shown of the output of a failed command.
 _OUTPUT_MAX = 300

@@ -13,26 +13,28 @@ code under test.
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from types import TracebackType
 from typing import Any, NoReturn, Self, TypeVar
 
 import structlog
+from msgspec.structs import replace
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.core.events import Answer
+from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.sentences import entry_event
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import SETTLED, Transaction
+from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.ports import DueTransaction, Write, WriteStatus
+from trypact_coordinator.ports import DueTransaction, FencePage, FenceQuery, Write, WriteStatus
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 from trypact_coordinator.server import errors as wire_errors
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
+from trypact_coordinator.transport.wire import write_call
 
 from trypact import clock
 from trypact.client._rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, failure_of
@@ -47,15 +49,15 @@ from trypact.testing.crashable_coordinator import (
     CrashableCoordinator,
     CrashableJournal,
 )
-from trypact.testing.faults import Script, Scripts
-from trypact.testing.history import EQUAL_FAILURES_MAX, History
+from trypact.testing.faults import Script
+from trypact.testing.history import EQUAL_FAILURES_MAX, History, describe_call
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.testing.log_folding import folded_log
 from trypact.testing.probes import Probe, ProbedAction
-from trypact.testing.simulated_endpoint import SimulatedEndpoint
 from trypact.testing.sync_environment import SyncEnvironment, opened_on_thread
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact.testing.virtual_time import Bridge, SameLoopBridge, VirtualTimeBridge
+from trypact.v1 import participant_pb2
 
 ResultT = TypeVar("ResultT")
 
@@ -135,9 +137,10 @@ class Environment(Client):
         for action in self.probed:
             self._operations_of(action)
         self._seed = seed
-        self._scripts = Scripts()
+        # By action and operation; None stands for all operations.
+        self._scripts: dict[tuple[str, str | None], Script] = defaultdict(Script)
         self.history = History()
-        self._endpoints: dict[str, SimulatedEndpoint] = {}
+        self._endpoints: dict[str, InProcessParticipant] = {}
         # Keeps crashed ones referenced: collecting their pending tasks would log warnings.
         self._coordinators: list[CrashableCoordinator] = []
         self._store = MemoryStore(self._now_us)
@@ -172,14 +175,7 @@ class Environment(Client):
             self.endpoint, self._rpc_client.request_timeout, bridge.loop.time, lambda: 0.5
         )
         for name, participant in self._participants.items():
-            self._endpoints[name] = SimulatedEndpoint(
-                InProcessParticipant(participant),
-                bridge,
-                self._now_us,
-                self._scripts,
-                self.history,
-                self.probed,
-            )
+            self._endpoints[name] = InProcessParticipant(participant)
         self._open = True
         try:
             await bridge.run_in_virtual_time(self._start())
@@ -187,14 +183,6 @@ class Environment(Client):
             await self.close()
             raise
         return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await self.close()
 
     async def close(self) -> None:
         """Stop the coordinator and the participants, and discard the journal."""
@@ -216,8 +204,8 @@ class Environment(Client):
             dict.fromkeys(self._endpoints, self._serve),
             POLICY,
             SETTINGS,
-            _ignore_trace_line,
-            inspectors={name: endpoint.inspect for name, endpoint in self._endpoints.items()},
+            lambda line: None,  # the history has its own trace
+            inspectors=dict.fromkeys(self._endpoints, self._inspect),
         )
         self._coordinators.append(process)
         self.note(f"{process.name} started")
@@ -310,13 +298,11 @@ class Environment(Client):
                 for an operation is applied before the script for the whole action.
         """
         operations = self._operations_of(action)
-        if operation is None:
-            return self._scripts.of(action, None)
-        if operation not in operations:
+        if operation is not None and operation not in operations:
             raise InvalidRequest(
                 f"operation: {action} has no {operation!r}; allowed: {', '.join(operations)}"
             )
-        return self._scripts.of(action, Operation(operation))
+        return self._scripts[action, operation]
 
     def _operations_of(self, action: str) -> list[Operation]:
         """Return the operations of an action. Raises InvalidRequest unless it is served."""
@@ -386,8 +372,43 @@ class Environment(Client):
             event = f"{entry_event(entry)} {entry.branch_id}".rstrip()
             self.history.note(self._bridge.loop.now_us, f"  journal: {event}", transaction.xid)
 
+    # ------------------------------------------------------------ transport to participants
+
     async def _serve(self, call: Call) -> Answer:
-        return await self._endpoints[call.branch.participant](call)
+        """Deliver a call with the next fault of its operation, or else of its action."""
+        # A fault is meant for the call that runs, and not for the choice of its database.
+        if call.database or not self._participants[call.branch.participant].databases.are_named:
+            for operation in (call.operation.name.lower(), None):
+                if fault := self._scripts[call.branch.action, operation].next():
+                    self.history.record_fault(self._bridge.loop.now_us, call, fault.name)
+                    return await fault.apply(call, self._deliver)
+        return await self._deliver(call)
+
+    async def _deliver(self, call: Call, *, crash: bool = False) -> Answer:
+        """Deliver a call without faults, and convert its times; see `faults.Deliver`."""
+        ahead_us = self._now_us() - clock.now_us()
+        not_after = call.not_after and max(1, call.not_after - ahead_us)
+        endpoint = self._endpoints[call.branch.participant]
+
+        async def send(*, rehearsal: bool) -> Answer:
+            body = participant_pb2.BranchCall(rehearsal=rehearsal)
+            write_call(body, replace(call, not_after=not_after))
+            return await endpoint.call(body, Operation[call.operation.name], call.decision.value)
+
+        work = partial(send, rehearsal=crash)
+        if not crash and (probed := self.probed.get(call.branch.action)):
+            # In one step, so that no other handler runs between the readings of the probe.
+            work = partial(probed.call, call, send)
+        answer = await self._bridge.run_in_real_time(describe_call(call), work)
+        if isinstance(answer, Ok) and answer.expires_at_us:
+            answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
+        self.history.record_answer(self._bridge.loop.now_us, call, answer)
+        return answer
+
+    async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read a participant's fence, without faults. The page has instants of real time."""
+        read = partial(self._endpoints[query.participant].inspect, query)
+        return await self._bridge.run_in_real_time(f"Inspect of {query.participant}", read)
 
     # ------------------------------------------------------------ inspection
 
@@ -397,11 +418,7 @@ class Environment(Client):
 
     def open_transactions(self) -> Sequence[Transaction]:
         """Return the transactions that are not closed."""
-        return [
-            tx
-            for tx in self.transactions()
-            if not tx.settled or any(branch.state not in SETTLED for branch in tx.branches)
-        ]
+        return [tx for tx in self.transactions() if tx.is_open]
 
     def timeline(self, xid: str | None = None) -> str:
         """Format the history of a transaction, or of all transactions."""
@@ -454,10 +471,6 @@ class _ObservedJournal(CrashableJournal):
         if status is WriteStatus.APPLIED:
             self._on_record(transaction, before)
         return status
-
-
-def _ignore_trace_line(line: str) -> None:
-    """Ignore a line; the history has its own."""
 
 
 @contextlib.contextmanager

@@ -10,12 +10,12 @@ a fault, unless a `then_...` method sets a fault for them.
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple, Protocol, Self
 
 from trypact_coordinator.core.events import Answer, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 
-from trypact.enums import Operation
 from trypact.errors import InvalidRequest
 from trypact.protocol.text import shorten
 from trypact.testing.crashable_coordinator import wait_forever
@@ -61,7 +61,7 @@ class Script:
 
     def pass_through(self, times: int = 1) -> Self:
         """Deliver calls without a fault."""
-        return self._add(_PASS_THROUGH, times)
+        return self._add(Fault("none for this call", lambda call, deliver: deliver(call)), times)
 
     def refuse_once(self, reason: str = "refused by a fault script") -> Self:
         """Refuse a call. The participant does not receive it."""
@@ -77,32 +77,33 @@ class Script:
 
     def lose_reply(self, times: int = 1) -> Self:
         """Deliver calls and lose their replies; they end with their timeout."""
-        return self._add(_LOSE_REPLY, times)
+        return self._add(Fault("reply lost", _lose_reply), times)
 
     def lose_commit(self, times: int = 1) -> Self:
         """Crash the participant after its handler, before the local transaction commits.
 
         Effects outside of the local transaction remain, and happen again with the next attempt.
         """
-        return self._add(_LOSE_COMMIT, times)
+        return self._add(Fault("participant crashed before its commit", _lose_commit), times)
 
     def duplicate(self, times: int = 1) -> Self:
         """Deliver calls twice, and return the second answer."""
-        return self._add(_DUPLICATE, times)
+        return self._add(Fault("delivered twice", _duplicate), times)
 
     def delay(self, seconds: float, times: int = 1) -> Self:
         """Deliver calls late. After the timeout of a call, only a result or refusal counts."""
         _require_not_negative("seconds", seconds)
-        return self._add(_delay(seconds), times)
+        return self._add(Fault(f"delayed by {seconds:g} s", partial(_delay, seconds)), times)
 
     def retry_later(self, seconds: float = 1.0, times: int = 1) -> Self:
         """Answer RETRY. The participant does not receive the calls."""
         _require_not_negative("seconds", seconds)
-        return self._add(_retry(seconds), times)
+        retry = Retry(round(seconds * 1000))
+        return self._add(Fault(f"RETRY in {seconds:g} s", _always(retry)), times)
 
     def pending(self, times: int = 1) -> Self:
         """Answer PENDING, so that the coordinator polls. The participant receives no call."""
-        return self._add(_PENDING, times)
+        return self._add(Fault("PENDING", _always(Pending())), times)
 
     # ------------------------------------------------------------ all further calls
 
@@ -129,34 +130,6 @@ class Script:
         return self
 
 
-class Scripts:
-    """The scripts of all actions."""
-
-    def __init__(self) -> None:
-        self._scripts: dict[tuple[str, Operation | None], Script] = {}
-
-    def of(self, action: str, operation: Operation | None) -> Script:
-        """Return the script of an action, or of one of its operations."""
-        return self._scripts.setdefault((action, operation), Script())
-
-    def next(self, call: Call) -> Fault | None:
-        """Return the fault for a call. The script of its operation precedes that of its action."""
-        operation = Operation(call.operation.name.lower())
-        for key in ((call.branch.action, operation), (call.branch.action, None)):
-            script = self._scripts.get(key)
-            if script is not None and (fault := script.next()) is not None:
-                return fault
-        return None
-
-    def clear(self) -> None:
-        """Remove all scripts."""
-        self._scripts.clear()
-
-
-async def _pass_through(call: Call, deliver: Deliver) -> Answer:
-    return await deliver(call)
-
-
 async def _lose_reply(call: Call, deliver: Deliver) -> Answer:
     await deliver(call)
     return await wait_forever()
@@ -172,8 +145,9 @@ async def _duplicate(call: Call, deliver: Deliver) -> Answer:
     return await deliver(call)
 
 
-async def _hang(call: Call, deliver: Deliver) -> Answer:
-    return await wait_forever()
+async def _delay(seconds: float, call: Call, deliver: Deliver) -> Answer:
+    await asyncio.sleep(seconds)
+    return await deliver(call)
 
 
 def _always(answer: Answer) -> Callable[[Call, Deliver], Awaitable[Answer]]:
@@ -187,30 +161,13 @@ def _refuse(reason: str) -> Fault:
     return Fault("REFUSED", _always(Refused(shorten(reason))))
 
 
-def _retry(seconds: float) -> Fault:
-    return Fault(f"RETRY in {seconds:g} s", _always(Retry(round(seconds * 1000))))
-
-
-def _delay(seconds: float) -> Fault:
-    async def apply(call: Call, deliver: Deliver) -> Answer:
-        await asyncio.sleep(seconds)
-        return await deliver(call)
-
-    return Fault(f"delayed by {seconds:g} s", apply)
-
-
 # The answer that the coordinator receives after a crash of the participant.
 PARTICIPANT_CRASHED = Unknown("UNAVAILABLE: injected fault: participant crashed before its commit")
-_PASS_THROUGH = Fault("none for this call", _pass_through)
 _FAIL = Fault(
     "participant unreachable",
     _always(Unknown("UNAVAILABLE: injected fault: participant unreachable")),
 )
-_PENDING = Fault("PENDING", _always(Pending()))
-_HANG = Fault("call lost", _hang)
-_LOSE_REPLY = Fault("reply lost", _lose_reply)
-_LOSE_COMMIT = Fault("participant crashed before its commit", _lose_commit)
-_DUPLICATE = Fault("delivered twice", _duplicate)
+_HANG = Fault("call lost", lambda call, deliver: wait_forever())
 
 
 def _require_not_negative(field: str, value: float) -> None:

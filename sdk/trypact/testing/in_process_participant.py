@@ -5,8 +5,11 @@ import contextlib
 import itertools
 import logging
 
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
+
 from trypact.enums import Operation
-from trypact.participant._call_stream import Reply
 from trypact.participant._executor import HandlerExecutor
 from trypact.participant._inspection import FenceInspector
 from trypact.participant.participant import Participant
@@ -40,25 +43,33 @@ class InProcessParticipant:
             for _ in range(instances)
         ]
         self._servicers = itertools.cycle(map(ParticipantServicer, self._executors))
-        self.inspector = FenceInspector(participant, threads)
+        self._inspector = FenceInspector(participant, threads)
         self._calls = 0
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def handle_call(
-        self, body: participant_pb2.BranchCall, operation: Operation, decision: int, reply: Reply
-    ) -> None:
-        """Handle one call; `reply` is called on the thread of the event loop."""
+    async def call(
+        self, body: participant_pb2.BranchCall, operation: Operation, decision: int
+    ) -> Answer:
+        """Answer one call. Its handler continues if the caller is cancelled."""
+        reply: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
 
         def on_reply(answer: transaction_pb2.Answer) -> None:
             self._calls -= 1
             if not self._calls:
                 self._idle.set()
-            reply(answer)
+            if not reply.done():
+                reply.set_result(answer)
 
         self._calls += 1
         self._idle.clear()
         next(self._servicers).handle_call(body, operation, decision, on_reply)
+        return wire.decode(await reply)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence."""
+        response = await self._inspector.answer(inspection.request_of(query))
+        return inspection.page_of_message(query, response.SerializeToString())
 
     async def close(self) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
@@ -68,7 +79,7 @@ class InProcessParticipant:
         if self._idle.is_set() or self.participant.is_async:
             for executor in self._executors:
                 await executor.close()
-            await self.inspector.close()
+            await self._inspector.close()
         else:
             logger.warning(
                 "a handler of %s does not return; its thread is abandoned", self.participant.name

@@ -41,6 +41,8 @@ _FAULTS_S = 120
 _EXECUTE_ATTEMPTS_MAX = 10
 # Virtual hours for all transactions to close after the faults have stopped.
 _SETTLE_HOURS_MAX = 2.0
+_CRASH = "participant crashed before its commit"
+_FAULTS = ("call lost", "call delayed", "delivered twice", "reply lost", "RETRY", _CRASH)
 _LOST = Unknown("UNAVAILABLE: injected fault: call or reply lost")
 
 
@@ -215,14 +217,7 @@ class FaultInjector(Environment):
         self._faults_until_s = _FAULTS_S
         # Probabilities of each fault.
         level = rng.choice(levels)
-        (
-            self._call_lost,
-            self._call_delayed,
-            self._call_duplicated,
-            self._reply_lost,
-            self._retry_later,
-            self._participant_crash,
-        ) = (level * rng.choice((0, 1, 1, 2)) for _ in range(6))
+        self._probabilities = {fault: level * rng.choice((0, 1, 1, 2)) for fault in _FAULTS}
         self._latency_s = rng.choice((0.0002, 0.002, 0.05))
         self._crashes_left = rng.choice((0, 0, 1, 2, 4))
         self._crash_at_event = 0
@@ -267,23 +262,23 @@ class FaultInjector(Environment):
     async def _serve(self, call: Call) -> Answer:
         """Deliver a call and its reply, with random delays and faults."""
         deliver = super()._serve
-        if self._inject(self._call_duplicated, call, "delivered twice"):
+        if self._inject(call, "delivered twice"):
             self._deliver_late(call, deliver)
-        if self._inject(self._call_lost, call, "call lost"):
+        if self._inject(call, "call lost"):
             return _LOST
-        if self._inject(self._call_delayed, call, "call delayed"):
+        if self._inject(call, "call delayed"):
             self._deliver_late(call, deliver)
             await self._sleep_up_to(_DELAY_S_MAX)
             return _LOST
-        if self._inject(self._retry_later, call, "RETRY"):
+        if self._inject(call, "RETRY"):
             return Retry(self._rng.choice((0, 5, 300)))
         await self._sleep_up_to(self._latency_s)
-        if self._inject(self._participant_crash, call, "participant crashed before its commit"):
-            await self._endpoints[call.branch.participant].deliver(call, crash=True)
+        if self._inject(call, _CRASH):
+            await self._deliver(call, crash=True)
             return PARTICIPANT_CRASHED
         answer = await deliver(call)
         await self._sleep_up_to(self._latency_s)
-        if self._inject(self._reply_lost, call, "reply lost"):
+        if self._inject(call, "reply lost"):
             await self._sleep_up_to(_DELAY_S_MAX)
             return _LOST
         return answer
@@ -301,9 +296,9 @@ class FaultInjector(Environment):
     def _faults_active(self) -> bool:
         return self.elapsed < self._faults_until_s
 
-    def _inject(self, probability: float, call: Call, fault: str) -> bool:
+    def _inject(self, call: Call, fault: str) -> bool:
         """Return whether to inject a fault into a call, and record it."""
-        injected = self._faults_active and self._rng.random() < probability
+        injected = self._faults_active and self._rng.random() < self._probabilities[fault]
         if injected:
             self.injected_faults += 1
             self.history.record_fault(self._bridge.loop.now_us, call, fault)

@@ -21,6 +21,7 @@ from trypact.errors import CoordinatorUnavailable, TrypactError
 from trypact.testing.virtual_loop import VirtualLoop
 
 ResultT = TypeVar("ResultT")
+Work = Callable[[], Coroutine[Any, Any, ResultT]]
 
 # Real seconds after which a running handler raises HandlerTimeout.
 HANDLER_TIMEOUT_S = 30.0
@@ -121,18 +122,16 @@ class VirtualTimeBridge:
         finally:
             self._end_wait(caller)
 
-    async def run_in_real_time(
-        self, name: str, start: Callable[[Callable[[ResultT], None]], None]
-    ) -> ResultT:
+    async def run_in_real_time(self, name: str, work: Work[ResultT]) -> ResultT:
         """Make a call from the virtual loop to real time, after all earlier ones have ended.
 
         Args:
             name: of the call, for error messages.
-            start: starts the call; its argument is a callback for the result.
+            work: runs in a task of the outer loop.
         """
-        done: asyncio.Future[ResultT] = self.loop.create_future()
-        self._queued_calls.append(partial(self._start_call, name, start, done))
-        return await done
+        done: asyncio.Future[asyncio.Task[ResultT]] = self.loop.create_future()
+        self._queued_calls.append(partial(self._start_call, name, work, done))
+        return (await done).result()
 
     async def close(self) -> None:
         """Cancel all tasks of the virtual loop."""
@@ -174,28 +173,23 @@ class VirtualTimeBridge:
         self.loop.close()
         closed.set_result(None)
 
-    def _start_call(
-        self,
-        name: str,
-        start: Callable[[Callable[[ResultT], None]], None],
-        done: "asyncio.Future[ResultT]",
-    ) -> None:
+    def _start_call(self, name: str, work: Work[Any], done: "asyncio.Future[Any]") -> None:
         timer = self._outer.call_later(HANDLER_TIMEOUT_S, self._on_timeout, name)
         call = _RealTimeCall()
         self._running.add(call)
 
-        def on_result(result: ResultT) -> None:
+        def on_done(task: asyncio.Task[Any]) -> None:
             timer.cancel()
             call.done = True
             self._running.discard(call)
             if not done.done():
-                done.set_result(result)
+                done.set_result(task)
             self._schedule_step()
 
         # Tasks that the call starts inherit `_current_call`.
         context = self._context.copy()
         context.run(_current_call.set, call)
-        context.run(start, on_result)
+        self._outer.create_task(work(), context=context).add_done_callback(on_done)
 
     def _begin_wait(self, call: _RealTimeCall | None) -> None:
         """Let virtual time advance: a running call now waits for the virtual loop."""
@@ -262,18 +256,9 @@ class SameLoopBridge:
     async def wait_idle(self) -> None:
         """Return: callbacks that are due now run before the next timer."""
 
-    async def run_in_real_time(
-        self, name: str, start: Callable[[Callable[[ResultT], None]], None]
-    ) -> ResultT:
-        """Start a call, and return its result."""
-        done: asyncio.Future[ResultT] = self.loop.create_future()
-
-        def on_result(result: ResultT) -> None:
-            if not done.done():
-                done.set_result(result)
-
-        start(on_result)
-        return await done
+    async def run_in_real_time(self, name: str, work: Work[ResultT]) -> ResultT:
+        """Make a call, and return its result."""
+        return await work()
 
     async def close(self) -> None:
         """Stop calling `before_event`. The loop cancels its tasks when it ends."""

@@ -11,8 +11,7 @@ from django.db import connections
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.testing import Environment, assert_atomic, conformance
-from trypact.testing.conformance_suite import ActionUnderTest
-from trypact.testing.conformance_suite.case_run import CaseRun
+from trypact.testing.conformance_suite.case_run import ActionUnderTest, CaseRun
 from trypact.testing.conformance_suite.cases import atomicity
 from trypact.testing.conformance_suite.target import LocalTarget
 

@@ -9,9 +9,11 @@ from urllib.parse import urlencode
 import pytest
 from trypact.enums import Kind
 from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import ActionUnderTest, CaseStatus, run_cases
+from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite.case_run import ActionUnderTest
 from trypact.testing.conformance_suite.cases import CASES
 from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.conformance_suite.report import CaseStatus
 
 from tests.integration.languages import builds, wallet
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge

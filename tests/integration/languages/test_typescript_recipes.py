@@ -12,9 +12,11 @@ from dataclasses import replace
 import pytest
 from trypact.enums import Kind
 from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import ActionUnderTest, CaseStatus, run_cases
+from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite.case_run import ActionUnderTest
 from trypact.testing.conformance_suite.cases import CASES
 from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.conformance_suite.report import CaseStatus
 from trypact.testing.probes import OUTSIDE_THE_FENCE
 
 from tests.integration.languages.builds import TS_LIBRARY, start_typescript_recipes

@@ -97,7 +97,7 @@ async def test_participant_without_inspect_has_no_handler(inspect: Inspect, engi
 
 async def test_environment_answers_inspect(engine: Engine) -> None:
     async with Environment([bank(SqlAlchemyFence(engine))]) as env:
-        reading = env._endpoints["bank"].inspect(NAMED)
+        reading = env._inspect(NAMED)
         page = await env._bridge.run_in_virtual_time(reading)
 
     assert isinstance(page, FencePage)

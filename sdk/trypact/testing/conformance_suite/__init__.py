@@ -23,24 +23,10 @@ from trypact.testing.conformance_suite.case_run import (
     Skipped,
 )
 from trypact.testing.conformance_suite.cases import CASES, Case
-from trypact.testing.conformance_suite.log_filter import tracebacks_once
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
-from trypact.testing.conformance_suite.target import LocalTarget, RemoteTarget, Target, Unreachable
+from trypact.testing.conformance_suite.target import LocalTarget, Target
+from trypact.testing.log_folding import folded_log
 from trypact.testing.probes import read
-
-__all__ = [
-    "ActionUnderTest",
-    "CaseResult",
-    "CaseStatus",
-    "NotConformant",
-    "NotServed",
-    "RemoteTarget",
-    "Report",
-    "Target",
-    "Unreachable",
-    "conformance",
-    "run_cases",
-]
 
 # If one of these cases fails, the later cases are skipped.
 _PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
@@ -79,7 +65,9 @@ async def conformance(
     >>> report.passed, report.failed
     (True, ())
     """
-    target = LocalTarget(_factory(participant))
+    target = LocalTarget(
+        (lambda: participant) if isinstance(participant, Participant) else participant
+    )
     action, kinds = _served(target.participant, action)
     subject = ActionUnderTest(
         action,
@@ -94,7 +82,7 @@ async def conformance(
     )
     results: list[CaseResult] = []
     try:
-        with tracebacks_once():
+        with folded_log():
             for kind in kinds:
                 report = await run_cases(target, replace(subject, kind=kind))
                 results += report.results
@@ -126,52 +114,29 @@ async def run_cases(
     """
     await target.wait_ready(subject.request_timeout)
     results: list[CaseResult] = []
+    obstacle = ""
     for case in cases:
-        if subject.kind not in case.kinds:
-            continue
-        failed = [
-            each
-            for each in results
-            if each.name in _PREREQUISITES and each.status is CaseStatus.FAILED
-        ]
-        if failed:
-            results.append(_skipped(case, subject, f"{failed[0].name} failed"))
-        elif not case.is_available(subject):
-            results.append(_skipped(case, subject, f"requires {case.requires}"))
-        else:
-            results.append(await _run(case, target, subject))
+        if subject.kind in case.kinds:
+            results.append(await _run(case, CaseRun(target, subject), obstacle))
+            if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
+                obstacle = f"{case.name} failed"
     return Report(subject.action, tuple(results))
 
 
-async def _run(case: Case, target: Target, subject: ActionUnderTest) -> CaseResult:
-    run = CaseRun(target, subject)
+async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
+    result = partial(CaseResult, case.name, run.subject.kind, case.description)
+    if obstacle or not case.is_available(run.subject):
+        return result(CaseStatus.SKIPPED, obstacle or f"requires {case.requires}")
     try:
         await case.run(run)
     except Skipped as reason:
-        return _skipped(case, subject, str(reason))
+        return result(CaseStatus.SKIPPED, str(reason))
     except Failed as failure:
         # A plain Try or delivery was not served, so no case can run.
         if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
             raise
-        return CaseResult(
-            case.name,
-            subject.kind,
-            case.description,
-            CaseStatus.FAILED,
-            str(failure),
-            tuple(map(str, run.trace)),
-        )
-    return CaseResult(case.name, subject.kind, case.description, CaseStatus.PASSED, run.unchecked)
-
-
-def _skipped(case: Case, subject: ActionUnderTest, reason: str) -> CaseResult:
-    return CaseResult(case.name, subject.kind, case.description, CaseStatus.SKIPPED, reason)
-
-
-def _factory(participant: Participant | Callable[[], Participant]) -> Callable[[], Participant]:
-    if isinstance(participant, Participant):
-        return lambda: participant
-    return participant
+        return result(CaseStatus.FAILED, str(failure), tuple(map(str, run.trace)))
+    return result(CaseStatus.PASSED, run.unchecked)
 
 
 def _payloads(payload: Any) -> Callable[[int], bytes]:

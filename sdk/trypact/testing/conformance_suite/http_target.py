@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import aiohttp
 from trypact_coordinator.core import transaction
@@ -21,12 +22,14 @@ from trypact.v1 import participant_pb2
 
 _CONNECT_INTERVAL_S = 0.05
 
-# Returns the headers of a call from the call, its body, the participant's key and the time.
-Signer = Callable[[Call, bytes, bytes, float], dict[str, str]]
 
+class Signing(NamedTuple):
+    """How calls are signed. Only the participant's key with the defaults is correct."""
 
-def _sign(call: Call, body: bytes, key: bytes, now_s: float) -> dict[str, str]:
-    return http_wire.headers_of(call, body, [key], now_s)
+    keys: list[bytes]
+    # Is signed as the end of the body, but not sent.
+    suffix: bytes = b""
+    age_s: float = 0.0
 
 
 class HttpTarget:
@@ -34,8 +37,8 @@ class HttpTarget:
 
     def __init__(self, url: str, key: bytes) -> None:
         self._url = URL(url)
-        self._key = key
-        self._sign: Signer = _sign
+        self.key = key
+        self._signing = Signing([key])
         self._session = aiohttp.ClientSession(
             # A connection from before a restart would fail the first call after it.
             connector=aiohttp.TCPConnector(force_close=True),
@@ -46,13 +49,13 @@ class HttpTarget:
         )
 
     @contextlib.contextmanager
-    def signing_with(self, signer: Signer) -> Iterator[None]:
+    def signing_with(self, signing: Signing) -> Iterator[None]:
         """Sign the calls of the block in another way."""
-        self._sign = signer
+        self._signing = signing
         try:
             yield
         finally:
-            self._sign = _sign
+            self._signing = Signing([self.key])
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         """Send one call. Never raises: errors become Unknown."""
@@ -73,7 +76,8 @@ class HttpTarget:
         if body.rehearsal:
             # The coordinator's encoder lacks this field, so that no transaction can set it.
             data = b'{"rehearsal":true,' + data.removeprefix(b"{")
-        headers = self._sign(call, data, self._key, now_us() / 1e6)
+        keys, suffix, age_s = self._signing
+        headers = http_wire.headers_of(call, data + suffix, keys, now_us() / 1e6 - age_s)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response
@@ -82,7 +86,7 @@ class HttpTarget:
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
         """Read rows of the fence. Never raises: errors become Unknown."""
         data = inspection.body_of(query, round(CALL_TIMEOUT_S * 1000))
-        headers = inspection.headers_of(data, [self._key], now_us() / 1e6)
+        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response

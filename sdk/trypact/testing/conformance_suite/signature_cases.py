@@ -4,13 +4,12 @@
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.transport.http_wire import headers_of
 
 from trypact.enums import Kind
 from trypact.protocol.signatures import TOLERANCE_S
 from trypact.testing.conformance_suite.case_run import CaseRun, Failed
 from trypact.testing.conformance_suite.cases import CANCEL, CANCEL_MUST, DELIVER, TRY, Case
-from trypact.testing.conformance_suite.http_target import HttpTarget, Signer
+from trypact.testing.conformance_suite.http_target import HttpTarget, Signing
 
 _OTHER_KEY = b"the key of another participant"
 _WITH_TRY = (Kind.TCC, Kind.SAGA)
@@ -18,53 +17,38 @@ _WITH_TRY = (Kind.TCC, Kind.SAGA)
 
 async def unsigned_call(case: CaseRun) -> None:
     """A call without a signature is rejected and has no effect."""
-    await _expect_rejected(
-        case, "without a signature", lambda call, body, key, now: headers_of(call, body, [], now)
-    )
+    await _expect_rejected(case, "without a signature", Signing([]))
 
 
 async def wrong_signature(case: CaseRun) -> None:
     """A call with the signature of another key or body is rejected and has no effect."""
-    await _expect_rejected(
-        case,
-        "signed with another key",
-        lambda call, body, key, now: headers_of(call, body, [_OTHER_KEY], now),
-    )
-    await _expect_rejected(
-        case,
-        "with the signature of another body",
-        lambda call, body, key, now: headers_of(call, body + b" ", [key], now),
-    )
+    await _expect_rejected(case, "signed with another key", Signing([_OTHER_KEY]))
+    other_body = Signing([_target(case).key], suffix=b" ")
+    await _expect_rejected(case, "with the signature of another body", other_body)
 
 
 async def replayed_call(case: CaseRun) -> None:
     """A call that was signed more than 5 minutes ago is rejected and has no effect."""
-    await _expect_rejected(
-        case,
-        "signed 10 minutes ago",
-        lambda call, body, key, now: headers_of(call, body, [key], now - 2 * TOLERANCE_S),
-    )
+    old = Signing([_target(case).key], age_s=2 * TOLERANCE_S)
+    await _expect_rejected(case, "signed 10 minutes ago", old)
 
 
 async def two_signatures(case: CaseRun) -> None:
     """A call with two signatures succeeds if either matches, as during a rotation."""
-    signers: list[Signer] = [
-        lambda call, body, key, now: headers_of(call, body, [key, _OTHER_KEY], now),
-        lambda call, body, key, now: headers_of(call, body, [_OTHER_KEY, key], now),
-    ]
+    target = _target(case)
     operation = CANCEL if case.subject.kind in _WITH_TRY else DELIVER
-    for signer in signers:
-        with _target(case).signing_with(signer):
+    for keys in ([target.key, _OTHER_KEY], [_OTHER_KEY, target.key]):
+        with target.signing_with(Signing(keys)):
             answer = await case.call(operation, case.branch())
         if _is_rejected(answer):
             raise Failed("The call was rejected, although one of its two signatures is valid.")
 
 
-async def _expect_rejected(case: CaseRun, how: str, signer: Signer) -> None:
+async def _expect_rejected(case: CaseRun, how: str, signing: Signing) -> None:
     """Forge a Cancel, whose effect the next Try shows even without a probe, or a delivery."""
     branch, before = case.branch(), await case.business_state()
     has_try = case.subject.kind in _WITH_TRY
-    with _target(case).signing_with(signer):
+    with _target(case).signing_with(signing):
         answer = await case.call(CANCEL if has_try else DELIVER, branch)
     if not _is_rejected(answer):
         raise Failed(

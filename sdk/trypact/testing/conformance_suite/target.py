@@ -15,7 +15,7 @@ from trypact.enums import Decision, Operation
 from trypact.errors import TrypactError
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
-from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
+from trypact.v1 import participant_pb2, participant_pb2_grpc
 
 # Time limit of one call.
 CALL_TIMEOUT_S = 5.0
@@ -116,24 +116,15 @@ class LocalTarget:
         return self._process.participant
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        response = await self._process.inspector.answer(inspection.request_of(query))
-        return inspection.page_of_message(query, response.SerializeToString())
+        return await self._process.inspect(query)
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
-        done: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
-
-        def on_reply(reply: transaction_pb2.Answer) -> None:
-            if not done.done():
-                done.set_result(reply)
-
         decision = Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
-        self._process.handle_call(body, operation, decision.number, on_reply)
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                reply = await done
+                return await self._process.call(body, operation, decision.number)
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
-        return wire.decode(reply)
 
     async def wait_ready(self, seconds: float) -> None:
         """Return at once, because a participant in this process is ready after its restart."""
