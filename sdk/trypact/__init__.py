@@ -2,8 +2,8 @@
 
 Initiators use `Client` or `SyncClient`, and describe branches with `tcc`, `saga`, `message` and
 `notice`. Participants use `Participant` with handlers and a fence. Importing this package imports
-neither SQLAlchemy nor the coordinator. Each name is imported at its first use, because the
-coordinator and the command line use only the stubs in `trypact.v1`.
+neither SQLAlchemy nor the coordinator. Only enums and errors are imported before their first use,
+because the coordinator and the command line use only the stubs in `trypact.v1`.
 
     >>> async with trypact.Client("127.0.0.1:7000") as client:
     ...     outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
@@ -13,10 +13,34 @@ coordinator and the command line use only the stubs in `trypact.v1`.
 
 from typing import TYPE_CHECKING
 
+from trypact import errors
 from trypact._optional_imports import lazy_exports
+from trypact.enums import (
+    BranchState,
+    Decision,
+    DeliverOn,
+    Kind,
+    Operation,
+    State,
+    WaitUntil,
+)
+from trypact.errors import (
+    BranchRefused,
+    CoordinatorUnavailable,
+    NoTransaction,
+    OutcomeUnknown,
+    Overloaded,
+    PayloadError,
+    Refuse,
+    RequestRefused,
+    RetryLater,
+    TransactionCancelled,
+    TransactionFailed,
+    TrypactError,
+)
 
 if TYPE_CHECKING:
-    from trypact import errors, fence, instrumentation
+    from trypact import fence, instrumentation
     from trypact.action import Action
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
@@ -27,29 +51,6 @@ if TYPE_CHECKING:
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
     from trypact.client.transaction import JoinedTransaction, Transaction
     from trypact.contrib.joining import joins
-    from trypact.enums import (
-        BranchState,
-        Decision,
-        DeliverOn,
-        Kind,
-        Operation,
-        State,
-        WaitUntil,
-    )
-    from trypact.errors import (
-        BranchRefused,
-        CoordinatorUnavailable,
-        NoTransaction,
-        OutcomeUnknown,
-        Overloaded,
-        PayloadError,
-        Refuse,
-        RequestRefused,
-        RetryLater,
-        TransactionCancelled,
-        TransactionFailed,
-        TrypactError,
-    )
     from trypact.ids import new_xid
     from trypact.participant._handlers import batch_handler
     from trypact.participant.participant import Participant
@@ -113,41 +114,21 @@ __getattr__ = lazy_exports(
         "Attempt": "client.outcome",
         "Branch": "client.branches",
         "BranchOutcome": "client.outcome",
-        "BranchRefused": "errors",
-        "BranchState": "enums",
         "Call": "call",
         "Client": "client.async_client",
-        "CoordinatorUnavailable": "errors",
-        "Decision": "enums",
         "DecisionStatus": "client.outcome",
-        "DeliverOn": "enums",
         "JoinedTransaction": "client.transaction",
-        "Kind": "enums",
-        "NoTransaction": "errors",
-        "Operation": "enums",
         "Outcome": "client.outcome",
-        "OutcomeUnknown": "errors",
         "OutgoingCall": "client.outgoing_call",
-        "Overloaded": "errors",
         "PENDING": "call",
         "Participant": "participant.participant",
-        "PayloadError": "errors",
-        "Refuse": "errors",
         "ReportResult": "client.outcome",
-        "RequestRefused": "errors",
         "Reserved": "call",
-        "RetryLater": "errors",
-        "State": "enums",
         "SyncClient": "client.sync_client",
         "SyncJoinedTransaction": "client.sync_transaction",
         "SyncTransaction": "client.sync_transaction",
         "Transaction": "client.transaction",
-        "TransactionCancelled": "errors",
-        "TransactionFailed": "errors",
-        "TrypactError": "errors",
-        "WaitUntil": "enums",
         "batch_handler": "participant._handlers",
-        "errors": "errors",
         "fence": "fence",
         "instrumentation": "instrumentation",
         "joins": "contrib.joining",

@@ -18,12 +18,10 @@ from trypact.client._rpc import (
     SendRequest,
     connect,
     failure_from_error,
-    token_file_failure,
-    unexpected_failure,
 )
 from trypact.errors import HeldElsewhere
 from trypact.protocol.channels import AsyncChannel, Connector
-from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
+from trypact.protocol.metadata import token_metadata
 
 
 class Connections:
@@ -111,8 +109,6 @@ class Connection:
         """Return the response or an RpcFailure. Raises only if the calling task is cancelled."""
         try:
             return await self._send(send)
-        except grpc.aio.AioRpcError as error:
-            return failure_from_error(error)
         except (asyncio.CancelledError, grpc.aio.UsageError):
             # gRPC raises these in a call whose channel another task closes. If this task itself
             # was cancelled, the cancellation must propagate.
@@ -120,10 +116,8 @@ class Connection:
             if task is not None and task.cancelling():
                 raise
             return CLOSED_IN_FLIGHT
-        except TokenFileUnreadable as error:
-            return token_file_failure(error)
-        except Exception as error:  # the request may have been sent
-            return unexpected_failure(error)
+        except Exception as error:
+            return failure_from_error(error)
 
     async def _send(self, send: SendRequest) -> Any:
         request = send.request

@@ -6,8 +6,9 @@ and all runs with the same xid share one transaction.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, TypedDict, TypeVar
 
 from google.protobuf.message import Message
@@ -23,7 +24,7 @@ from trypact.client._requests import (
     raise_if_cancelled,
 )
 from trypact.client._rpc import Rpc, RpcClient, RpcSteps
-from trypact.client.branches import Branch, branch_of, message, notice, to_wire
+from trypact.client.branches import Branch, message, notice, parse_enum, tcc, to_wire
 from trypact.client.outcome import BranchOutcome, Outcome, branch_outcome_of, outcome_of
 from trypact.client.outgoing_call import OutgoingCall
 from trypact.enums import BranchState, DeliverOn, Kind, WaitUntil
@@ -39,16 +40,10 @@ RequestT = TypeVar("RequestT")
 # How long an exception may be delayed by the rollback. If the coordinator does not answer within
 # this time, the transaction's deadline cancels it.
 ROLLBACK_TIMEOUT_S = 5.0
-# Errors of a Rollback that would not go away without its deliveries.
-_NOT_ABOUT_DELIVERIES = (
-    errors.UnknownTransaction,
-    errors.AlreadyConfirmed,
-    errors.AlreadyCancelled,
-)
 
 
 class TryOptions(TypedDict, total=False):
-    """The keyword arguments that all overloads of `try_` share."""
+    """The keyword arguments of `trypact.tcc`, and the kind of the branch."""
 
     kind: Kind | str
     id: str
@@ -86,11 +81,18 @@ class BranchRegistrar:
         """Yield the context managers that surround the block."""
         yield bind_transaction(self._context)
 
-    def _exit(self, error: BaseException | None) -> None:
-        """Exit the block's context managers; `error` is the one that the block ends with."""
-        # ContextVar.reset raises ValueError if the block ends in another context than it began in.
-        with suppress(ValueError):
-            self._exit_stack.__exit__(type(error) if error else None, error, None)
+    @contextmanager
+    def _exiting(self, error: BaseException | None) -> Iterator[RpcSteps[None]]:
+        """Provide the steps that end the block, then exit its context managers."""
+        try:
+            yield self._end(error)
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            # ContextVar.reset raises ValueError if the block ends in another context than its own.
+            with suppress(ValueError):
+                self._exit_stack.__exit__(type(error) if error else None, error, None)
 
     @property
     def xid(self) -> str:
@@ -102,12 +104,15 @@ class BranchRegistrar:
         action: Action[Any, Any] | str,
         payload: Any,
         returns: Any,
-        **described: Any,
+        kind: Kind | str = Kind.TCC,
+        **options: Any,
     ) -> RpcSteps[Any]:
-        branch = branch_of(action=action, payload=payload, **described)
+        branch = tcc(action, payload, **options)
+        if kind != Kind.TCC:
+            branch = replace(branch, kind=parse_enum(Kind, "kind", kind))
         if branch.is_delivery:
             raise errors.InvalidRequest(
-                f"kind: a {branch.kind} has no Try; use the transaction's {branch.kind}()"
+                f"kind: a {kind} has no Try; use the transaction's {kind}()"
             )
         branch = self._with_id(branch)
         # Set here, because the steps below do not run if the caller never awaits them.
@@ -402,40 +407,6 @@ class InitiatedTransaction(BranchRegistrar):
         deliveries = [branch for branch in self._deliveries if branch.on is not DeliverOn.CONFIRM]
         try:
             yield from self._request_rollback(reason, deliveries)
-        except errors.UnknownTransaction:
-            yield from self._cancel_unknown()
-
-    def _request_rollback(self, reason: str, deliveries: Iterable[Branch]) -> RpcSteps[None]:
-        """Send Rollback. Raises UnknownTransaction; logs other errors."""
-        sent = [to_wire(branch) for branch in deliveries]
-        request = initiator_pb2.RollbackRequest(
-            xid=self.xid,
-            reason=shorten(reason),
-            deliveries=sent,
-            wait_until=WaitUntil.DECIDED.wire,
-        )
-        timeout = self._rollback_timeout
-        try:
-            try:
-                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
-            except errors.RequestRefused as error:
-                if not sent or isinstance(error, _NOT_ABOUT_DELIVERIES):
-                    raise
-                # Releasing reservations is more important than the deliveries.
-                logger.warning(
-                    "transaction %s is rolled back without its messages and notices: %s",
-                    self.xid,
-                    error,
-                )
-                del request.deliveries[:]
-                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
-            self._outcome = outcome_of(reply.outcome)
-        except errors.UnknownTransaction:
-            raise
-        except (errors.AlreadyConfirmed, errors.AlreadyCancelled) as error:
-            logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
-            with suppress(errors.TrypactError):
-                self._outcome = yield from self._get()
         except errors.TrypactError as error:
             logger.warning(
                 "transaction %s could not be rolled back; its deadline cancels it: %s",
@@ -443,17 +414,35 @@ class InitiatedTransaction(BranchRegistrar):
                 error,
             )
 
-    def _cancel_unknown(self) -> RpcSteps[None]:
-        """Durably cancel the xid, so that the coordinator rejects a delayed Try."""
-        request = initiator_pb2.GetDecisionRequest(xid=self.xid, cancel_if_unknown=True)
+    def _request_rollback(self, reason: str, deliveries: Sequence[Branch]) -> RpcSteps[None]:
+        """Send Rollback, and repeat it without the deliveries if they are rejected."""
+        request = initiator_pb2.RollbackRequest(
+            xid=self.xid,
+            reason=shorten(reason),
+            deliveries=[to_wire(branch) for branch in deliveries],
+            wait_until=WaitUntil.DECIDED.wire,
+        )
         try:
-            yield from self._rpc_client.call(_rpc.GET_DECISION, request, self._rollback_timeout)
-        except errors.TrypactError as error:
+            reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, self._rollback_timeout)
+            self._outcome = outcome_of(reply.outcome)
+        except errors.UnknownTransaction:
+            # Durably cancel the xid, so that the coordinator rejects a delayed Try.
+            cancel = initiator_pb2.GetDecisionRequest(xid=self.xid, cancel_if_unknown=True)
+            yield from self._rpc_client.call(_rpc.GET_DECISION, cancel, self._rollback_timeout)
+        except (errors.AlreadyConfirmed, errors.AlreadyCancelled) as error:
+            logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
+            with suppress(errors.TrypactError):
+                self._outcome = yield from self._get()
+        except errors.RequestRefused as error:
+            if not deliveries:
+                raise
+            # Releasing reservations is more important than the deliveries.
             logger.warning(
-                "transaction %s could not be cancelled; its deadline cancels it: %s",
+                "transaction %s is rolled back without its messages and notices: %s",
                 self.xid,
                 error,
             )
+            yield from self._request_rollback(reason, ())
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
         return self._commit() if error is None else self._rollback(describe_exit(error))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2
@@ -468,22 +469,17 @@ def failure_of(
 
 
 def failure_from_error(error: Any) -> RpcFailure:
-    """Return the failure for a `grpc.RpcError` of a synchronous or an asynchronous call."""
-    failure = failure_of(error.code().name, error.details(), error.trailing_metadata())
+    """Return the failure for any exception of a synchronous or an asynchronous call."""
+    if isinstance(error, TokenFileUnreadable):  # the request was not sent
+        message = f"TRYPACT_TOKEN_FILE: {error}; allowed: a readable file"
+        return RpcFailure("INVALID_ARGUMENT", message, errors.InvalidRequest.code)
+    if not isinstance(error, grpc.RpcError):  # the request may have been sent
+        return RpcFailure("INTERNAL", f"{type(error).__name__}: {error}")
+    trailer: Any = error.trailing_metadata()
+    failure = failure_of(error.code().name, error.details(), trailer)
     if isinstance(error, ConnectionFailed) and error.is_unsent:
         return replace(failure, unsent=True)
     return failure
-
-
-def token_file_failure(error: TokenFileUnreadable) -> RpcFailure:
-    """Return the failure of a request that was not sent, because the token cannot be read."""
-    message = f"TRYPACT_TOKEN_FILE: {error}; allowed: a readable file"
-    return RpcFailure("INVALID_ARGUMENT", message, errors.InvalidRequest.code)
-
-
-def unexpected_failure(error: Exception) -> RpcFailure:
-    """Return the failure of a request that ended with another exception than a gRPC error."""
-    return RpcFailure("INTERNAL", f"{type(error).__name__}: {error}")
 
 
 def _details(metadata: Iterable[tuple[str, str | bytes]] | None) -> list[Any]:

@@ -91,16 +91,7 @@ def tcc(
         >>> outcome.result("reserve")
         {'pieces': 2}
     """
-    return branch_of(
-        Kind.TCC,
-        action,
-        payload,
-        id=id,
-        after=after,
-        attempts=attempts,
-        retry_for=retry_for,
-        share_result=share_result,
-    )
+    return _branch(Kind.TCC, action, payload, id, after, attempts, retry_for, share_result)
 
 
 def saga(
@@ -127,17 +118,7 @@ def saga(
         >>> str((await client.execute("trip", [flight, hotel])).state)
         'confirmed'
     """
-    return branch_of(
-        Kind.SAGA,
-        action,
-        payload,
-        id=id,
-        after=after,
-        attempts=attempts,
-        retry_for=retry_for,
-        pivot=pivot,
-        share_result=share_result,
-    )
+    return _branch(Kind.SAGA, action, payload, id, after, attempts, retry_for, share_result, pivot)
 
 
 def message(
@@ -174,7 +155,7 @@ def message(
     if bool(topic) == bool(action):
         raise InvalidRequest("message: needs either an action or a topic")
     require_text("topic", topic)
-    branch = branch_of(Kind.MESSAGE, action, payload, id=id, after=after, on=on, delay=delay)
+    branch = _branch(Kind.MESSAGE, action, payload, id, after, on=on, delay=delay)
     return replace(branch, topic=topic) if topic else branch
 
 
@@ -202,32 +183,21 @@ def notice(
         >>> (await client.execute("order", [sorry])).branch("send").state is BranchState.NOT_NEEDED
         True
     """
-    return branch_of(
-        Kind.NOTICE,
-        action,
-        payload,
-        id=id,
-        after=after,
-        on=on,
-        delay=delay,
-        attempts=attempts,
-        retry_for=retry_for,
-    )
+    return _branch(Kind.NOTICE, action, payload, id, after, attempts, retry_for, on=on, delay=delay)
 
 
-def branch_of(
-    kind: Kind | str,
-    action: Action[RequestT, Any] | str,
-    payload: RequestT | None = None,
-    *,
-    id: str = "",  # noqa: A002
-    after: Sequence[str] = (),
-    on: DeliverOn | str = DeliverOn.CONFIRM,
-    delay: float = 0.0,
+def _branch(
+    kind: Kind,
+    action: Action[Any, Any] | str,
+    payload: Any,
+    id: str,  # noqa: A002
+    after: Sequence[str],
     attempts: int = 0,
     retry_for: float = 0.0,
-    pivot: bool = False,
     share_result: bool = False,
+    pivot: bool = False,
+    on: DeliverOn | str = DeliverOn.CONFIRM,
+    delay: float = 0.0,
 ) -> Branch:
     """Return a branch of any kind; see the functions above for the arguments."""
     name = action.name if isinstance(action, Action) else action
@@ -239,7 +209,7 @@ def branch_of(
         _check_numbers(delay, retry_for, attempts)
     data = encode_payload(payload, name or "a message")
     return Branch(
-        kind=kind if type(kind) is Kind else parse_enum(Kind, "kind", kind),
+        kind=kind,
         action=name,
         payload=data,
         id=id,

@@ -24,8 +24,6 @@ from trypact.client._rpc import (
     connect,
     failure_from_error,
     logger,
-    token_file_failure,
-    unexpected_failure,
 )
 from trypact.client.branches import Branch
 from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
@@ -34,7 +32,7 @@ from trypact.enums import Kind, Operation, WaitUntil
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.protocol.channels import Channel, Connector
-from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
+from trypact.protocol.metadata import token_metadata
 
 ResultT = TypeVar("ResultT")
 
@@ -237,10 +235,8 @@ class SyncClient:
         except ValueError:
             # Another thread has closed the channel.
             return CLOSED
-        except TokenFileUnreadable as error:
-            return token_file_failure(error)
-        except Exception as error:  # the request may have been sent
-            return unexpected_failure(error)
+        except Exception as error:
+            return failure_from_error(error)
         finally:
             with self._lock:
                 connection.calls_in_flight -= 1

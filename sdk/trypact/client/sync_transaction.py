@@ -1,7 +1,6 @@
 """Interactive and joined transactions as `with` blocks; see `transaction` for asyncio."""
 
-from collections.abc import Callable, Sequence
-from types import TracebackType
+from collections.abc import Callable
 from typing import Any, Self, TypeVar, Unpack, overload
 
 from trypact.action import Action
@@ -13,7 +12,6 @@ from trypact.client._interactive import (
 )
 from trypact.client._rpc import RpcSteps
 from trypact.client.outgoing_call import OutgoingCall
-from trypact.enums import Kind
 
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
@@ -34,20 +32,9 @@ class _Block(BranchRegistrar):
         self._enter()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        final_error = error
-        try:
-            self._run(self._end(error))
-        except BaseException as failure:
-            final_error = failure
-            raise
-        finally:
-            self._exit(final_error)
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        with self._exiting(error) as steps:
+            self._run(steps)
 
     @overload
     def try_(
@@ -72,26 +59,10 @@ class _Block(BranchRegistrar):
         payload: Any = None,
         *,
         returns: Any = Any,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",  # noqa: A002
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
-        share_result: bool = False,
+        **options: Unpack[TryOptions],
     ) -> Any:
         """Register a branch, call its Try and return its result; see `Transaction.try_`."""
-        tried = self._try(
-            action,
-            payload,
-            returns,
-            kind=kind,
-            id=id,
-            after=after,
-            attempts=attempts,
-            retry_for=retry_for,
-            share_result=share_result,
-        )
-        return self._run(tried)
+        return self._run(self._try(action, payload, returns, **options))
 
     def outgoing(self, name: str) -> OutgoingCall:
         """Return the headers for a call over HTTP; see `Transaction.outgoing`."""

@@ -1,7 +1,6 @@
 """Interactive and joined transactions as `async with` blocks."""
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from types import TracebackType
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Self, TypeVar, Unpack, overload
 
 from trypact.action import Action
@@ -13,7 +12,6 @@ from trypact.client._interactive import (
 )
 from trypact.client._rpc import RpcSteps
 from trypact.client.outgoing_call import OutgoingCall
-from trypact.enums import Kind
 
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
@@ -36,20 +34,9 @@ class _Block(BranchRegistrar):
         self._enter()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        final_error = error
-        try:
-            await self._run_shielded(self._end(error))
-        except BaseException as failure:
-            final_error = failure
-            raise
-        finally:
-            self._exit(final_error)
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        with self._exiting(error) as steps:
+            await self._run_shielded(steps)
 
     @overload
     def try_(
@@ -74,12 +61,7 @@ class _Block(BranchRegistrar):
         payload: Any = None,
         *,
         returns: Any = Any,
-        kind: Kind | str = Kind.TCC,
-        id: str = "",  # noqa: A002
-        after: Sequence[str] = (),
-        attempts: int = 0,
-        retry_for: float = 0.0,
-        share_result: bool = False,
+        **options: Unpack[TryOptions],
     ) -> Coroutine[Any, Any, Any]:
         """Register a branch durably, call its Try, and return the participant's result.
 
@@ -87,31 +69,19 @@ class _Block(BranchRegistrar):
             action: "participant.verb", or an Action, which has the types of payload and result.
             payload: the request for the participant.
             returns: the type of the result if `action` is a name; plain JSON values if not given.
-            kind: "tcc" or "saga".
-            id: the branch's id, unique in its block. By default, branches are named after their
-                verb in the order of the calls: "reserve", "reserve-2" and so on. Give an id if that
-                order can differ in a repeated run.
-            after: for a saga step: the steps that are compensated after it.
+            **options: `kind` is "tcc" (the default) or "saga". For a saga step, `after` names the
+                steps that are compensated after it. For `id`, `attempts`, `retry_for` and
+                `share_result`, see `trypact.tcc`.
 
-        For `attempts`, `retry_for` and `share_result`, see `trypact.tcc`.
+        By default, branches are named after their verb in the order of the calls: "reserve",
+        "reserve-2" and so on. Give an `id` if that order can differ in a repeated run.
 
         Raises BranchRefused if a participant refuses, TransactionCancelled if the transaction was
         cancelled for another reason, such as its deadline or a branch's budget, XidConflict if an
         earlier run made different Tries, and OutcomeUnknown if the result did not arrive. Await it
         inside the block: a Try without a result rolls the transaction back with TryUnsettled.
         """
-        tried = self._try(
-            action,
-            payload,
-            returns,
-            kind=kind,
-            id=id,
-            after=after,
-            attempts=attempts,
-            retry_for=retry_for,
-            share_result=share_result,
-        )
-        return self._run(tried)
+        return self._run(self._try(action, payload, returns, **options))
 
     async def outgoing(self, name: str) -> OutgoingCall:
         """Return the headers that let a service called over HTTP join the transaction.

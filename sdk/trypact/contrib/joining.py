@@ -12,7 +12,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc
 
@@ -85,9 +85,7 @@ def joins(
                 f"{type(client).__name__}; allowed: a {required_type.__name__}"
             )
         joined = _branch_method(client, action, kind, required, method)
-        functools.update_wrapper(joined, method)
-        wrapped: MethodT = bind_incoming(joined)
-        return wrapped
+        return cast("MethodT", bind_incoming(functools.update_wrapper(joined, method)))
 
     return decorated
 
@@ -121,14 +119,10 @@ def _without_transaction(required: bool) -> bool:
     return current_transaction() is None
 
 
-def bind_incoming(method: MethodT) -> MethodT:
+def bind_incoming(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method of (..., request, context) so that it runs in its caller's transaction."""
-    wrapped: Any = (
-        _bind_async(method) if inspect.iscoroutinefunction(method) else _bind_sync(method)
-    )
-    functools.update_wrapper(wrapped, method)
-    bound: MethodT = wrapped
-    return bound
+    bind = _bind_async if inspect.iscoroutinefunction(method) else _bind_sync
+    return functools.update_wrapper(bind(method), method)
 
 
 def _bind_async(method: Any) -> Any:

@@ -31,19 +31,11 @@ class SagaHandlers(Protocol):
         ...
 
 
-class TccHandlers(Protocol):
-    """The three operations of a tcc action."""
-
-    def try_(self, call: Any, connection: Any, /) -> Any:
-        """Reserve, and return the branch's result."""
-        ...
+class TccHandlers(SagaHandlers, Protocol):
+    """The three operations of a tcc action, whose Try reserves and whose Cancel releases."""
 
     def confirm(self, call: Any, connection: Any, /) -> Any:
         """Use the reservation."""
-        ...
-
-    def cancel(self, call: Any, connection: Any, /) -> Any:
-        """Release the reservation. Called only after a Try that took effect."""
         ...
 
 

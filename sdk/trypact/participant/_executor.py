@@ -34,7 +34,6 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, RetryLater
 from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
-from trypact.participant._accumulation import Accumulation
 from trypact.participant._databases import DatabaseChosen, Databases, OtherFence
 from trypact.participant._lock_waits import LockWaits, retry_of_waiter
 from trypact.participant._transient import causes
@@ -128,12 +127,18 @@ class _Database:
 class _Queue:
     """The waiting calls of one database with one batch key, or those without a key."""
 
-    def __init__(self, database: _Database, accumulation: Accumulation) -> None:
+    def __init__(self, database: _Database) -> None:
         self.database = database
         self.calls: deque[_QueuedCall] = deque()
-        self.accumulation = accumulation
+        # While it is set, the next batch waits for more calls, unless it is full.
+        self.delay: TimerHandle | None = None
         # The running batch that the next one waits for.
         self.blocking: _Batch | None = None
+
+    def end_delay(self) -> None:
+        if self.delay is not None:
+            self.delay.cancel()
+            self.delay = None
 
 
 class _Batch(NamedTuple):
@@ -204,7 +209,7 @@ class HandlerExecutor:
         """
         self._closed = True
         for queue in self._queues.values():
-            queue.accumulation.cancel()
+            queue.end_delay()
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         if self._tasks:
@@ -256,8 +261,7 @@ class HandlerExecutor:
     def _queue_for(self, queued: _QueuedCall, batch_key: Hashable | None) -> _Queue:
         key = (queued.call.database, batch_key)
         if key not in self._queues:
-            accumulation = Accumulation(self._start, self._handler.batch_delay)
-            self._queues[key] = _Queue(self._databases[queued.call.database], accumulation)
+            self._queues[key] = _Queue(self._databases[queued.call.database])
         return self._queues[key]
 
     def _schedule_start(self) -> None:
@@ -299,7 +303,7 @@ class HandlerExecutor:
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:
             return False
-        return not queue.accumulation.is_active or len(queue.calls) >= self._handler.batch_size
+        return queue.delay is None or len(queue.calls) >= self._handler.batch_size
 
     def _take(self, queue: _Queue, limit: int) -> list[_QueuedCall]:
         """Remove and return the first calls of a queue; drop those that have waited too long."""
@@ -327,7 +331,7 @@ class HandlerExecutor:
             self._threads.submit(self._run_individually, queue, queued)
 
     def _start_batch(self, batch: _Batch) -> None:
-        batch.queue.accumulation.cancel()
+        batch.queue.end_delay()
         if self._handler.batch_size > 1:
             batch.queue.blocking = batch
         timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
@@ -340,6 +344,10 @@ class HandlerExecutor:
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+    def _after_delay(self, queue: _Queue) -> None:
+        queue.delay = None
+        self._start()
 
     def _on_slow_batch(self, queue: _Queue) -> None:
         queue.blocking = None
@@ -428,7 +436,9 @@ class HandlerExecutor:
             accumulates = self._handler.batch_delay and not self._closed
             # With concurrent transactions, more calls arrive soon.
             if accumulates and len({one.call.fenced.xid for one in queued}) > 1:
-                queue.accumulation.begin(self._loop, self._loop.time() - started_at)
+                # A long batch shows a high load.
+                delay_s = min(self._loop.time() - started_at, self._handler.batch_delay)
+                queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
         self._on_results(zip(queued, results, strict=True), queue)
 
     def _on_results(

@@ -9,9 +9,9 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from trypact._database.outage_log import OutageLog
 from trypact.enums import Kind
@@ -19,7 +19,9 @@ from trypact.errors import FenceUnavailable
 from trypact.fence.protocols import InspectableFence
 from trypact.fence.rules import InspectedPage, InspectQuery
 from trypact.participant._answers import error_answer, other_fence_answer
-from trypact.participant._databases import Databases, OtherFence
+from trypact.participant._databases import OtherFence
+from trypact.participant._executor import ContextFactory
+from trypact.participant._served import ServedParticipant
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
@@ -29,25 +31,22 @@ logger = logging.getLogger("trypact.participant")
 _IDENTITY_TIMEOUT_S = 2
 
 
-class Inspected(Protocol):
-    """The part of a `Participant` that Inspect uses."""
-
-    name: str
-    # Of any type; only an `InspectableFence` is read.
-    fence: Any
-    is_async: bool
-    databases: Databases
-
-
 class FenceInspector:
     """Reads a participant's fence for the coordinator, on one event loop.
 
     Args:
         participant: the participant.
         thread: runs the queries of a fence that blocks; by default, threads of its own.
+        context: surrounds these queries, so that the fence finds the application's session.
     """
 
-    def __init__(self, participant: Inspected, thread: Executor | None = None) -> None:
+    def __init__(
+        self,
+        participant: ServedParticipant,
+        thread: Executor | None = None,
+        context: ContextFactory = nullcontext,
+    ) -> None:
+        self._context = context
         self._participant = participant
         self._thread = thread or ThreadPoolExecutor(
             participant.databases.threads(1), f"{participant.name}-inspect"
@@ -114,9 +113,14 @@ class FenceInspector:
         if self._participant.is_async:
             async with turn:
                 return await run(*arguments)
+
+        def run_in_context() -> Any:
+            with self._context():
+                return run(*arguments)
+
         # A thread outlasts a cancelled request, so a database that hangs would otherwise take all.
         await turn.acquire()
-        running = asyncio.get_running_loop().run_in_executor(self._thread, run, *arguments)
+        running = asyncio.get_running_loop().run_in_executor(self._thread, run_in_context)
         running.add_done_callback(partial(_end_turn, turn))
         return await asyncio.shield(running)
 

@@ -16,12 +16,12 @@ import sys
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import nullcontext
 from contextvars import Context
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Protocol
+from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from trypact._database.outage_log import OutageLog
@@ -29,12 +29,11 @@ from trypact.call import Answer, IncomingCall, Ok, decode_result, require_json
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
 from trypact.fence.cleanup import answer_cleanup
-from trypact.fence.protocols import CleanableFence
 from trypact.fence.rules import InspectQuery
 from trypact.participant._answers import to_wire
 from trypact.participant._call_stream import CALLS_MAX
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._executor import CallHandler, ContextFactory, HandlerExecutor, Overloaded
+from trypact.participant._executor import ContextFactory, HandlerExecutor, Overloaded
 from trypact.participant._handlers import HandlerNotFound
 from trypact.participant._http_calls import (
     Inspection,
@@ -46,7 +45,8 @@ from trypact.participant._http_calls import (
     response_of,
     response_of_inspection,
 )
-from trypact.participant._inspection import FenceInspector, Inspected
+from trypact.participant._inspection import FenceInspector
+from trypact.participant._served import ServedParticipant, retention_of
 from trypact.protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
 from trypact.v1.participant_pb2 import InspectResponse
@@ -57,32 +57,19 @@ Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
-class Mountable(CallHandler, Inspected, Protocol):
-    """The part of a `Participant` that this module uses."""
-
-    name: str
-    # Of any type; only a `CleanableFence` is cleaned up.
-    fence: Any
-    fence_retention: float | None
-
-    def add_command(self, url: str) -> str:
-        """Return the shell command that registers the actions at a URL."""
-        ...
-
-
 class MountedParticipant:
     """Answers HTTP requests, from any thread. For the arguments, see `Participant.wsgi`."""
 
     def __init__(
         self,
-        participant: Mountable,
+        participant: ServedParticipant,
         secret: str | Sequence[str] | None,
         context: ContextFactory = nullcontext,
     ) -> None:
         self._context = context
         self.participant = participant
         self._keys = _keys(participant, secret)
-        retention = _retention_of(participant)
+        retention = retention_of(participant)
         if retention is not None and retention < TOLERANCE_S:
             raise ValueError(
                 f"fence_retention: {retention} s; allowed over HTTP: at least {TOLERANCE_S} s, "
@@ -166,7 +153,7 @@ class MountedParticipant:
 
     async def _clean(self, inspector: FenceInspector, inspection: Inspection) -> Response:
         """Answer a request of fence cleanup, with the participant's own retention."""
-        if (retention := _retention_of(self.participant)) is None:
+        if (retention := retention_of(self.participant)) is None:
             return response_of_inspection(InspectResponse(now_us=now_us()), expired_until_us=0)
         rows, removable = self.participant.fence.local, inspection.removable or []
         until_us = int(max(0, rows.now() - retention * 1e6))
@@ -187,10 +174,7 @@ class MountedParticipant:
         if loop not in self._executors:
             name = self.participant.name
             executor = HandlerExecutor(self.participant, name, loop, context=self._context)
-            thread = _ThreadsWithContext(
-                self.participant.databases.threads(1), f"{name}-inspect", self._context
-            )
-            self._inspectors[loop] = FenceInspector(self.participant, thread)
+            self._inspectors[loop] = FenceInspector(self.participant, context=self._context)
             self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 
     async def _close_with_loop(self, executor: HandlerExecutor) -> None:
@@ -219,12 +203,7 @@ class MountedParticipant:
         return response_of(to_wire(result, call, self._clock, self._outage_log))
 
 
-def _retention_of(participant: Mountable) -> float | None:
-    """Return the retention of the fence's rows; None if cleanup does not apply."""
-    return participant.fence_retention if isinstance(participant.fence, CleanableFence) else None
-
-
-def _keys(participant: Mountable, secret: str | Sequence[str] | None) -> list[bytes]:
+def _keys(participant: ServedParticipant, secret: str | Sequence[str] | None) -> list[bytes]:
     """Return the keys in the argument or in the environment. Raises InvalidRequest if malformed.
 
     A missing secret is no error, because migrations and tests import the application without it.
@@ -381,23 +360,6 @@ def _is_not_about_an_answer(record: logging.LogRecord) -> bool:
 
 
 # ---------------------------------------------------------------- threads
-
-
-class _ThreadsWithContext(ThreadPoolExecutor):
-    """Runs each function in a new context, in which the fence finds the application's session."""
-
-    def __init__(self, workers: int, name: str, context: ContextFactory) -> None:
-        super().__init__(workers, name)
-        self._context = context
-
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Queue a function."""
-
-        def run() -> Any:
-            with self._context():
-                return function(*args, **kwargs)
-
-        return super().submit(run)
 
 
 class _LoopThread:

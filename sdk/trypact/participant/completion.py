@@ -112,14 +112,12 @@ class PendingCompleter:
                 tcc branch, or raises Refuse. Any other exception is raised here, and the operation
                 stays PENDING.
         """
-        operation = Operation(operation)
-        encoded = _encoded_effect(effect, xid, branch_id, operation)
-        outcome = self._fence.run_and_complete(xid, branch_id, operation, encoded)
+        pending = _Pending(xid, branch_id, Operation(operation))
+        outcome = self._fence.run_and_complete(*pending, pending.encoded(effect))
         try:
-            reported = self._client.report(xid, branch_id, operation, **_report_of(outcome))
+            return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
         except (CoordinatorUnavailable, OutcomeUnknown) as error:
-            return _unreported(xid, branch_id, operation, error)
-        return _reported(xid, branch_id, operation, outcome, reported)
+            return pending.unreported(error)
 
 
 class AsyncPendingCompleter:
@@ -169,33 +167,16 @@ class AsyncPendingCompleter:
 
         With an async fence, the effect is an `async def`.
         """
-        operation = Operation(operation)
-        outcome = await self._run_and_complete(xid, branch_id, operation, effect)
+        pending = _Pending(xid, branch_id, Operation(operation))
+        if is_async(complete := self._fence.run_and_complete):
+            outcome = await complete(*pending, pending.encoded_async(effect))
+        else:
+            outcome = await asyncio.to_thread(complete, *pending, pending.encoded(effect))
         try:
-            reported = await self._client.report(xid, branch_id, operation, **_report_of(outcome))
+            reported = await self._client.report(*pending, **_report_of(outcome))
         except (CoordinatorUnavailable, OutcomeUnknown) as error:
-            return _unreported(xid, branch_id, operation, error)
-        return _reported(xid, branch_id, operation, outcome, reported)
-
-    async def _run_and_complete(
-        self, xid: str, branch_id: str, operation: Operation, effect: Effect
-    ) -> Ok | Refused:
-        outcome: Ok | Refused
-        complete = self._fence.run_and_complete
-        if not is_async(complete):
-            encoded = _encoded_effect(effect, xid, branch_id, operation)
-            outcome = await asyncio.to_thread(complete, xid, branch_id, operation, encoded)
-            return outcome
-
-        run = with_session("the completer", effect, position=0)
-
-        async def encoded_async(connection: Any) -> bytes:
-            with handling("completion", xid, branch_id, operation):
-                result = run(connection)
-                return _encode(await result if isawaitable(result) else result, operation)
-
-        outcome = await complete(xid, branch_id, operation, encoded_async)
-        return outcome
+            return pending.unreported(error)
+        return pending.reported(outcome, reported)
 
 
 def _refusing(refusal: Refuse) -> Effect:
@@ -205,19 +186,47 @@ def _refusing(refusal: Refuse) -> Effect:
     return refuse
 
 
-def _encoded_effect(
-    effect: Effect, xid: str, branch_id: str, operation: Operation
-) -> Callable[[Any], bytes]:
-    """Return an effect that encodes its result. Raises TypeError for an async effect."""
-    if is_async(effect):
-        raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
-    run = with_session("the completer", effect, position=0)
+class _Pending(NamedTuple):
+    """The operation to complete, and the steps that both completers share."""
 
-    def encoded(connection: Any) -> bytes:
-        with handling("completion", xid, branch_id, operation):
-            return _encode(run(connection), operation)
+    xid: str
+    branch_id: str
+    operation: Operation
 
-    return encoded
+    def encoded(self, effect: Effect) -> Effect:
+        """Return an effect that encodes its result. Raises TypeError for an async effect."""
+        if is_async(effect):
+            raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
+        run = with_session("the completer", effect, position=0)
+
+        def encoded(connection: Any) -> bytes:
+            with handling("completion", *self):
+                return _encode(run(connection), self.operation)
+
+        return encoded
+
+    def encoded_async(self, effect: Effect) -> Effect:
+        run = with_session("the completer", effect, position=0)
+
+        async def encoded(connection: Any) -> bytes:
+            with handling("completion", *self):
+                result = run(connection)
+                return _encode(await result if isawaitable(result) else result, self.operation)
+
+        return encoded
+
+    def reported(self, outcome: Ok | Refused, reply: ReportResult) -> CompletionResult:
+        tried = self.operation is Operation.TRY and isinstance(outcome, Ok)
+        if tried and reply.decision is Decision.CANCEL:
+            raise CancelledBeforeCompletion(self.xid, self.branch_id, completed=True)
+        return CompletionResult(self.operation, reply)
+
+    def unreported(self, error: Exception) -> CompletionResult:
+        subject = f"{self.operation} of branch {self.branch_id} of {self.xid}"
+        logger.warning(
+            "%s is complete, but not reported; the coordinator will call again: %s", subject, error
+        )
+        return CompletionResult(self.operation, None)
 
 
 def _encode(result: Any, operation: Operation) -> bytes:
@@ -232,25 +241,3 @@ def _report_of(outcome: Ok | Refused) -> dict[str, Any]:
     if isinstance(outcome, Ok):
         return {"ok": decode_result(outcome.result)}
     return {"refused": outcome.reason, "failed": outcome.failed}
-
-
-def _reported(
-    xid: str, branch_id: str, operation: Operation, outcome: Ok | Refused, reported: ReportResult
-) -> CompletionResult:
-    tried = operation is Operation.TRY and isinstance(outcome, Ok)
-    if tried and reported.decision is Decision.CANCEL:
-        raise CancelledBeforeCompletion(xid, branch_id, completed=True)
-    return CompletionResult(operation, reported)
-
-
-def _unreported(
-    xid: str, branch_id: str, operation: Operation, error: Exception
-) -> CompletionResult:
-    logger.warning(
-        "%s of branch %s of %s is complete, but not reported; the coordinator will call again: %s",
-        operation,
-        branch_id,
-        xid,
-        error,
-    )
-    return CompletionResult(operation, None)

@@ -10,10 +10,9 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 import grpc
 import grpc.aio
@@ -21,7 +20,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from trypact._database.outage_log import OutageLog
 from trypact._validation import require_target
-from trypact.call import Answer, FenceRequest, IncomingCall
+from trypact.call import FenceRequest, IncomingCall
 from trypact.client._routes import split_endpoint
 from trypact.enums import Decision, Kind, Operation, from_wire
 from trypact.errors import (
@@ -29,14 +28,14 @@ from trypact.errors import (
     InvalidRequest,
     ParticipantError,
 )
-from trypact.fence.protocols import CleanableFence
 from trypact.participant._answers import error_answer, to_wire
 from trypact.participant._call_key import CallKey
 from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._executor import CallHandler, HandlerExecutor
+from trypact.participant._executor import HandlerExecutor
 from trypact.participant._fence_cleanup import FenceCleanupTask
-from trypact.participant._inspection import FenceInspector, Inspected
+from trypact.participant._inspection import FenceInspector
+from trypact.participant._served import ServedParticipant, retention_of
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
@@ -69,31 +68,6 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 
 
-class ServedParticipant(CallHandler, Inspected, Protocol):
-    """The part of a `Participant` that its server uses."""
-
-    name: str
-    # Of any type; only a `CleanableFence` is cleaned up.
-    fence: Any
-    # Minimum age of removable fence rows in seconds; None disables fence cleanup.
-    fence_retention: float | None
-
-    @property
-    def actions(self) -> Mapping[str, tuple[Kind, ...]]:
-        """The verbs it serves, each with its kinds."""
-        ...
-
-    @property
-    def topics(self) -> Mapping[str, str]:
-        """The topics it subscribes to, each with the verb that receives the messages."""
-        ...
-
-    @property
-    def call_timeouts(self) -> Mapping[str, float]:
-        """The verbs with a timeout of their own, in seconds."""
-        ...
-
-
 class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc,name-defined]
     """The health service, which reports the checks of a coordinator."""
 
@@ -119,7 +93,6 @@ class ParticipantServer:
         self,
         participant: ServedParticipant,
         listen: str,
-        *,
         coordinator: str | None,
         instance: str | None,
         advertise: str | None,
@@ -166,12 +139,7 @@ class ParticipantServer:
         await self.start()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
     async def start(self) -> None:
@@ -221,8 +189,7 @@ class ParticipantServer:
     def _start_cleanup(
         self, coordinator: str, registration: Registration, clock: CoordinatorClock
     ) -> FenceCleanupTask | None:
-        older_than, fence = self._participant.fence_retention, self._participant.fence
-        if older_than is None or not isinstance(fence, CleanableFence):
+        if (older_than := retention_of(self._participant)) is None:
             return None
         cleanup = FenceCleanupTask(
             self._participant.name,
@@ -452,10 +419,8 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             missing = "xid, branch_id, kind or action is missing"
             reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
         else:
-            self._executor.submit(incoming, lambda result: reply(self._reply(result, incoming)))
-
-    def _reply(self, result: Answer | BaseException, call: IncomingCall) -> transaction_pb2.Answer:
-        return to_wire(result, call, self._clock, self._outage_log)
+            clock, log = self._clock, self._outage_log
+            self._executor.submit(incoming, lambda done: reply(to_wire(done, incoming, clock, log)))
 
 
 def _from_wire(

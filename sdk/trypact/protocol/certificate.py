@@ -61,8 +61,13 @@ class ServerCertificate:
         return grpc.dynamic_ssl_server_credentials(self._loaded, reload, self.verifies_clients)
 
     def http_context(self) -> ssl.SSLContext:
-        """Return the TLS context of an HTTP server, whose clients need no certificate."""
-        return self._new_context()
+        """Return the TLS context of an HTTP server, whose clients need no certificate.
+
+        Raises ssl.SSLError, a subclass of OSError, unless the key fits the certificate.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self._certificate, self._key)
+        return context
 
     def refresh(self, context: ssl.SSLContext) -> None:
         """Use changed files for the next connections of the HTTP server."""
@@ -70,7 +75,7 @@ class ServerCertificate:
             version = self._read_version()
             if version != self._http_version:
                 # A key that does not fit would make the context unusable.
-                self._new_context()
+                self.http_context()
                 context.load_cert_chain(self._certificate, self._key)
                 self._http_version = version
         except OSError as error:
@@ -82,14 +87,8 @@ class ServerCertificate:
             self._last_error = str(error)
             self._log(f"the new certificate cannot be used: {error}")
 
-    def _new_context(self) -> ssl.SSLContext:
-        """Raise ssl.SSLError, a subclass of OSError, unless the key fits the certificate."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(self._certificate, self._key)
-        return context
-
     def _load(self) -> grpc.ServerCertificateConfiguration:
-        self.expires_at = _expiry_of(self._certificate, self._new_context())
+        self.expires_at = _expiry_of(self._certificate, self.http_context())
         authority = self._client_authority
         if authority:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(authority)

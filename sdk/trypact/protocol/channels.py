@@ -214,7 +214,7 @@ class Connector:
 
     def on_fault(self, address: str, fault: Fault, cause: str) -> None:
         """Log a fault, unless it was logged since the last response of the address."""
-        logged = self._state(address).logged
+        logged = self.state(address).logged
         with self._lock:
             if fault in logged or (logged and fault is Fault.CONNECTION_LOST):
                 return
@@ -224,7 +224,7 @@ class Connector:
 
     def on_response(self, address: str) -> None:
         """Log the end of an outage, if there was one."""
-        state = self._state(address)
+        state = self.state(address)
         state.has_worked = True
         if state.logged:
             state.logged.clear()
@@ -232,15 +232,8 @@ class Connector:
             if self._log is not None:
                 self._log.info(f"{self.peer.name} at {address} responds again")
 
-    def has_recovered(self, address: str, since: float) -> bool:
-        """Return whether an outage of an address has ended after a monotonic time."""
-        return self._state(address).recovered_at > since
-
-    def has_worked(self, address: str) -> bool:
-        """Return whether an address has ever responded."""
-        return self._state(address).has_worked
-
-    def _state(self, address: str) -> _AddressState:
+    def state(self, address: str) -> _AddressState:
+        """Return the history of an address."""
         state = self._addresses.get(address)
         if state is None:
             with self._lock:
@@ -357,7 +350,7 @@ class _ReplacedChannel:
         # A connection from the last outage may still lead to the wrong server, although another
         # channel of the component works again. Its replacement shows whether there is a new outage.
         last_good_at = connection.responded_at or connection.opened_at
-        is_outdated = self._connector.has_recovered(self.address, since=last_good_at)
+        is_outdated = self._connector.state(self.address).recovered_at > last_good_at
         if connection is self._current and not (has_ended or is_outdated or self._is_closed):
             self._connector.on_fault(self.address, fault, failed.cause)
         return failed
@@ -367,7 +360,7 @@ class _ReplacedChannel:
         if error.code().name in NO_RESPONSE:
             reason = reason_of(error.trailing_metadata())
             if reason is None:
-                has_worked = self._connector.has_worked(self.address)
+                has_worked = self._connector.state(self.address).has_worked
                 return fault_of(error.details() or "", security, has_worked=has_worked)
             return Fault.OTHER_INSTALLATION if reason == "OTHER_INSTALLATION" else None
         return self._connector.peer.rejections.get(error.code().name)

@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 import trypact
 from trypact import message, notice, saga, tcc
+from trypact.client._interactive import TryOptions
 from trypact.client.branches import to_wire, with_ids
 from trypact.enums import DeliverOn, Kind
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
@@ -193,10 +194,7 @@ def described(build: Callable[..., Any]) -> dict[str, Any]:
 @pytest.mark.parametrize("block", [trypact.Transaction, trypact.SyncTransaction])
 def test_transaction_methods_have_the_arguments_of_branch_functions(block: type[Any]) -> None:
     """Except `pivot`, which is for `execute` only."""
-    tried = described(block.try_)
-    assert tried.pop("kind") == "tcc"
-    assert tried.pop("returns") is Any
-    assert tried == described(tcc)
-    assert described(saga) == tried | {"pivot": False}
+    assert {*TryOptions.__annotations__} == {"kind", *described(tcc)}
+    assert described(saga) == described(tcc) | {"pivot": False}
     assert described(block.message) == described(message)
     assert described(block.notice) == described(notice)
