@@ -43,7 +43,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 from trypact_coordinator.ports import Alert, Heartbeat, Instance, PruneScope, Query, WriteStatus
 
 from tests.conformance.journal.cases import ROWS, SEARCHES
-from tests.servers.mysql import MariaDbServer, copy_data
+from tests.servers.mysql import MariaDbServer, MySqlServer, copy_data
 from tests.servers.proxy import Proxy
 from tests.servers.sql import connect, execute, run
 
@@ -84,6 +84,9 @@ async def open_error(url: str, error: type[Exception] = JournalUnavailable) -> s
         ("db:99999/journal", "out of range"),
         ("db/journal?sslmode=require", "'sslmode' is unknown"),
         ("db/journal?ssl=false", "can only be 'true'"),
+        ("db/journal?ssl-mode=REQUIRED", "can only be VERIFY_IDENTITY"),
+        ("db/journal?ssl_mode=VERIFY_CA", "VERIFY_CA with 'ssl_ca'"),
+        ("db/journal?ssl_mode=VERIFY_CA&ssl_ca=", "VERIFY_CA with 'ssl_ca'"),
         ("db/journal?ssl_key=a.key", "needs 'ssl_cert'"),
         ("db/journal?ssl_ca=/missing.pem", "No such file"),
     ],
@@ -97,6 +100,26 @@ def test_mysql_journal_rejects_invalid_url(rest: str, problem: str) -> None:
 async def test_several_hosts_are_rejected_without_galera(url: str) -> None:
     host = urlsplit(url).netloc.rpartition("@")[2]
     assert "must have a single host" in await open_error(url.replace(host, f"{host},127.0.0.1:1"))
+
+
+@pytest.mark.mysql
+async def test_verify_ca_checks_the_authority_but_not_the_name(tmp_path: Path) -> None:
+    write_certificates(tmp_path, ("127.0.0.1",))
+    server = await asyncio.to_thread(
+        MySqlServer, {"tls-version": "TLSv1.3", "auto-generate-certs": "1"}
+    )
+    try:
+        url = server.create_database()
+        ((data,),) = server.execute("SELECT @@datadir")
+        server.execute("SET GLOBAL require_secure_transport = ON")
+        journal = MysqlJournal(f"{url}?ssl_mode=VERIFY_CA&ssl_ca={data}ca.pem")
+        await journal.open("me")
+        await journal.close()
+        assert "add ssl_mode=VERIFY_CA" in await open_error(f"{url}?ssl_ca={data}ca.pem")
+        other = f"{url}?ssl_mode=VERIFY_CA&ssl_ca={tmp_path}/ca.pem"
+        assert "certificate verify failed" in await open_error(other)
+    finally:
+        server.remove()
 
 
 @pytest.mark.mariadb

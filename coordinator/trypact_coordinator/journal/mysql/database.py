@@ -1,6 +1,7 @@
 """Connects to a MySQL primary, or to any node of a Galera cluster that has a quorum."""
 
 import asyncio
+import ssl
 import time
 from collections.abc import Iterator, Mapping
 
@@ -193,6 +194,11 @@ class MysqlDatabase(Database):
             return f'database "{name}" does not exist. Create it: an empty one is enough.'
         if isinstance(error.__cause__, ConnectionRefusedError):
             return f"nothing listens on {host}. Is MySQL running there?"
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            return (
+                f"{host}: {error.__cause__}. Name the server's authority with ssl_ca=FILE, and add "
+                "ssl_mode=VERIFY_CA if its certificate does not have the host's name."
+            )
         return f"{host}: {message_of(error)}"
 
 

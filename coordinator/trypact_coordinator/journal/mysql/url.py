@@ -9,7 +9,7 @@ from trypact_coordinator.journal.url import invalid_url
 _PORT = 3306
 _ALLOWED = (
     "mysql://USER:PASSWORD@HOST:PORT/DATABASE, with several hosts for Galera, and the parameters "
-    "ssl=true, ssl_ca=FILE, ssl_cert=FILE, ssl_key=FILE and unix_socket=PATH"
+    "ssl=true, ssl_ca=FILE, ssl_mode=VERIFY_CA, ssl_cert=FILE, ssl_key=FILE and unix_socket=PATH"
 )
 
 
@@ -31,7 +31,8 @@ def parse_url(url: str) -> MysqlUrl:
     database, _, query = rest.partition("?")
     if not database or "?" in authority:
         raise invalid_url(url, "names no database", _ALLOWED)
-    options = dict(parse_qsl(query, keep_blank_values=True))
+    # MySQL's own clients write "ssl-mode".
+    options = {n.replace("-", "_"): value for n, value in parse_qsl(query, keep_blank_values=True)}
     arguments: dict[str, Any] = {
         "user": unquote(user) or None,
         "password": unquote(password).encode(),
@@ -48,14 +49,21 @@ def parse_url(url: str) -> MysqlUrl:
 
 
 def _tls_context(options: dict[str, str]) -> ssl.SSLContext:
-    """Return a context that verifies the server's certificate and name."""
-    if unknown := options.keys() - {"ssl", "ssl_ca", "ssl_cert", "ssl_key"}:
+    """Return a context that verifies the server's certificate, and by default its name."""
+    if unknown := options.keys() - {"ssl", "ssl_ca", "ssl_cert", "ssl_key", "ssl_mode"}:
         raise ValueError(f"the parameter {min(unknown)!r} is unknown")
     if options.get("ssl", "true") != "true":
         raise ValueError("the parameter 'ssl' can only be 'true'")
     if "ssl_key" in options and "ssl_cert" not in options:
         raise ValueError("'ssl_key' needs 'ssl_cert'")
     context = ssl.create_default_context(cafile=options.get("ssl_ca"))
+    if (mode := options.get("ssl_mode", "VERIFY_IDENTITY").upper()) != "VERIFY_IDENTITY":
+        # The authorities of the system sign a certificate for the owner of any name.
+        if mode != "VERIFY_CA" or not options.get("ssl_ca"):
+            raise ValueError("'ssl_mode' can only be VERIFY_IDENTITY, or VERIFY_CA with 'ssl_ca'")
+        context.check_hostname = False
+        # The certificates that MySQL generates lack extensions that Python 3.13 demands.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if "ssl_cert" in options:
         context.load_cert_chain(options["ssl_cert"], options.get("ssl_key"))
     return context

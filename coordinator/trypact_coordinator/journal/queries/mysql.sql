@@ -1,5 +1,4 @@
--- Only SQL that distributed databases have: no writing CTE, trigger, sequence or stored routine,
--- and large tables are joined only by xid. SKIP LOCKED is used only after a row was found locked.
+-- SKIP LOCKED is used only after a row was found locked.
 -- A query may have several statements, and returns the rows of the last one. A statement that
 -- changes rows returns an empty row for each, as with RETURNING.
 -- Statements name their index, because a scan of a small table would lock the rows of others.

@@ -60,7 +60,6 @@ CREATE TABLE IF NOT EXISTS transactions (
     INDEX transactions_groups (search_group, name, created_at, xid)
 ) {table_options};
 
--- The key begins with the xid, by which a distributed database divides the rows.
 CREATE TABLE IF NOT EXISTS labels (
     xid varchar(128),
     label varchar(321),
@@ -118,7 +117,7 @@ CREATE TABLE IF NOT EXISTS shards (
     holder bigint NOT NULL
 ) {table_options};
 
--- Distributed databases have no triggers, so only the hashes protect these rows.
+-- Only the hashes protect these rows; there is no trigger.
 CREATE TABLE IF NOT EXISTS audit (
     chain bigint,
     number bigint,
