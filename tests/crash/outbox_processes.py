@@ -17,13 +17,12 @@ from collections.abc import Sequence
 from redis.asyncio import Redis
 from sqlalchemy import Connection, Engine, create_engine, text
 from trypact.fence import sqlite_engine
-from trypact.inbox import Consumer, Inbox
+from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     Delivered,
     Message,
     Outbox,
     PublishResult,
-    RedisDelivery,
     RedisPublisher,
     RedisSubscription,
     Relay,
@@ -70,10 +69,10 @@ class CrashingPublisher:
         return outcomes
 
 
-class CrashingDelivery:
+class CrashingDelivery(Delivery):
     """A delivery with a crash point between the consumer's commit and the acknowledgement."""
 
-    def __init__(self, inner: RedisDelivery, armed: str) -> None:
+    def __init__(self, inner: Delivery, armed: str) -> None:
         self._inner = inner
         self._armed = armed
         self.message, self.redelivered = inner.message, inner.redelivered

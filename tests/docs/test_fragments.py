@@ -660,7 +660,7 @@ async def test_outbox_page_table_fragment_creates_table(engine: Engine) -> None:
         assert names["outbox"].counts(connection) == []
 
 
-async def first_of(*subscribed: Any) -> AsyncIterator[outbox.RedisDelivery]:
+async def first_of(*subscribed: Any) -> AsyncIterator[Any]:
     """A subscription that ends after the first message."""
     async for delivery in NAMES["RedisSubscription"](*subscribed):
         yield delivery

@@ -4,19 +4,18 @@ from typing import Any
 
 from sqlalchemy import Connection, text
 from trypact.inbox import Inbox
-from trypact.outbox import Message
+from trypact.outbox import Message, subscription
 
 from tests.support.outbox import Shop
 
 MESSAGE = Message("order.paid", {"order": 17}, id="m1")
 
 
-class Delivery:
+class Delivery(subscription.Delivery):
     """A delivery that counts its acknowledgements."""
 
     def __init__(self, message: Message = MESSAGE, redelivered: bool = False) -> None:
-        self.message = message
-        self.redelivered = redelivered
+        super().__init__(message, redelivered, None)
         self.acked = 0
 
     async def ack(self) -> None:

@@ -10,9 +10,10 @@ Needs the extra `trypact[sqlalchemy]`. Modules are imported on first use, which 
 from typing import TYPE_CHECKING
 
 from trypact._optional_imports import lazy_exports
+from trypact.outbox.subscription import Delivery
 
 if TYPE_CHECKING:
-    from trypact.inbox.consumer import Consumer, Delivery
+    from trypact.inbox.consumer import Consumer
     from trypact.inbox.inbox import Count, Entry, Inbox
     from trypact.inbox.tables import State, inbox_table
 
@@ -23,7 +24,6 @@ __getattr__ = lazy_exports(
     {
         "Consumer": "consumer",
         "Count": "inbox",
-        "Delivery": "consumer",
         "Entry": "inbox",
         "Inbox": "inbox",
         "State": "tables",

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterable, Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection
 from sqlalchemy.util import greenlet_spawn
@@ -22,6 +22,7 @@ from trypact._database.transactions import LocalDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
+from trypact.outbox.subscription import Delivery, UnreadableMessage
 from trypact.participant._sessions import with_session
 from trypact.replays import handling
 
@@ -39,52 +40,6 @@ POLL_INTERVAL_S, _CHECK_INTERVAL_S = 1.0, 60.0
 ResultT = TypeVar("ResultT")
 # Takes a connection or a session, and may be async.
 Handler = Callable[[Message, Any], object]
-
-
-class Delivery(Protocol):
-    """A message delivered by a broker.
-
-    >>> class ExampleDelivery:
-    ...     def __init__(self, message, redelivered=False):
-    ...         self.message, self.redelivered = message, redelivered
-    ...     async def ack(self):
-    ...         print("acknowledged")
-    >>> from trypact.outbox import Message
-    >>> inbox = Inbox("warehouse")
-    >>> with engine.begin() as connection:
-    ...     inbox.create_tables(connection)
-    >>> ship = Consumer(engine, inbox, lambda message, connection: print("ship", message.read()))
-    >>> await ship.handle(ExampleDelivery(Message("order.paid", 17)))
-    ship 17
-    acknowledged
-    True
-    """
-
-    @property
-    def message(self) -> Message:
-        """The published message."""
-        ...
-
-    @property
-    def redelivered(self) -> bool:
-        """Whether it may have been delivered before."""
-        ...
-
-    async def ack(self) -> None:
-        """Acknowledge the message for this group."""
-        ...
-
-
-class _Stored:
-    """A message from the inbox. Its broker has been acknowledged before."""
-
-    redelivered = True
-
-    def __init__(self, message: Message) -> None:
-        self.message = message
-
-    async def ack(self) -> None:
-        pass
 
 
 class Consumer:
@@ -225,7 +180,7 @@ class Consumer:
             self._check_at = time.monotonic() + _CHECK_INTERVAL_S
             await self._try(self._check_stored)
         due = await self._try(lambda connection: stored.claim(connection, sources))
-        return None if due is None else (_Stored(due[0]), due[1])
+        return None if due is None else (Delivery(due[0], redelivered=True, on_ack=None), due[1])
 
     def _check_stored(self, connection: Connection) -> None:
         self._inbox.stored.unblock_all(connection)
@@ -248,6 +203,12 @@ class Consumer:
         deadline = math.inf
         if not source and message.topic not in self._topics:
             self._topics.append(message.topic)
+        if isinstance(message, UnreadableMessage):
+            name = source or message.topic
+            if not await self._try(lambda one: self._inbox.store_unreadable(one, message, name)):
+                return None
+            await delivery.ack()
+            return False
         try:
             may_be_duplicate = is_repeated or self._inbox.is_expired(message)
             if may_be_duplicate or (source and message.key):

@@ -17,9 +17,10 @@ from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
 from trypact._validation import require_number
 from trypact.clock import now_us
-from trypact.inbox.stored import StoredMessages
+from trypact.inbox.stored import StoredMessages, copy_of
 from trypact.inbox.tables import OPEN_STATES, State, Statements, inbox_table
 from trypact.outbox.message import GROUP_BYTES_MAX, Message, validate_text
+from trypact.outbox.subscription import UnreadableMessage
 from trypact.protocol.text import shorten
 
 PAGE_MAX = 1_000
@@ -126,7 +127,8 @@ class Inbox:
         """Mark a message as DONE, and return whether the caller must now apply its effects.
 
         False means that it is a duplicate: skip the effects and acknowledge the message. Waits for
-        a concurrent transaction that handles the same message.
+        a concurrent transaction that handles the same message. An `UnreadableMessage` is stored as
+        DEAD, and the result is False too.
         """
         return run_queries(connection, self._record(message, State.DONE)).changed
 
@@ -158,6 +160,10 @@ class Inbox:
         the message meanwhile.
         """
         return run_queries(connection, self._record(message, State.FAILED, shorten(error))).state
+
+    def store_unreadable(self, connection: Any, message: UnreadableMessage, source: str) -> State:
+        """Store a message as DEAD unless it has a row. `source` is the name of its subscription."""
+        return run_queries(connection, self._record(message, State.DEAD, source=source)).state
 
     def counts(self, connection: Connection) -> list[Count]:
         """Return the number of the group's messages in each state."""
@@ -228,7 +234,7 @@ class Inbox:
         return connection.execute(self._sql.delete, {**values, "ids": ids}).rowcount if ids else 0
 
     def _record(
-        self, message: Message, state: State, last_error: str = ""
+        self, message: Message, state: State, last_error: str = "", source: str = ""
     ) -> QueryPlan[_RecordedState]:
         """Write the new state of a message unless it is DONE; return the resulting state."""
         now, first = self._now(), self._limit(state, 0, 1)
@@ -244,10 +250,17 @@ class Inbox:
             "created_at": now,
             "updated_at": now,
         }
+        if isinstance(message, UnreadableMessage):
+            values |= {"state": State.DEAD.value, "last_error": message.reason}
+            values |= copy_of(message, source or message.topic)
         key = {"key_group": self.group, "key_id": message.id}
 
         def queries(dialect: str) -> Queries[_RecordedState]:
             inserted = yield Query(self._sql.insert(dialect), values)
+            if isinstance(message, UnreadableMessage):
+                if inserted.changed != 1 and (spare_id := message.spare_id):
+                    yield Query(self._sql.insert(dialect), values | {"message_id": spare_id})
+                return _RecordedState(State.DEAD, changed=False)
             if inserted.changed == 1:
                 return _RecordedState(first, changed=True)
             found = yield Query(self._sql.state, key)

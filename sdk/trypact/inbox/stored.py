@@ -11,12 +11,25 @@ from typing import Any
 from sqlalchemy import Connection, Table, bindparam, func, select, update
 
 from trypact.inbox.tables import State
-from trypact.outbox.message import Message
+from trypact.outbox.message import Message, set_unchecked
 
 # The delay after a failed attempt doubles from the first value to the second.
 RETRY_INITIAL_S, RETRY_MAX_S = 1.0, 60.0
 # After this time, another consumer can take a message whose consumer has crashed.
 CLAIM_S = 60.0
+
+
+def copy_of(message: Message, source: str) -> dict[str, Any]:
+    """Return the columns that hold a message which is not due."""
+    return {
+        "source": source,
+        "message_key": message.key,
+        "tag": message.tag,
+        "sender": message.group,
+        "payload": message.payload,
+        "written_at": message.created_at,
+        "due_at": None,
+    }
 
 
 class StoredMessages:
@@ -80,15 +93,7 @@ class StoredMessages:
         """Copy a message into its row, after `Inbox.begin` or `Inbox.fail` in this transaction."""
         key = {"key_id": message.id}
         state, attempts = connection.execute(self._state, key).one()
-        values: dict[str, Any] = {
-            "source": source,
-            "message_key": message.key,
-            "tag": message.tag,
-            "sender": message.group,
-            "payload": message.payload,
-            "written_at": message.created_at,
-            "due_at": None,
-        }
+        values = copy_of(message, source)
         if blocked_by:
             reason = f"waits for message {blocked_by} of its key"
             values |= {"state": State.BLOCKED.value, "attempts": attempts - 1, "last_error": reason}
@@ -108,8 +113,8 @@ class StoredMessages:
         if not connection.execute(self._claim, values).rowcount:
             return None
         fields = {"key": row.message_key, "tag": row.tag, "group": row.sender, "id": row.message_id}
-        payload = bytes(row.payload)
-        return Message(row.topic, payload, created_at=row.written_at, **fields), row.source
+        message = Message(row.topic, created_at=row.written_at, **fields)
+        return set_unchecked(message, payload=bytes(row.payload)), row.source
 
     def unblock(self, connection: Connection, source: str, key: str) -> None:
         """Make the head of a key due, if it is blocked.

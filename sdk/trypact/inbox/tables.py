@@ -51,7 +51,7 @@ class State(StrEnum):
     FAILED = "FAILED"
     # Stored behind an earlier message of its key that has failed.
     BLOCKED = "BLOCKED"
-    # Out of attempts, or older than the retention: kept until an operator retries or skips it.
+    # Out of attempts, unreadable or older than the retention: an operator must retry or skip it.
     DEAD = "DEAD"
 
 

@@ -13,30 +13,24 @@ from typing import TYPE_CHECKING
 from trypact._optional_imports import lazy_exports
 from trypact.outbox.message import Message, State
 from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
+from trypact.outbox.subscription import Record, Subscription, UnreadableMessage
 
 if TYPE_CHECKING:
     from trypact.outbox.branches import BranchPublisher
     from trypact.outbox.brokers.jetstream import (
-        JetStreamDelivery,
         JetStreamPublisher,
         JetStreamSubscription,
         connect_nats,
     )
-    from trypact.outbox.brokers.kafka import KafkaDelivery, KafkaPublisher, KafkaSubscription
+    from trypact.outbox.brokers.kafka import KafkaPublisher, KafkaSubscription
     from trypact.outbox.brokers.rabbitmq import (
-        RabbitDelivery,
         RabbitPublisher,
         RabbitSubscription,
         connect_rabbitmq,
     )
-    from trypact.outbox.brokers.redis_streams import (
-        RedisDelivery,
-        RedisPublisher,
-        RedisSubscription,
-    )
+    from trypact.outbox.brokers.redis_streams import RedisPublisher, RedisSubscription
     from trypact.outbox.brokers.rocketmq import (
         RocketMqConnection,
-        RocketMqDelivery,
         RocketMqPublisher,
         RocketMqSubscription,
     )
@@ -51,31 +45,29 @@ __all__ = [
     "Delivered",
     "Entry",
     "Failed",
-    "JetStreamDelivery",
     "JetStreamPublisher",
     "JetStreamSubscription",
-    "KafkaDelivery",
     "KafkaPublisher",
     "KafkaSubscription",
     "Message",
     "Outbox",
     "PublishResult",
     "Publisher",
-    "RabbitDelivery",
     "RabbitPublisher",
     "RabbitSubscription",
-    "RedisDelivery",
+    "Record",
     "RedisPublisher",
     "RedisSubscription",
     "Relay",
     "RelayConfig",
     "RocketMqConnection",
-    "RocketMqDelivery",
     "RocketMqPublisher",
     "RocketMqSubscription",
     "Sent",
     "State",
+    "Subscription",
     "Unknown",
+    "UnreadableMessage",
     "connect_nats",
     "connect_rabbitmq",
     "outbox_table",
@@ -88,23 +80,18 @@ __getattr__ = lazy_exports(
         "BranchPublisher": "branches",
         "Count": "outbox",
         "Entry": "outbox",
-        "JetStreamDelivery": "brokers.jetstream",
         "JetStreamPublisher": "brokers.jetstream",
         "JetStreamSubscription": "brokers.jetstream",
-        "KafkaDelivery": "brokers.kafka",
         "KafkaPublisher": "brokers.kafka",
         "KafkaSubscription": "brokers.kafka",
         "Outbox": "outbox",
-        "RabbitDelivery": "brokers.rabbitmq",
         "RabbitPublisher": "brokers.rabbitmq",
         "RabbitSubscription": "brokers.rabbitmq",
         "RelayConfig": "relay",
-        "RedisDelivery": "brokers.redis_streams",
         "RedisPublisher": "brokers.redis_streams",
         "RedisSubscription": "brokers.redis_streams",
         "Relay": "relay",
         "RocketMqConnection": "brokers.rocketmq",
-        "RocketMqDelivery": "brokers.rocketmq",
         "RocketMqPublisher": "brokers.rocketmq",
         "RocketMqSubscription": "brokers.rocketmq",
         "connect_nats": "brokers.jetstream",

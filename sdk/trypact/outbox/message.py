@@ -18,6 +18,9 @@ KEY_BYTES_MAX = 128
 TAG_BYTES_MAX = 64
 GROUP_BYTES_MAX = 64
 ID_BYTES_MAX = 64
+# A field of a message -> its header in a broker.
+HEADERS = {name: f"trypact-{name}" for name in ("id", "key", "tag", "group")}
+HEADERS["created_at"] = "trypact-created-at"
 
 # The topic of messages from `transaction_message`. It is no action, and only a `BranchPublisher`
 # accepts it.
@@ -99,8 +102,7 @@ class Message:
             "id": validate_text("id", id, ID_BYTES_MAX) or message_id(topic, key),
             "created_at": created_at,
         }
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
+        set_unchecked(self, **values)
 
     @overload
     def read(self, as_type: type[ValueT]) -> ValueT: ...
@@ -111,27 +113,18 @@ class Message:
         return decode(self.payload, as_type)
 
 
-def created_at_header(message: Message) -> str:
-    """Return the `created_at` that a publisher sends with a message."""
-    return str(message.created_at or now_us())
+def headers_of(message: Message, names: dict[str, str] = HEADERS) -> dict[str, Any]:
+    """Return the headers that a publisher sends with a message."""
+    values = {header: getattr(message, name) for name, header in names.items()}
+    values[names["created_at"]] = str(message.created_at or now_us())
+    return {header: value for header, value in values.items() if value}
 
 
-def received_message(
-    topic: str,
-    payload: bytes,
-    *,
-    id: str,  # noqa: A002
-    created_at: str,
-    **names: str,
-) -> Message:
-    """Return a message that a broker delivered.
-
-    Raises InvalidRequest if the id is missing: a generated one would differ at each delivery, so
-    duplicates would go unnoticed.
-    """
-    validate_text("id", id, ID_BYTES_MAX, required=True)
-    at = int(created_at) if re.fullmatch("[0-9]{1,18}", created_at) else 0
-    return Message(topic, payload, id=id, created_at=at, **names)
+def set_unchecked(message: Message, **values: Any) -> Message:
+    """Set fields of a new message without their limits, which other producers do not observe."""
+    for name, value in values.items():
+        object.__setattr__(message, name, value)
+    return message
 
 
 def validate_text(field: str, value: Any, bytes_max: int, *, required: bool = False) -> str:

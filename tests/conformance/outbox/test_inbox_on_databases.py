@@ -12,11 +12,26 @@ import trypact
 from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.inbox import Consumer, Inbox, State
-from trypact.outbox import Message
+from trypact.outbox import Message, Record, Subscription
 
 from tests.support.inbox import MESSAGE, Delivery, row_of, ship
 from tests.support.outbox import Shop
 from tests.support.waiting import SECONDS_MAX
+
+
+def unreadable(body: bytes) -> Message:
+    return Subscription("", None)._message_of(Record("\0", body, {"trypact-tag": b"\xff"}))
+
+
+async def test_inbox_stores_an_unreadable_message_once(shop: Shop, inbox: Inbox) -> None:
+    delivery = Delivery(unreadable(b"\0\xff" * 500_000))
+    with shop.engine.begin() as connection:
+        assert not inbox.take(connection, delivery.message)
+    assert not await Consumer(shop.engine, inbox, ship).handle(delivery)
+    with shop.engine.connect() as connection:
+        row = connection.execute(inbox.table.select()).one()
+    assert (row.state, row.payload) == (State.DEAD, delivery.message.payload)
+    assert (shop.orders, delivery.acked) == (0, 1)
 
 
 async def test_consumer_handles_a_duplicate_message_once(shop: Shop, inbox: Inbox) -> None:
@@ -278,6 +293,9 @@ async def test_inbox_accepts_psycopg_connections(postgres_url: str) -> None:
     engine.dispose()
     with psycopg.connect(postgres_url) as plain:
         assert inbox.take(plain, MESSAGE)
+        assert not inbox.take(plain, unreadable(b"\xff"))
+        dead = plain.execute("SELECT payload FROM trypact_inbox WHERE state = 'DEAD'")
+        assert dead.fetchall() == [(b"\xff",)]
     async with await psycopg.AsyncConnection.connect(postgres_url) as awaited:
         assert not await inbox.take_async(awaited, MESSAGE)
         assert await inbox.take_async(awaited, Message("t"))

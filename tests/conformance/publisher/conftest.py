@@ -11,6 +11,7 @@ from typing import Any, Self
 import aio_pika
 import nats
 import pytest
+from confluent_kafka import Producer
 from nats.js.api import DiscardPolicy, StreamConfig
 from sqlalchemy import Connection
 from trypact.fence import sqlite_engine
@@ -31,7 +32,10 @@ from trypact.outbox import (
     RocketMqPublisher,
     RocketMqSubscription,
 )
+from trypact.outbox.brokers import rocketmq
+from trypact.outbox.brokers._rocketmq_client import definitions, service
 from trypact.outbox.brokers.redis_streams import stream_of
+from trypact.outbox.message import set_unchecked
 
 from tests.conformance.publisher.destinations import (
     DESTINATIONS,
@@ -66,9 +70,15 @@ class Streams(Broker):
             self.publisher = RedisPublisher(redis, prefix=self._prefix, replicas=replicas)
             yield self
 
-    def subscription(self) -> RedisSubscription:
+    def subscription(self, **options: Any) -> RedisSubscription:
         consumer = f"mail-{next(_numbers)}"
-        return RedisSubscription(self._redis, TOPIC, "mail", consumer, prefix=self._prefix)
+        return RedisSubscription(
+            self._redis, TOPIC, "mail", consumer, prefix=self._prefix, **options
+        )
+
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        fields: Any = {**headers, "payload": body or b""}
+        await self._redis.xadd(stream_of(TOPIC, self._prefix), fields)
 
     async def total(self) -> int:
         return int(await self._redis.xlen(stream_of(TOPIC, self._prefix)))
@@ -105,8 +115,18 @@ class JetStream(Broker):
         yield self
         await client.close()
 
-    def subscription(self) -> JetStreamSubscription:
-        return JetStreamSubscription(self._jetstream, TOPIC, "mail", prefix=self._prefix)
+    def subscription(self, **options: Any) -> JetStreamSubscription:
+        return JetStreamSubscription(self._jetstream, TOPIC, "mail", prefix=self._prefix, **options)
+
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        # nats-py cannot send binary headers.
+        lines = [name.encode() + b": " + value for name, value in headers.items()]
+        head, body = b"\r\n".join([b"NATS/1.0", *lines, b"", b""]), body or b""
+        command = f"HPUB {self._prefix}{TOPIC} {len(head)} {len(head + body)}\r\n".encode()
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._server.port)
+        with contextlib.closing(writer):
+            writer.write(b'CONNECT {"headers":true}\r\n' + command + head + body + b"\r\nPING\r\n")
+            await reader.readuntil(b"PONG")
 
     async def total(self) -> int:
         return (await self._jetstream.stream_info(self._stream)).state.messages
@@ -199,8 +219,14 @@ class Rabbit(WithInbox):
             await full.bind(exchange, FULL_TOPIC)
             yield RabbitPublisher(exchange)
 
-    def subscription(self) -> RabbitSubscription:
-        return RabbitSubscription(self._queue)
+    def subscription(self, **options: Any) -> RabbitSubscription:
+        return RabbitSubscription(self._queue, **options)
+
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        table: Any = {name: bytearray(value) for name, value in headers.items()}
+        # aio-pika would replace a missing id with a random id.
+        message = aio_pika.Message(body or b"", headers=table, message_id=" ")
+        await (await self._queue.channel.get_exchange(self._name)).publish(message, TOPIC)
 
 
 class Kafka(WithInbox):
@@ -211,8 +237,15 @@ class Kafka(WithInbox):
         self._server.create_topics(f"{self._name}.{TOPIC}")
         yield KafkaPublisher(self._server.settings, prefix=f"{self._name}.")
 
-    def subscription(self) -> KafkaSubscription:
-        return KafkaSubscription(self._server.settings, TOPIC, self._name, prefix=f"{self._name}.")
+    def subscription(self, **options: Any) -> KafkaSubscription:
+        return KafkaSubscription(
+            self._server.settings, TOPIC, self._name, prefix=f"{self._name}.", **options
+        )
+
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        producer = Producer(self._server.settings)
+        producer.produce(f"{self._name}.{TOPIC}", body, headers=[*headers.items()])
+        assert await asyncio.to_thread(producer.flush, WAIT_S_MAX) == 0
 
 
 class RocketMq(WithInbox):
@@ -229,9 +262,22 @@ class RocketMq(WithInbox):
             self._connection = connection
             yield RocketMqPublisher(connection, prefix=f"{self._name}.")
 
-    def subscription(self) -> RocketMqSubscription:
-        prefix = f"{self._name}."
-        return RocketMqSubscription(self._connection, TOPIC, self._name, prefix=prefix, idle=10)
+    def subscription(self, **options: Any) -> RocketMqSubscription:
+        prefix, options = f"{self._name}.", options | {"idle": 10}
+        return RocketMqSubscription(self._connection, TOPIC, self._name, prefix=prefix, **options)
+
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        client = rocketmq._Client(self._connection)
+        topic = rocketmq.rocketmq_topic(TOPIC, f"{self._name}.")
+        (queue,) = await client.queues(topic, definitions.WRITE, WAIT_S_MAX)
+        record = rocketmq._outgoing(set_unchecked(Message(TOPIC), payload=body or b""), queue.topic)
+        record.system_properties.message_type = definitions.FIFO
+        record.system_properties.message_group = "foreign"
+        del record.user_properties["trypact-id"], record.user_properties["trypact-created-at"]
+        # Properties are text, so binary values become control characters.
+        record.user_properties.update({n: v.decode("latin-1") for n, v in headers.items()})
+        request = service.SendMessageRequest(messages=[record])
+        await client.call(queue.broker.endpoints, "SendMessage", request, WAIT_S_MAX)
 
     async def stop(self) -> None:
         await self._proxy.__aexit__()

@@ -28,6 +28,7 @@ TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
 # On NATS and RabbitMQ, its stream or queue holds one message and rejects further ones.
 FULL_TOPIC = "full.paid"
 DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka", "rocketmq")
+BROKERS = DESTINATIONS[1:]
 WAIT_S_MAX = 60
 
 
@@ -57,8 +58,12 @@ class Broker(Destination, Protocol):
     """A destination with a consumer group."""
 
     @abstractmethod
-    def subscription(self) -> AsyncIterable[Delivery]:
+    def subscription(self, **options: Any) -> AsyncIterable[Delivery]:
         """Return a new subscription of TOPIC for the group."""
+
+    @abstractmethod
+    async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
+        """Write a record to TOPIC as another producer does."""
 
     async def received(self, count: int) -> list[Message]:
         messages: list[Message] = []

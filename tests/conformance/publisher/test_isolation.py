@@ -19,14 +19,13 @@ from trypact.inbox.cli import inbox as inbox_command
 from trypact.outbox import Message, Outbox, Relay, RelayConfig, relay
 
 from tests.conformance.publisher.destinations import (
-    DESTINATIONS,
+    BROKERS,
     FULL_TOPIC,
     NO_TOPIC,
     TOPIC,
     Broker,
 )
 
-BROKERS = [name for name in DESTINATIONS if name != "branches"]
 on_brokers = pytest.mark.parametrize("destination", BROKERS, indirect=True)
 HOUR_S = 3_600.0
 

@@ -14,15 +14,15 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Connection, text
 from trypact.errors import InvalidRequest
 from trypact.fence import sqlite_engine
-from trypact.inbox import Consumer, Inbox
+from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     Delivered,
     Failed,
-    KafkaDelivery,
     KafkaPublisher,
     KafkaSubscription,
     Message,
     Unknown,
+    UnreadableMessage,
 )
 
 from tests.servers.kafka import KafkaServer
@@ -79,12 +79,12 @@ async def topic(kafka_server: KafkaServer) -> Topic:
     return Topic(kafka_server)
 
 
-async def take(deliveries: AsyncIterator[KafkaDelivery]) -> KafkaDelivery:
+async def take(deliveries: AsyncIterator[Delivery]) -> Delivery:
     async with asyncio.timeout(WAIT_S_MAX):
         return await anext(deliveries)
 
 
-async def acknowledged(deliveries: AsyncIterator[KafkaDelivery]) -> int:
+async def acknowledged(deliveries: AsyncIterator[Delivery]) -> int:
     """Acknowledge the next message, and return its payload."""
     delivery = await take(deliveries)
     await delivery.ack()
@@ -133,23 +133,29 @@ async def test_delivery_is_redelivered_unless_it_is_newer_than_its_consumer(topi
     assert [each.redelivered for each in (older, newer, again)] == [True, False, True]
 
 
-async def test_subscription_logs_and_passes_foreign_records(
-    topic: Topic, caplog: pytest.LogCaptureFixture
+async def test_subscription_keeps_keys_of_foreign_records_despite_unusual_headers(
+    topic: Topic,
 ) -> None:
-    await topic.publish(0, 1)
     foreign = Producer(topic.server.settings)
-    for headers in (None, [("trypact-id", b"\xff")], [("trypact-id", None)], [(b"\xff", b"")]):
-        foreign.produce(topic.prefix + TOPIC, None, partition=0, headers=headers)
+    records: Any = [
+        (b"17", [("trypact-id", None)]),
+        (b"17", [(b"\xff", b"")]),
+        (b"17", [("trypact-id", b"a")]),
+        (b"\xff", [("trypact-id", b"b")]),
+        (b"\xff", [("trypact-id", b"c")]),
+    ]
+    for key, headers in records:
+        foreign.produce(topic.prefix + TOPIC, None, key, partition=0, headers=headers)
     assert foreign.flush(WAIT_S_MAX) == 0
+    messages = []
     async with topic.deliveries() as deliveries:
-        assert await acknowledged(deliveries) == 1
-        waiting = asyncio.create_task(take(deliveries))
-        await asyncio.to_thread(
-            wait_until, lambda: topic.offsets() == {0: 5}, seconds_max=WAIT_S_MAX
-        )
-        await topic.publish(0, 2)
-        assert (await waiting).message.read() == 2
-    assert caplog.text.count("is not a message, and is skipped") == 4
+        for _ in records:
+            delivery = await take(deliveries)
+            await delivery.ack()
+            messages.append(delivery.message)
+    assert list(map(type, messages)) == [UnreadableMessage] * 2 + [Message] * 3
+    assert [message.key for message in messages[:3]] == ["17"] * 3
+    assert messages[3].key == messages[4].key != ""
 
 
 async def test_cancelled_subscription_commits_and_leaves_its_group(topic: Topic) -> None:

@@ -21,7 +21,7 @@ from redis.exceptions import AuthenticationError, RedisClusterException, Respons
 from sqlalchemy import Connection
 from trypact._database.redis import BLOCK_S_MAX
 from trypact.fence import sqlite_engine
-from trypact.inbox import Consumer, Inbox
+from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     Delivered,
     Failed,
@@ -29,10 +29,8 @@ from trypact.outbox import (
     JetStreamSubscription,
     Message,
     Outbox,
-    RabbitDelivery,
     RabbitPublisher,
     RabbitSubscription,
-    RedisDelivery,
     RedisPublisher,
     RedisSubscription,
     Relay,
@@ -67,7 +65,7 @@ def prefix() -> str:
     return f"receiving{next(_numbers)}:"
 
 
-async def first_of(subscription: RedisSubscription) -> RedisDelivery:
+async def first_of(subscription: RedisSubscription) -> Delivery:
     async with asyncio.timeout(SECONDS_MAX):
         return await anext(aiter(subscription))
 
@@ -236,23 +234,21 @@ async def test_redis_subscription_claims_all_idle_entries(client: Redis, prefix:
     assert given == messages
 
 
-async def test_redis_subscription_logs_and_skips_invalid_entries(
-    client: Redis, prefix: str, caplog: pytest.LogCaptureFixture
+async def test_redis_subscription_reads_the_fields_of_a_foreign_stream(
+    client: Redis, prefix: str
 ) -> None:
-    stream = f"{prefix}{{{TOPIC}}}"
-    await client.xadd(stream, {"topic": TOPIC, "payload": "17"})
-    await client.xadd(stream, {"topic": TOPIC, "id": b"\xff"})
-    message = Message(TOPIC, {"order": 17})
-    await RedisPublisher(client, prefix=prefix).publish([message])
-    subscription = RedisSubscription(client, TOPIC, "members", "members-1", prefix=prefix)
+    await client.xadd(prefix, {"id": "17", "event": "e1"})
+    subscribe = partial(RedisSubscription, client, TOPIC, consumer="c", stream=prefix)
 
-    delivery = await first_of(subscription)
-    await delivery.ack()
+    found = await first_of(subscribe("a", message_id=lambda record: record.headers["event"]))
+    missing = await first_of(subscribe("b"))
 
-    assert delivery.message == message
-    assert [record.levelname for record in caplog.records] == ["ERROR", "ERROR"]
-    assert "is not a message: id: is empty" in caplog.text
-    assert (await client.xpending(stream, "members"))["pending"] == 2
+    assert (found.message.id, found.message.read()) == ("e1", {"id": "17", "event": "e1"})
+    with pytest.raises(trypact.errors.InvalidRequest, match="id: is missing"):
+        missing.message.read()
+    for wrong in list[Any](["event", first_of]):
+        with pytest.raises(trypact.errors.InvalidRequest, match="allowed: a function"):
+            subscribe("c", message_id=wrong)
 
 
 async def test_redis_publisher_fails_only_the_topic_whose_stream_is_full(
@@ -312,14 +308,13 @@ async def test_redis_publisher_returns_unknown_for_temporary_server_errors(
     assert await publisher.publish([message]) == [Delivered()]
 
 
-async def test_jetstream_subscription_repeats_unacknowledged_messages_and_rejects_foreign_ones(
-    nats_server: NatsServer, caplog: pytest.LogCaptureFixture
+async def test_jetstream_subscription_repeats_unacknowledged_messages(
+    nats_server: NatsServer,
 ) -> None:
     message = Message(TOPIC, {"order": 17}, key="17")
     async with await nats.connect(nats_server.url) as connection, asyncio.timeout(SECONDS_MAX):
         jetstream = connection.jetstream()
         await jetstream.add_stream(name="receiving", subjects=["receiving.>"])
-        await jetstream.publish(f"receiving.{TOPIC}", b"{}")
         await JetStreamPublisher(jetstream, prefix="receiving.").publish([message])
         subscribe = partial(JetStreamSubscription, jetstream, group="members", prefix="receiving.")
         deliveries = aiter(subscribe(TOPIC, idle=0.1))
@@ -332,20 +327,18 @@ async def test_jetstream_subscription_repeats_unacknowledged_messages_and_reject
     assert (first.message, first.redelivered) == (message, False)
     assert (second.message, second.redelivered) == (message, True)
     assert after_loss.message == message
-    assert "is rejected: id: is empty" in caplog.text
 
 
 async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queue(
-    rabbitmq_server: RabbitMqServer, caplog: pytest.LogCaptureFixture
+    rabbitmq_server: RabbitMqServer,
 ) -> None:
     message = Message(TOPIC, {"order": 17}, key="17")
-    deliveries: list[RabbitDelivery] = []
+    deliveries: list[Delivery] = []
     async with await aio_pika.connect_robust(rabbitmq_server.url) as connection:
         channel = await connection.channel()
         exchange = await channel.declare_exchange("receiving", "topic", durable=True)
         queue = await channel.declare_queue("members", durable=True)
         await queue.bind(exchange, TOPIC)
-        await exchange.publish(aio_pika.Message(b"", message_id="x" * 65), TOPIC)
         await RabbitPublisher(exchange).publish([message])
         async with asyncio.timeout(SECONDS_MAX):
             async for delivery in RabbitSubscription(queue, idle=0.0):
@@ -360,7 +353,6 @@ async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queu
         (message, True),
     ]
     assert left is None
-    assert "a message of members is rejected: " in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import subprocess
 import sys
+import zlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -12,12 +13,12 @@ from typing import Any
 import pytest
 from trypact.errors import InvalidRequest
 from trypact.ids import new_xid
+from trypact.inbox import Delivery
 from trypact.outbox import (
     Delivered,
     Failed,
     Message,
     RocketMqConnection,
-    RocketMqDelivery,
     RocketMqPublisher,
     RocketMqSubscription,
     Unknown,
@@ -71,12 +72,12 @@ async def topic(rocketmq_server: RocketMqServer) -> AsyncIterator[Topic]:
             yield topic
 
 
-async def take(deliveries: AsyncIterator[RocketMqDelivery]) -> RocketMqDelivery:
+async def take(deliveries: AsyncIterator[Delivery]) -> Delivery:
     async with asyncio.timeout(WAIT_S_MAX):
         return await anext(deliveries)
 
 
-async def acknowledged(deliveries: AsyncIterator[RocketMqDelivery]) -> Message:
+async def acknowledged(deliveries: AsyncIterator[Delivery]) -> Message:
     delivery = await take(deliveries)
     await delivery.ack()
     return delivery.message
@@ -123,9 +124,26 @@ async def test_publisher_preserves_fields_that_rocketmq_limits(topic: Topic) -> 
         assert await acknowledged(deliveries) == message
 
 
-async def test_subscription_logs_and_passes_a_record_of_apaches_producer(
-    topic: Topic, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_subscription_decodes_foreign_records_without_a_server() -> None:
+    definitions = _rocketmq_client.definitions
+    subscription = RocketMqSubscription(
+        RocketMqConnection("127.0.0.1:1"), TOPIC, "g", message_id=lambda one: one.headers["event"]
+    )
+
+    def decode(position: str, encoding: int = definitions.IDENTITY, **headers: str) -> Any:
+        record = definitions.Message(body=b"17", user_properties=headers)
+        system = record.system_properties
+        system.message_id, system.message_group, system.body_encoding = position, "k", encoding
+        system.body_digest.type = definitions.CRC32
+        system.body_digest.checksum = f"{zlib.crc32(record.body):X}"
+        return subscription._decode(record)
+
+    assert decode("1", event="a") == Message(TOPIC, 17, id="a", key="k")
+    assert decode("1").id == decode("1").id != decode("2").id
+    assert "unsupported message encoding" in decode("1", 0, event="a").reason
+
+
+async def test_subscription_delivers_a_record_of_apaches_producer(topic: Topic) -> None:
     def send() -> None:
         from rocketmq import Producer
 
@@ -141,8 +159,9 @@ async def test_subscription_logs_and_passes_a_record_of_apaches_producer(
     await asyncio.to_thread(send)
     await topic.publish(0, 1)
     async with topic.deliveries() as deliveries:
+        with pytest.raises(InvalidRequest, match="id: is missing"):
+            (await acknowledged(deliveries)).read()
         assert (await acknowledged(deliveries)).read() == 1
-    assert caplog.text.count("is not a message, and is skipped: id: is empty") == 1
 
 
 async def test_normal_topic_accepts_only_messages_without_a_key(topic: Topic) -> None:

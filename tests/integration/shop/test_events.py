@@ -14,7 +14,6 @@ from trypact.outbox import (
     Message,
     Publisher,
     PublishResult,
-    RabbitDelivery,
     RedisSubscription,
     Relay,
     RelayConfig,
@@ -234,9 +233,9 @@ async def test_rabbitmq_keeps_events_without_a_subscriber(rabbitmq_server: Rabbi
         assert await broker.publisher.publish([created]) == [Delivered()]
         channel = await connection.channel()
         unrouted = await channel.get_queue(UNROUTED)
-        delivery = RabbitDelivery(await unrouted.get())
+        delivery = await unrouted.get()
         await delivery.ack()
-    assert delivery.message == created
+    assert (delivery.message_id, delivery.body) == (created.id, created.payload)
 
 
 @pytest.fixture(params=["redis", "jetstream", "rabbitmq", "kafka", "rocketmq"])

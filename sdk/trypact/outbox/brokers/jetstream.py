@@ -16,9 +16,10 @@ from nats.js.errors import APIError, NoStreamResponseError, ServerError, Service
 
 from trypact._database.outage_log import OutageLog
 from trypact._validation import require_number, require_url
-from trypact.errors import InvalidRequest, TrypactError
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
+from trypact.errors import InvalidRequest
+from trypact.outbox.message import HEADERS, TRANSACTION_TOPIC, Message, headers_of
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_bytes
 
 if TYPE_CHECKING:
     from nats.aio.msg import Msg
@@ -26,9 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("trypact.outbox")
 
-_ID = "Nats-Msg-Id"
-_CREATED_AT = "Trypact-Created-At"
-_HEADERS = {"key": "Trypact-Key", "tag": "Trypact-Tag", "group": "Trypact-Group"}
+_HEADERS = {name: header.title() for name, header in HEADERS.items()} | {"id": "Nats-Msg-Id"}
 # By default, nats-py closes its client after 60 attempts, and waits 6 minutes for a server that
 # hangs.
 _OPTIONS = {"max_reconnect_attempts": -1, "ping_interval": 2, "reconnect_time_wait": 1}
@@ -101,14 +100,9 @@ class JetStreamPublisher:
     async def _publish(self, message: Message) -> PublishResult:
         if message.topic == TRANSACTION_TOPIC:
             return NOT_FOR_BROKERS
-        values = {header: getattr(message, name) for name, header in _HEADERS.items()}
-        headers = {header: value for header, value in values.items() if value}
-        headers[_CREATED_AT] = created_at_header(message)
-        subject = self._prefix + message.topic
+        subject, headers = self._prefix + message.topic, headers_of(message, _HEADERS)
         try:
-            await self._jetstream.publish(
-                subject, message.payload, headers={_ID: message.id, **headers}
-            )
+            await self._jetstream.publish(subject, message.payload, headers=headers)
         except NoStreamResponseError:
             return Failed(f"no stream takes the subject {subject!r}; add one that does")
         except (ServerError, ServiceUnavailableError) as error:
@@ -120,55 +114,12 @@ class JetStreamPublisher:
         return Delivered()
 
 
-class JetStreamDelivery:
-    """A message that a JetStream consumer has received from a `JetStreamPublisher`.
-
-    Args:
-        delivered: the message of the NATS client.
-        prefix: the `prefix` of the `JetStreamPublisher`.
-
-    Attributes:
-        message: the published message.
-        redelivered: whether it was delivered before.
-
-    Raises InvalidRequest for a message from a different publisher, such as a message without an id.
-
-    >>> from trypact.outbox import connect_nats
-    >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
-    ...     jetstream = connection.jetstream()
-    ...     _ = await jetstream.add_stream(name="parcels", subjects=["order.sent"])
-    ...     _ = await JetStreamPublisher(jetstream).publish([Message("order.sent", {"order": 17})])
-    ...     mail = await jetstream.pull_subscribe("order.sent", durable="mail")
-    ...     for delivered in await mail.fetch():
-    ...         delivery = JetStreamDelivery(delivered)
-    ...         print(delivery.message.read(), delivery.redelivered)
-    ...         await delivery.ack()
-    {'order': 17} False
-    """
-
-    def __init__(self, delivered: "Msg", prefix: str = "") -> None:
-        headers = delivered.headers or {}
-        self._delivered = delivered
-        self.redelivered = delivered.metadata.num_delivered > 1
-        self.message = received_message(
-            delivered.subject.removeprefix(prefix),
-            delivered.data,
-            id=headers.get(_ID, ""),
-            created_at=headers.get(_CREATED_AT, ""),
-            **{name: headers.get(header, "") for name, header in _HEADERS.items()},
-        )
-
-    async def ack(self) -> None:
-        """Acknowledge the message. Call it after your own commit."""
-        await self._delivered.ack()
-
-
-class JetStreamSubscription:
+class JetStreamSubscription(Subscription):
     """An endless iterator over the messages of a topic, for one consumer of a group.
 
     The group is a durable pull consumer of the topic's stream, named GROUP_TOPIC with "-" for each
     character that NATS does not allow. It is created if necessary, and starts at the beginning of
-    the stream. Messages that no `JetStreamPublisher` has published are logged and terminated.
+    the stream.
 
     Args:
         jetstream: the result of `nats.jetstream()`.
@@ -177,9 +128,7 @@ class JetStreamSubscription:
         prefix: the `prefix` of the `JetStreamPublisher`.
         idle: seconds until an unacknowledged message is delivered again; the `ack_wait` with which
             the durable consumer is created.
-
-    Attributes:
-        name: the topic with its prefix.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
 
     >>> from trypact.outbox import connect_nats
     >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
@@ -201,9 +150,10 @@ class JetStreamSubscription:
         *,
         prefix: str = "",
         idle: float = 60.0,
+        message_id: IdFunction | None = None,
     ) -> None:
         require_number("idle", idle, 0.001, _DAY_S, "seconds")
-        self.name = prefix + topic
+        super().__init__(prefix + topic, message_id)
         self._jetstream = jetstream
         self._prefix = prefix
         self._config = ConsumerConfig(
@@ -212,7 +162,7 @@ class JetStreamSubscription:
             ack_wait=idle,
         )
 
-    async def __aiter__(self) -> AsyncIterator[JetStreamDelivery]:
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
         """Yield deliveries until the connection is closed. Retries while NATS is unavailable.
 
         Raises InvalidRequest if the durable consumer exists for another subject.
@@ -221,18 +171,26 @@ class JetStreamSubscription:
         while True:
             try:
                 async for received in self._receive():
-                    try:
-                        delivery = JetStreamDelivery(received, self._prefix)
-                    except TrypactError as error:
-                        logger.error("a message of %s is rejected: %s", received.subject, error)
-                        await received.term()
-                    else:
-                        yield delivery
+                    yield self._delivery(received)
             except ConnectionClosedError:
                 return
             except (NatsError, OSError) as error:
                 outage_log.warn(f"{self.name} cannot be read", f"{type(error).__name__}: {error}")
                 await asyncio.sleep(_RETRY_DELAY_S)
+
+    def _delivery(self, received: "Msg") -> Delivery:
+        # nats-py replaces bytes that are not UTF-8, so different binary ids would become equal.
+        headers = {
+            name: value
+            for name, value in (received.headers or {}).items()
+            if "\ufffd" not in value or name.startswith("Trypact-")
+        }
+        topic, metadata = received.subject.removeprefix(self._prefix), received.metadata
+        time = metadata.timestamp.timestamp()
+        position = f"{metadata.stream}, sequence {metadata.sequence.stream}, time {time:.0f}"
+        record = Record(topic, received.data, as_bytes(headers), position=position)
+        message = self._message_of(record, _HEADERS)
+        return Delivery(message, metadata.num_delivered > 1, received.ack)
 
     async def _receive(self) -> AsyncIterator["Msg"]:
         """Yield messages until an error occurs, such as the loss of the durable consumer."""

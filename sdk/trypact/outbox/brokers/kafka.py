@@ -19,20 +19,18 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
-from confluent_kafka import Message as Record
 
 from trypact._database.outage_log import OutageLog
 from trypact._validation import require_number
-from trypact.errors import InvalidRequest, TrypactError
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
+from trypact.errors import InvalidRequest
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, headers_of
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_bytes
 
 logger = logging.getLogger("trypact.outbox")
 
 ClientT = TypeVar("ClientT", Producer, Consumer)
 
-_CREATED_AT = "trypact-created-at"
-_HEADERS = {name: f"trypact-{name}" for name in ("id", "key", "tag", "group")}
 _DAY_S = 86_400
 _POLL_S = 0.1
 _RETRY_S = 1.0
@@ -281,15 +279,13 @@ class KafkaPublisher:
         if message.topic == TRANSACTION_TOPIC:
             report.set_result(NOT_FOR_BROKERS)
             return report
-        headers = {header: getattr(message, name) for name, header in _HEADERS.items()}
-        headers[_CREATED_AT] = created_at_header(message)
         try:
             topic = _kafka_topic(message.topic, self._prefix)
             self._writer.producer.produce(
                 topic,
                 message.payload,
                 message.key or None,
-                headers=[(header, value) for header, value in headers.items() if value],
+                headers=headers_of(message),
                 on_delivery=lambda error, _: report.set_result(_result(error, topic)),
             )
         except InvalidRequest as error:
@@ -309,37 +305,22 @@ def _result(error: KafkaError | None, topic: str) -> PublishResult:
     return (Failed if error.code() in _REJECTED else Unknown)(error.str())
 
 
-class KafkaDelivery:
-    """A message that a `KafkaSubscription` has received.
-
-    Attributes:
-        message: the published message.
-        redelivered: whether it may have been delivered before. Kafka does not record that, so it
-            is true for all messages that were published before this consumer got their partition.
-    """
-
-    def __init__(self, message: Message, *, redelivered: bool, on_ack: Callable[[], None]) -> None:
-        self.message = message
-        self.redelivered = redelivered
-        self._on_ack = on_ack
-
-    async def ack(self) -> None:
-        """Let the group's offset pass the message. Call it after your own commit."""
-        self._on_ack()
-
-
 class _Head:
     """The first record of a partition that the group's offset has not passed."""
 
-    def __init__(self, record: Record, message: Message | None) -> None:
+    def __init__(self, record: Any, message: Message) -> None:
         self.record = record
         self.message = message
-        self.is_acknowledged = message is None
+        self.is_acknowledged = False
         self.is_paused = False
         # When it is delivered again, by `time.monotonic`; None while a handler has it.
         self.due_at: float | None = None
 
-    def acknowledge(self) -> None:
+    def deliver(self, *, redelivered: bool) -> Delivery:
+        self.due_at = None
+        return Delivery(self.message, redelivered, self.acknowledge)
+
+    async def acknowledge(self) -> None:
         self.is_acknowledged = True
 
 
@@ -351,23 +332,25 @@ class _Reader:
     then moves the partitions of a consumer that is stuck for `max.poll.interval.ms`.
     """
 
-    def __init__(self, clients: _Clients[Consumer], topic: str, name: str, idle: float) -> None:
+    def __init__(
+        self, clients: _Clients[Consumer], topic: str, decode: Callable[[Any], Message], idle: float
+    ) -> None:
         self._clients = clients
         self._topic = topic
-        self._name = name
+        self._decode = decode
         self._idle = idle
         self._consumer: Consumer | None = None
         self._heads: dict[int | None, _Head] = {}
         # A partition -> the first offset that no earlier consumer can have received.
         self._new_from: dict[int | None, int] = {}
-        self._requests: queue.SimpleQueue[Future[KafkaDelivery] | None] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[Future[Delivery] | None] = queue.SimpleQueue()
         self._closing = clients.closed
         self._closed = _running_future()
         threading.Thread(target=self._run, name="trypact-kafka", daemon=True).start()
 
-    async def next(self) -> KafkaDelivery:
+    async def next(self) -> Delivery:
         """Wait for a delivery."""
-        request: Future[KafkaDelivery] = _running_future()
+        request: Future[Delivery] = _running_future()
         self._requests.put(request)
         return await asyncio.wrap_future(request)
 
@@ -391,7 +374,7 @@ class _Reader:
         self._leave()
         self._closed.set_result(None)
 
-    def _step(self) -> KafkaDelivery | None:
+    def _step(self) -> Delivery | None:
         if self._clients.is_stale:
             self._leave()
         if self._consumer is None:
@@ -403,7 +386,7 @@ class _Reader:
         if not self._hold_unacknowledged(consumer):
             for head in self._heads.values():
                 if (head.due_at or 0) <= time.monotonic():
-                    return self._deliver(head, redelivered=True)
+                    return head.deliver(redelivered=True)
         record = consumer.poll(_POLL_S)
         if record is None:
             return None
@@ -416,26 +399,7 @@ class _Reader:
                 _partition_of(record), cached=True
             )[1]
         head = self._heads[partition] = _Head(record, self._decode(record))
-        return self._deliver(head, redelivered=offset < self._new_from[partition])
-
-    def _deliver(self, head: _Head, *, redelivered: bool) -> KafkaDelivery | None:
-        head.due_at = None
-        if head.message is None:
-            return None
-        return KafkaDelivery(head.message, redelivered=redelivered, on_ack=head.acknowledge)
-
-    def _decode(self, record: Record) -> Message | None:
-        try:
-            headers = dict(record.headers() or ())
-            text = partial(_text, headers)
-            names = {name: text(header) for name, header in _HEADERS.items()}
-            payload = record.value() or b""
-            return received_message(self._name, payload, created_at=text(_CREATED_AT), **names)
-        # confluent-kafka raises SystemError if the name of a header is not UTF-8.
-        except (TrypactError, ValueError, SystemError) as error:
-            place = f"{self._topic}, partition {record.partition()}, offset {record.offset()}"
-            logger.error("the record at %s is not a message, and is skipped: %s", place, error)
-            return None
+        return head.deliver(redelivered=offset < self._new_from[partition])
 
     def _pass_acknowledged(self, consumer: Consumer) -> None:
         """Store the offsets after acknowledged heads, which the client then commits."""
@@ -482,16 +446,11 @@ def _partition_of(record: Any) -> TopicPartition:
     return TopicPartition(record.topic(), record.partition())
 
 
-def _text(headers: Mapping[str, Any], name: str) -> str:
-    return str(headers.get(name) or b"", "utf-8")
-
-
-class KafkaSubscription:
+class KafkaSubscription(Subscription):
     """An endless iterator over the messages of a topic, for one consumer of a group.
 
     A group has one offset for each partition, so the later messages of a partition wait for an
-    unacknowledged one. A new group starts at the beginning of the topic. Records that no
-    `KafkaPublisher` has published are logged and skipped.
+    unacknowledged one. A new group starts at the beginning of the topic.
 
     Args:
         settings: of librdkafka, as for `KafkaPublisher`.
@@ -500,9 +459,7 @@ class KafkaSubscription:
             group waits for the running handlers of all its members.
         prefix: the `prefix` of the `KafkaPublisher`.
         idle: seconds after which an unacknowledged message is delivered again.
-
-    Attributes:
-        name: the topic with its prefix.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
 
     Raises InvalidRequest for an invalid setting, and for one that could lose messages, such as
     `auto.offset.reset=latest`.
@@ -524,12 +481,14 @@ class KafkaSubscription:
         *,
         prefix: str = "",
         idle: float = 5.0,
+        message_id: IdFunction | None = None,
     ) -> None:
         require_number("idle", idle, 0, _DAY_S, "seconds")
         _check_settings(settings, _CONSUMER_RULES)
         if not group:
             raise InvalidRequest("group: is empty; allowed: the name of a consumer group")
-        self.name = self._topic = _kafka_topic(topic, prefix)
+        self._topic = _kafka_topic(topic, prefix)
+        super().__init__(self._topic, message_id)
         self._unprefixed = topic
         self._idle = idle
         defaults = _DEFAULTS | _CONSUMER_DEFAULTS
@@ -540,12 +499,24 @@ class KafkaSubscription:
         unconnected = {"bootstrap.servers": "", "metadata.broker.list": ""}
         _Clients(Consumer, self._settings | unconnected | {"log_level": 0}, "").create().close()
 
-    async def __aiter__(self) -> AsyncIterator[KafkaDelivery]:
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
         """Join the group and yield deliveries. At the end, commit and leave the group."""
         clients = _Clients(Consumer, self._settings, f"reading {self._topic} from Kafka is delayed")
-        reader = _Reader(clients, self._topic, self._unprefixed, self._idle)
+        reader = _Reader(clients, self._topic, self._decode, self._idle)
         try:
             while True:
                 yield await reader.next()
         finally:
             await reader.close()
+
+    def _decode(self, received: Any) -> Message:
+        try:
+            headers, error = as_bytes(dict(received.headers() or ())), None
+        except (SystemError, ValueError):
+            headers, error = {}, ValueError("the name of a header is not UTF-8")
+        # The time distinguishes the records of a topic that was created anew.
+        place = (self._topic, received.partition(), received.offset(), received.timestamp()[1])
+        position = "{}, partition {}, offset {}, time {}".format(*place)
+        body, key = received.value() or b"", received.key() or b""
+        record = Record(self._unprefixed, body, headers, key, position)
+        return self._message_of(record, error=error)

@@ -17,9 +17,10 @@ from aiormq.abc import DeliveredMessage
 from trypact._database.outage_log import OutageLog
 from trypact._private_names import private_attribute
 from trypact._validation import require_number, require_url
-from trypact.errors import InvalidRequest, TrypactError
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
+from trypact.errors import InvalidRequest
+from trypact.outbox.message import HEADERS, TRANSACTION_TOPIC, Message, headers_of
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_bytes
 
 if TYPE_CHECKING:
     from aio_pika.abc import (
@@ -31,8 +32,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("trypact.outbox")
 
-_CREATED_AT = "trypact-created-at"
-_HEADERS = {"key": "trypact-key", "tag": "trypact-tag", "group": "trypact-group"}
+# A `Record` has these properties of a message among its headers, each after "amqp.".
+_PROPERTIES = ("message_id", "correlation_id", "timestamp", "type", "app_id", "exchange")
+_HEADERS = HEADERS | {"id": "amqp.message_id"}
+# A quorum queue changes these headers with each delivery.
+_COUNTERS = ("x-delivery-count", "x-acquired-count")
 _DAY_S = 86_400
 # By default, aio-pika waits 3 minutes for a server that hangs, and for ever if it hangs during the
 # login.
@@ -158,59 +162,23 @@ def _lost_connection_as_error() -> Iterator[None]:
 
 
 def _outgoing(message: Message) -> aio_pika.Message:
-    values = {header: getattr(message, name) for name, header in _HEADERS.items()}
-    values[_CREATED_AT] = created_at_header(message)
+    headers = headers_of(message)
     return aio_pika.Message(
         message.payload,
-        headers={header: value for header, value in values.items() if value},
-        message_id=message.id,
+        message_id=headers.pop(HEADERS["id"]),
+        headers=headers,
         delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
     )
 
 
-class RabbitDelivery:
-    """A message that a consumer has received from a `RabbitPublisher`.
-
-    Args:
-        received: the message of aio-pika.
-
-    Attributes:
-        message: the published message.
-        redelivered: whether it may have been delivered before.
-
-    Raises InvalidRequest for a message from a different publisher, such as a message without an id.
-    """
-
-    def __init__(self, received: "AbstractIncomingMessage") -> None:
-        self._received = received
-        self.redelivered = bool(received.redelivered)
-        self.message = received_message(
-            received.routing_key or "",
-            received.body,
-            id=received.message_id or "",
-            created_at=str(received.headers.get(_CREATED_AT, "")),
-            **{name: str(received.headers.get(header, "")) for name, header in _HEADERS.items()},
-        )
-
-    async def ack(self) -> None:
-        """Acknowledge the message. Call it after your own commit."""
-        with _lost_connection_as_error():
-            await self._received.ack()
-
-
-class RabbitSubscription:
+class RabbitSubscription(Subscription):
     """An endless iterator over the messages of a queue.
-
-    Messages that no `RabbitPublisher` has published are logged and rejected. RabbitMQ moves them to
-    the queue's dead letter exchange, if it has one.
 
     Args:
         queue: a durable queue of aio-pika. The `prefetch_count` of its channel limits the
             unacknowledged messages.
         idle: seconds after which an unacknowledged message returns to the queue.
-
-    Attributes:
-        name: the name of the queue.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
 
         >>> from trypact.outbox import connect_rabbitmq
         >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
@@ -226,27 +194,21 @@ class RabbitSubscription:
         order.lost
     """
 
-    def __init__(self, queue: "AbstractQueue", *, idle: float = 60.0) -> None:
+    def __init__(
+        self, queue: "AbstractQueue", *, idle: float = 60.0, message_id: IdFunction | None = None
+    ) -> None:
         require_number("idle", idle, 0, _DAY_S, "seconds")
-        self.name = queue.name
+        super().__init__(queue.name, message_id)
         self._queue = queue
         self._idle = idle
         self._returning: set[asyncio.Task[None]] = set()
 
-    async def __aiter__(self) -> AsyncIterator[RabbitDelivery]:
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
         """Yield deliveries until the connection is closed."""
         messages = self._queue.iterator()
         try:
             async for received in messages:
-                try:
-                    delivery = RabbitDelivery(received)
-                except TrypactError as error:
-                    logger.error("a message of %s is rejected: %s", self.name, error)
-                    # After a lost connection, the message is delivered again.
-                    with contextlib.suppress(*CONNECTION_EXCEPTIONS), _lost_connection_as_error():
-                        await received.reject()
-                    continue
-                yield delivery
+                yield self._delivery(received)
                 if not received.processed:
                     returning = asyncio.create_task(self._return(received))
                     self._returning.add(returning)
@@ -255,6 +217,17 @@ class RabbitSubscription:
             # RabbitMQ itself ends the consumers of a lost connection.
             with contextlib.suppress(*CONNECTION_EXCEPTIONS):
                 await messages.close()
+
+    def _delivery(self, received: "AbstractIncomingMessage") -> Delivery:
+        async def ack() -> None:
+            with _lost_connection_as_error():
+                await received.ack()
+
+        headers = {name: value for name, value in received.headers.items() if name not in _COUNTERS}
+        headers |= {f"amqp.{name}": getattr(received, name) for name in _PROPERTIES}
+        record = Record(received.routing_key or self._queue.name, received.body, as_bytes(headers))
+        message = self._message_of(record, _HEADERS, is_new=not received.redelivered)
+        return Delivery(message, bool(received.redelivered), ack)
 
     async def _return(self, received: "AbstractIncomingMessage") -> None:
         """Return a message to the queue unless it is acknowledged in time."""

@@ -4,8 +4,10 @@ Entries survive a crash of the Redis server only with `appendonly yes` and `appe
 """
 
 import asyncio
+import json
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from redis.asyncio import Redis, RedisCluster
@@ -14,10 +16,12 @@ from redis.exceptions import AuthenticationError, AuthorizationError, ResponseEr
 from trypact._database.outage_log import OutageLog
 from trypact._database.redis import Replicas, block_s, is_server_error
 from trypact._validation import require_number
-from trypact.errors import InvalidRequest, TrypactError
+from trypact.clock import now_us
+from trypact.errors import InvalidRequest
 from trypact.outbox.brokers._redis_routing import Command, router_of
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
+from trypact.outbox.message import HEADERS, TRANSACTION_TOPIC, Message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_text
 
 logger = logging.getLogger("trypact.outbox")
 
@@ -171,7 +175,7 @@ class RedisPublisher:
     def _add_command(self, message: Message) -> Command:
         stream = self._stream(message)
         fields = [part for name in _FIELDS for part in (name, getattr(message, name))]
-        fields += ["created_at", created_at_header(message)]
+        fields += ["created_at", message.created_at or now_us()]
         # Not EVALSHA, because the script cache of a new primary is empty.
         return ("EVAL", _ADD, 2, stream, f"{stream}:{message.id}", *self._limits, *fields)
 
@@ -188,33 +192,11 @@ def _reason(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-class RedisDelivery:
-    """An entry that a consumer has received.
-
-    Attributes:
-        message: the published message.
-        redelivered: whether a consumer of the group has received it before.
-    """
-
-    def __init__(
-        self, subscription: "RedisSubscription", entry: bytes, message: Message, redelivered: bool
-    ) -> None:
-        self._subscription = subscription
-        self._entry = entry
-        self.message = message
-        self.redelivered = redelivered
-
-    async def ack(self) -> None:
-        """Acknowledge the message. Call it after your own commit."""
-        await self._subscription.ack(self._entry)
-
-
-class RedisSubscription:
+class RedisSubscription(Subscription):
     """An endless iterator over the messages of a topic, for one consumer of a group.
 
     An entry that is not acknowledged within `idle` seconds is delivered again, to any consumer of
     the group. The group is created if necessary, and starts at the beginning of the stream.
-    Invalid entries are logged and stay unacknowledged.
 
     Args:
         redis: a client as for `RedisPublisher`, with `decode_responses=False`.
@@ -225,9 +207,8 @@ class RedisSubscription:
         idle: seconds until an unacknowledged entry is delivered again. Make it longer than the time
             needed to handle a whole batch.
         batch_size: entries to fetch at a time, at most 1 000.
-
-    Attributes:
-        name: the topic, after the prefix unless that is the default.
+        stream: the key of the stream, if another producer has named it.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -249,25 +230,24 @@ class RedisSubscription:
         prefix: str = "trypact:",
         idle: float = 60.0,
         batch_size: int = 10,
+        message_id: IdFunction | None = None,
+        stream: str = "",
     ) -> None:
         self._router = router_of(redis)
         if redis.get_connection_kwargs().get("decode_responses"):
             raise InvalidRequest("redis: decodes responses; allowed: decode_responses=False")
         require_number("idle", idle, 0, DAY_S, "seconds")
         require_number("batch_size", batch_size, 1, 1_000)
-        self.name = prefix.removeprefix("trypact:") + topic
-        self._stream = stream_of(topic, prefix)
+        super().__init__(prefix.removeprefix("trypact:") + topic, message_id)
+        self._stream = stream or stream_of(topic, prefix)
+        self._topic = topic
         self._group = group
         self._consumer = consumer
         self._idle_ms = round(idle * 1000)
         self._block_s = min(max(idle / 2, 0.01), block_s(redis))
         self._batch = batch_size
 
-    async def ack(self, entry: bytes) -> None:
-        """Acknowledge an entry for this group."""
-        await self._command("XACK", self._stream, self._group, entry)
-
-    async def __aiter__(self) -> AsyncIterator[RedisDelivery]:
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
         """Yield deliveries. Retries while Redis is unavailable; raises other errors of redis-py."""
         outage_log, has_logged_in = OutageLog(logger), False
         while True:
@@ -288,7 +268,7 @@ class RedisSubscription:
     async def _command(self, *words: Any) -> Any:
         return await self._router.command(self._stream, *words)
 
-    async def _read_round(self) -> AsyncIterator[RedisDelivery]:
+    async def _read_round(self) -> AsyncIterator[Delivery]:
         """Yield idle entries of other consumers, then new entries for `_block_s` seconds."""
         async for delivery in self._claim_idle():
             yield delivery
@@ -305,7 +285,7 @@ class RedisSubscription:
             if not str(error).startswith("BUSYGROUP"):
                 raise
 
-    async def _claim_idle(self) -> AsyncIterator[RedisDelivery]:
+    async def _claim_idle(self) -> AsyncIterator[Delivery]:
         """Claim all entries that have been unacknowledged for too long, in batches."""
         claim = ("XAUTOCLAIM", self._stream, self._group, self._consumer, self._idle_ms)
         start: Any = _FIRST
@@ -316,7 +296,7 @@ class RedisSubscription:
             if start == _FIRST:
                 return
 
-    async def _read_own_pending(self) -> AsyncIterator[RedisDelivery]:
+    async def _read_own_pending(self) -> AsyncIterator[Delivery]:
         """Yield this consumer's unacknowledged entries, from before a restart or a lost reply."""
         after = _FIRST
         while entries := await self._read(after):
@@ -333,17 +313,19 @@ class RedisSubscription:
         streams = found.values() if isinstance(found, dict) else [one[1] for one in found or ()]
         return [entry for stream in streams for entry in _flat(stream)]
 
-    def _deliveries(self, entries: Sequence[Any], *, redelivered: bool) -> Iterator[RedisDelivery]:
+    def _deliveries(self, entries: Sequence[Any], *, redelivered: bool) -> Iterator[Delivery]:
         for entry, fields in entries:
-            try:
-                message = _message(fields)
-            except (TrypactError, UnicodeDecodeError) as error:
-                # An invalid entry must not stop the group.
-                logger.error(
-                    "entry %s of %s is not a message: %s", entry.decode(), self._stream, error
-                )
-            else:
-                yield RedisDelivery(self, entry, message, redelivered)
+            ack = partial(self._command, "XACK", self._stream, self._group, entry)
+            yield Delivery(self._decode(entry, fields), redelivered, ack)
+
+    def _decode(self, entry: bytes, fields: Mapping[bytes, bytes]) -> Message:
+        headers = {as_text(name): value for name, value in fields.items()}
+        if (body := headers.get("payload")) is None:
+            body = json.dumps({name: as_text(value) for name, value in headers.items()}).encode()
+        # In other entries, "id" may be the id of an order, which many messages share.
+        names = {name: name for name in HEADERS} if "topic" in headers else {}
+        position = f"{self._stream}, entry {entry.decode()}"
+        return self._message_of(Record(self._topic, body, headers, position=position), names)
 
 
 def _is_temporary(error: Exception, *, has_logged_in: bool) -> bool:
@@ -358,10 +340,3 @@ def _is_temporary(error: Exception, *, has_logged_in: bool) -> bool:
 def _flat(entries: Any) -> Any:
     # RESP3 wraps them in one more list.
     return entries[0] if entries and isinstance(entries[0], list) else entries
-
-
-def _message(fields: Mapping[bytes, bytes]) -> Message:
-    values = {name: fields.get(name.encode(), b"") for name in (*_FIELDS, "created_at")}
-    payload = values.pop("payload")
-    texts = {name: value.decode() for name, value in values.items()}
-    return received_message(texts.pop("topic"), payload, **texts)

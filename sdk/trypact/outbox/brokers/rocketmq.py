@@ -26,8 +26,9 @@ from trypact.errors import InvalidRequest
 from trypact.ids import new_xid
 from trypact.outbox.brokers import _rocketmq_client as apache
 from trypact.outbox.brokers._rocketmq_client import definitions, service
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, headers_of
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_bytes
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.channels import (
     AsyncChannel,
@@ -43,10 +44,8 @@ from trypact.protocol.urls import hide_secrets
 logger = logging.getLogger("trypact.outbox")
 
 _SERVICE = "/apache.rocketmq.v2.MessagingService/"
-_CREATED_AT = "trypact-created-at"
 # RocketMQ rejects an empty body, so this property marks a placeholder.
 _IS_EMPTY = "trypact-is-empty"
-_PROPERTIES = {name: f"trypact-{name}" for name in ("id", "key", "tag", "group")}
 _DAY_S = 86_400
 # The limits of a server with its default settings.
 _GROUP_BYTES_MAX = 63
@@ -328,13 +327,9 @@ def _message_group(message: Message) -> str:
 
 
 def _outgoing(message: Message, topic: Any) -> Any:
-    properties = {property_: getattr(message, name) for name, property_ in _PROPERTIES.items()}
-    properties |= {_CREATED_AT: created_at_header(message), _IS_EMPTY: "1" * (not message.payload)}
-    outgoing = definitions.Message(
-        topic=topic,
-        body=message.payload or b"\0",
-        user_properties={name: value for name, value in properties.items() if value},
-    )
+    properties = headers_of(message) | ({} if message.payload else {_IS_EMPTY: "1"})
+    body = message.payload or b"\0"
+    outgoing = definitions.Message(topic=topic, body=body, user_properties=properties)
     system = outgoing.system_properties
     system.message_id = apache.MessageIdCodec().next_message_id()
     system.message_type = definitions.NORMAL
@@ -347,41 +342,23 @@ def _outgoing(message: Message, topic: Any) -> Any:
     return outgoing
 
 
-class RocketMqDelivery:
-    """A message that a `RocketMqSubscription` has received.
-
-    Attributes:
-        message: the published message.
-        redelivered: whether it may have been delivered before.
-    """
-
-    def __init__(
-        self, message: Message, *, redelivered: bool, on_ack: Callable[[], Awaitable[None]]
-    ) -> None:
-        self.message = message
-        self.redelivered = redelivered
-        self._on_ack = on_ack
-
-    async def ack(self) -> None:
-        """Acknowledge the message. Call it after your own commit. Raises ConnectionError."""
-        await self._on_ack()
-
-
 class _Reader:
     """Receives the messages of a topic from each of its brokers, one message at a time.
 
     A batch could contain the successor of a message that is then not acknowledged.
     """
 
-    def __init__(self, client: _Client, name: str, topic: str, group: str, idle: float) -> None:
+    def __init__(
+        self, client: _Client, decode: Callable[..., Any], topic: str, group: str, idle: float
+    ) -> None:
         self._client = client
-        self._name = name
+        self._decode = decode
         self._topic = topic
         self._group = client.resource(group)
         self._idle = idle
         self._outage_log = OutageLog(logger)
         # Each delivery, with the event that lets its broker's task receive the next one.
-        self.deliveries: asyncio.Queue[tuple[RocketMqDelivery, asyncio.Event]] = asyncio.Queue()
+        self.deliveries: asyncio.Queue[tuple[Delivery, asyncio.Event]] = asyncio.Queue()
 
     async def run(self) -> None:
         """Keep one task for each broker of the topic, until cancelled."""
@@ -475,32 +452,14 @@ class _Reader:
 
     async def _deliver(self, queue: Any, received: Any) -> None:
         system, ack = received.system_properties, partial(self._ack, queue, received)
-        try:
-            message = self._decode(received)
-        # Apache's client raises a plain Exception for an unknown encoding.
-        except Exception as error:
-            place = f"{system.message_id} of {self._topic}"
-            logger.error("the record %s is not a message, and is skipped: %s", place, error)
-            await ack()
-            return
-        if message is None:
+        if (message := self._decode(received)) is None:
             # Not acknowledged, because the broker may have an intact copy.
             logger.error("the message %s has a wrong checksum", system.message_id)
             return
-        delivery = RocketMqDelivery(message, redelivered=system.delivery_attempt > 1, on_ack=ack)
+        delivery = Delivery(message, system.delivery_attempt > 1, ack)
         is_handled = asyncio.Event()
         self.deliveries.put_nowait((delivery, is_handled))
         await is_handled.wait()
-
-    def _decode(self, received: Any) -> Message | None:
-        """Return the message of a record; None if its body is corrupted."""
-        properties, record = dict(received.user_properties), apache.Message().fromProtobuf(received)
-        if record.corrupted:
-            return None
-        payload = b"" if _IS_EMPTY in properties else record.body
-        names = {name: properties.get(property_, "") for name, property_ in _PROPERTIES.items()}
-        created_at = properties.get(_CREATED_AT, "")
-        return received_message(self._name, payload, created_at=created_at, **names)
 
     async def _ack(self, queue: Any, received: Any) -> None:
         system = received.system_properties
@@ -513,13 +472,12 @@ def _all_tags() -> Any:
     return definitions.FilterExpression(type=definitions.TAG, expression="*")
 
 
-class RocketMqSubscription:
+class RocketMqSubscription(Subscription):
     """An endless iterator over the messages of a topic, for one consumer of a group.
 
     In a FIFO topic, the later messages of a queue wait for an unacknowledged one. After the group's
     `retryMaxTimes` repetitions, RocketMQ moves a message to its dead letter queue. A new group may
-    start at the end of the topic. Records that no `RocketMqPublisher` has published are logged and
-    skipped.
+    start at the end of the topic.
 
     Args:
         connection: to the cluster.
@@ -528,9 +486,7 @@ class RocketMqSubscription:
             logs a warning and waits until the group is ordered (`consumeMessageOrderly`).
         prefix: the `prefix` of the `RocketMqPublisher`.
         idle: seconds after which an unacknowledged message is delivered again, at least 10.
-
-    Attributes:
-        name: the topic with its prefix.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
 
     Raises InvalidRequest for a topic or a group that RocketMQ cannot name.
 
@@ -551,23 +507,24 @@ class RocketMqSubscription:
         *,
         prefix: str = "",
         idle: float = 30.0,
+        message_id: IdFunction | None = None,
     ) -> None:
         require_number("idle", idle, _IDLE_MIN_S, _DAY_S / 2, "seconds")
         if not re.fullmatch("[A-Za-z0-9%_-]{1,120}", group):
             raise InvalidRequest(
                 f"group: is {group!r}; allowed: 1 to 120 ASCII letters, digits, '%', '_' or '-'"
             )
-        self.name = prefix + topic
+        super().__init__(prefix + topic, message_id)
         self._unprefixed = topic
         self._connection = connection
         self._topic = rocketmq_topic(topic, prefix)
         self._group = group
         self._idle = idle
 
-    async def __aiter__(self) -> AsyncIterator[RocketMqDelivery]:
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
         """Yield deliveries until the iteration is ended."""
         client = _Client(self._connection)
-        reader = _Reader(client, self._unprefixed, self._topic, self._group, self._idle)
+        reader = _Reader(client, self._decode, self._topic, self._group, self._idle)
         reading = asyncio.create_task(reader.run())
         try:
             while True:
@@ -577,3 +534,18 @@ class RocketMqSubscription:
         finally:
             reading.cancel()
             await asyncio.wait([reading])
+
+    def _decode(self, received: Any) -> Message | None:
+        """Return the message of a record; None if its body is corrupted."""
+        system, headers = received.system_properties, as_bytes(received.user_properties)
+        unpacked = apache.Message()
+        try:
+            body, error = unpacked.fromProtobuf(received).body, None
+        # Apache's client raises a plain Exception for an unknown encoding.
+        except Exception as unknown:
+            body, error = received.body, unknown
+        if unpacked.corrupted:
+            return None
+        body, key = b"" if _IS_EMPTY in headers else body, system.message_group.encode()
+        record = Record(self._unprefixed, body, headers, key, f"{self._topic}, {system.message_id}")
+        return self._message_of(record, error=error)
