@@ -17,7 +17,7 @@ Calls outside of a block are not changed.
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
@@ -80,7 +80,7 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
         call_id = _register_call(transaction, client_call_details)
         _begin(transaction)
         metadata = _outgoing_metadata(transaction, call_id, client_call_details)
-        call = continuation(client_call_details._replace(metadata=metadata), request)
+        call = continuation(_Details.of(client_call_details, metadata), request)
         transaction.track_call(call_id, call)
         return call
 
@@ -145,3 +145,25 @@ def _outgoing_metadata(
         (key, value) for key, value in metadata if key not in (XID_KEY, CALL_ID_KEY, SECRET_KEY)
     ]
     return [*kept, *transaction.headers(call_id).items()]
+
+
+class _Details(NamedTuple):
+    """The details of a synchronous call, with replaced metadata."""
+
+    method: str
+    timeout: float | None
+    metadata: list[tuple[str, str | bytes]]
+    credentials: Any
+    wait_for_ready: bool | None
+    compression: Any
+
+    @classmethod
+    def of(cls, details: Any, metadata: list[tuple[str, str | bytes]]) -> "_Details":
+        return cls(
+            details.method,
+            details.timeout,
+            metadata,
+            details.credentials,
+            getattr(details, "wait_for_ready", None),
+            getattr(details, "compression", None),
+        )
