@@ -25,7 +25,11 @@ class ReleaseUnavailable(Exception):
 def recorded_transaction() -> Transaction:
     """Return the sample without the fields that were added since release 0.1.0."""
     tx = full_transaction()
-    return replace(tx, branches=tuple(replace(each, database="") for each in tx.branches))
+    branches = (
+        replace(each, database="", spec=replace(each.spec, share_result=False, id_prefix=""))
+        for each in tx.branches
+    )
+    return replace(tx, branches=tuple(branches))
 
 
 def extract_release(folder: Path, repository: Path = ROOT) -> None:

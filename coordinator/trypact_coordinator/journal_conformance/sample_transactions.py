@@ -164,6 +164,8 @@ def full_branches() -> tuple[Branch, ...]:
                 attempts_max=7,
                 retry_for_ms=8_000,
                 topic="order.paid",
+                share_result=True,
+                id_prefix="call/",
             ),
             role=Role.PIVOT,
             state=BranchState.NOT_NEEDED,

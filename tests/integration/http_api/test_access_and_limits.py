@@ -15,6 +15,7 @@ from trypact.v1 import access_pb2, access_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.server import interceptor, wire
 from trypact_coordinator.settings import Settings
 
@@ -224,7 +225,7 @@ async def test_waiting_request_ends_when_the_coordinator_is_not_ready(
     harness.participant.hold("reserve", "Try")
     request = asyncio.create_task(http.put("t", json=ORDER))
     await harness.participant.called("reserve", "Try")
-    await harness.server._stop_jobs()
+    await harness.coordinator.jobs.stop(Stage.SERVER)
 
     harness.coordinator.readiness._update("the journal does not respond")
 

@@ -78,7 +78,7 @@ async def undecided_run(client: trypact.Client) -> AsyncIterator[trypact.Transac
     tx = client.transaction("order", xid=XID)
     await tx.__aenter__()
     yield tx
-    tx._exit(None)
+    tx._exit_stack.close()
 
 
 async def test_run_after_confirm_gets_the_results_and_calls_no_participant(
@@ -512,7 +512,7 @@ async def stopped(client: trypact.Client, headers: dict[str, str]) -> AsyncItera
     """Yield a joined block that never ends, as if its process had died."""
     joined = await client.joined(headers.items()).__aenter__()
     yield joined
-    joined._exit(None)
+    joined._exit_stack.close()
 
 
 async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
