@@ -1,6 +1,7 @@
 """A participant on the fence's SQL routines, as a library of another language drives them."""
 
 import json
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
@@ -13,6 +14,8 @@ from sqlalchemy import make_url
 from trypact.fence import routines
 from trypact_coordinator.ports import FencePage, FenceQuery
 from trypact_coordinator.transport import inspection
+
+from tests.servers.programs import require
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 DatabaseError = (psycopg.Error, pymysql.Error)
@@ -126,6 +129,20 @@ class Session:
         except Exception:
             self.rollback()
             raise
+
+
+def run_client(url: str, script: str, *options: str) -> str:
+    """Run a script with psql or the client of MariaDB; return its output."""
+    parts = make_url(url)
+    if url.startswith("postgresql"):
+        psql = require("postgres")[0].resolve().with_name("psql")
+        command = [str(psql), "-XqAt", "--set=ON_ERROR_STOP=1", url]
+    else:
+        command = ["mariadb", "--no-defaults", "--skip-ssl", "-h127.0.0.1", f"-P{parts.port}"]
+        command += [f"-u{parts.username}", f"--password={parts.password}", str(parts.database)]
+    done = subprocess.run([*command, *options], input=script, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 @contextmanager

@@ -10,31 +10,29 @@ import re
 import shutil
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import msgspec
 import pytest
-import sqlalchemy as sa
-from trypact_coordinator.core.errors import SchemaMismatch
+import trypact
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
-from trypact_coordinator.journal.maintenance import migrate
 
-from tests.cluster.orders import Orders
-from tests.servers.process import ServerProcess, free_address, start_coordinator
+from tests.servers.process import BIN, ServerProcess, free_address, start_coordinator
+from tests.servers.sql import execute
+from tests.support.language_services import SECRET, run_tool
 from tests.support.repository import ROOT
+from tests.support.routines import run_client
 from tests.support.sandbox import SHOWN
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, until
 from tests.upgrade.edits import JOURNAL, edit
 from tests.upgrade.last_release import environment_of, recorded_transaction
+from tests.upgrade.payments import FROZEN_ACCOUNT, Payments
+from tests.upgrade.services import Payment
 
 pytestmark = pytest.mark.processes
 
-BUYERS = 4
-DRIVERS = {"postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql", "mariadb": "mysql+pymysql"}
-COUNT_OPEN = sa.text("SELECT count(*) FROM transactions WHERE due_at IS NOT NULL")
+COUNT_OPEN = "SELECT count(*) FROM transactions WHERE due_at IS NOT NULL"
 
 
 @pytest.fixture
@@ -116,83 +114,141 @@ def test_quick_start_fails_when_the_sdk_calls_a_removed_method(other: Path, tmp_
         run_quick_start(other, other, tmp_path)
 
 
-# ---------------------------------------------------------------- coordinators
+# ---------------------------------------------------------------- the guide to upgrades
 
 
-class ReleasedOrders(Orders):
-    """Orders whose participants use the SDK of a release."""
+class Installation:
+    """Three coordinators with their services, and the steps of docs/how-to/upgrade.md."""
 
-    def __init__(self, folder: Path, coordinators: str, release: Path) -> None:
-        super().__init__(folder, coordinators, BUYERS)
-        self._variables = [f"{name}={value}" for name, value in environment_of(release).items()]
+    def __init__(self, folder: Path, journal: str, *databases: str) -> None:
+        self.folder, self.journal = folder, journal
+        self.addresses = [free_address() for _ in range(3)]
+        self.servers = ",".join(self.addresses)
+        self.coordinators: dict[str, ServerProcess] = {}
+        self.payments = Payments(self.servers, *databases)
 
-    def _command(self, name: str) -> list[str | Path]:
-        return ["env", *self._variables, *super()._command(name)]
+    async def command(self, tree: Path, line: str) -> str:
+        """Run the command `trypact` of a tree, and return its output."""
+        variables = {**environment_of(tree), "TRYPACT_SERVER": self.servers, "USER": "ada"}
+        command = [str(BIN / "trypact"), *line.split()]
+        return await asyncio.to_thread(run_tool, command, self.folder, variables)
+
+    async def start(self, tree: Path) -> None:
+        for address in self.addresses:
+            await self.start_coordinator(tree, address)
+        await self.install_routines(tree)
+        (self.folder / "secret").write_text(SECRET)
+        options = f"--url {self.payments.limits_url} --action use:saga --secret-file secret"
+        await self.command(tree, f"participant add limits {options}")
+        await self.payments.deploy(tree)
+
+    async def start_coordinator(self, tree: Path, address: str) -> None:
+        arguments = (self.journal, address, environment_of(tree))
+        self.coordinators[address], _ = await asyncio.to_thread(start_coordinator, *arguments)
+
+    async def restart_coordinators(self, tree: Path) -> None:
+        """Restart one after another. The second one crashes, so that both versions take over."""
+        for address in self.addresses:
+            if address == self.addresses[1]:
+                await asyncio.to_thread(self.coordinators[address].kill)
+            else:
+                assert await asyncio.to_thread(self.coordinators[address].stop) == 0
+            await self.start_coordinator(tree, address)
+            await self.payments.progress()
+
+    async def install_routines(self, tree: Path) -> None:
+        is_postgresql = self.journal.startswith("postgresql")
+        script = await self.command(tree, f"fence sql {'postgresql' if is_postgresql else 'mysql'}")
+        # On a distant or busy server, the script takes seconds, and calls arrive in its middle.
+        script = script.replace("\nDROP PROCEDURE", "\nDO SLEEP(0.1) $$\nDROP PROCEDURE")
+        script = script.replace("\nCREATE OR", "\nSELECT pg_sleep(0.1);\nCREATE OR")
+        options = ["--single-transaction", "--file=-"] if is_postgresql else []
+        await asyncio.to_thread(run_client, self.payments.limits, script, *options)
+
+    async def upgrade(self) -> None:
+        await self.install_routines(ROOT)
+        await self.command(ROOT, f"journal migrate --journal {self.journal}")
+        await self.restart_coordinators(ROOT)
+        await self.payments.deploy(ROOT)
+
+    async def roll_back(self, release: Path) -> None:
+        await self.payments.deploy(release)
+        await self.restart_coordinators(release)
+
+    @contextlib.asynccontextmanager
+    async def unfinished_payments(
+        self, before: Path, after: Path, name: str
+    ) -> AsyncIterator[None]:
+        """Keep a stuck transaction, a timer and an undecided transaction open during the block."""
+        payments = self.payments
+        stuck = Payment(f"{name}-stuck", FROZEN_ACCOUNT, 100)
+        timer = Payment(f"{name}-timer", 1, 200, reminder_delay_s=3600.0)
+        undecided = Payment(f"{name}-undecided", 2, 400)
+
+        async def is_stuck(tree: Path) -> bool:
+            return stuck.id in await self.command(tree, "tx stuck -o ids")
+
+        execute(payments.bank, f"UPDATE accounts SET frozen = (id = {FROZEN_ACCOUNT})")
+        await payments.pay(stuck)
+        await payments.pay(timer)
+        await until(lambda: is_stuck(before))
+        async with trypact.Client(self.servers) as client:
+            async with client.transaction("pay", xid=undecided.id, timeout=600) as transaction:
+                await transaction.try_("limits.use", undecided, kind=trypact.Kind.SAGA)
+                await transaction.try_("bank.debit", undecided)
+                yield
+                await transaction.try_("ledger.credit", undecided)
+            assert await client.cancel_delivery(timer.id, "remind")
+        payments.sent.append(undecided)
+        payments.unreminded |= {timer.id, undecided.id}
+        assert await is_stuck(after)
+        execute(payments.bank, "UPDATE accounts SET frozen = FALSE")
+        await self.command(after, f"tx retry {stuck.id} --reason unfrozen")
+        held = f"SELECT held FROM accounts WHERE id = {FROZEN_ACCOUNT}"
+        await until(lambda: execute(payments.bank, held) == [(0,)], period_s=0.2)
 
 
-@contextlib.contextmanager
-def killed_at_end() -> Iterator[list[ServerProcess]]:
-    processes: list[ServerProcess] = []
-    try:
-        yield processes
-    finally:
-        for process in processes:
-            process.kill()
-
-
-def wait_until_closed(journal: str) -> None:
-    url = sa.make_url(journal)
-    engine = sa.create_engine(url.set(drivername=DRIVERS[url.drivername]), poolclass=sa.NullPool)
-    rest, deadline = threading.Event(), time.monotonic() + 2 * SECONDS_MAX
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        while count := connection.scalar(COUNT_OPEN):
-            assert time.monotonic() < deadline, f"{count} transactions are still open"
-            rest.wait(0.05)
-
-
-async def upgrade_and_roll_back(release: Path, journal: str, folder: Path) -> None:
-    """Let each version take over from the other one under load, and check every order."""
-    addresses = {release: free_address(), ROOT: free_address()}
-    orders = ReleasedOrders(folder, ",".join(addresses.values()), release)
-    with killed_at_end() as coordinators:
-
-        async def start(tree: Path) -> None:
-            arguments = (journal, addresses[tree], environment_of(tree), ("--lease", "2s"))
-            coordinators.append((await asyncio.to_thread(start_coordinator, *arguments))[0])
-
-        await start(release)
-        async with orders.running():
-            async with orders.sending():
-                await migrate(journal)
-                for tree in (ROOT, release):
-                    await start(tree)
-                    await orders.progress()
-                    await asyncio.to_thread(coordinators[-2].kill)
-                    await orders.progress()
-            await asyncio.to_thread(wait_until_closed, journal)
-            await orders.check()
-    assert not orders.errors
-
-
-@pytest.fixture(params=["postgres", "mariadb"])
-def journal(request: pytest.FixtureRequest) -> str:
-    """The URL of an empty database."""
-    return str(request.getfixturevalue(f"{request.param}_url"))
+@pytest.fixture(params=["postgres", "mysql", "mariadb"])
+def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Installation]:
+    server = request.getfixturevalue(f"{request.param}_server")
+    databases = [server.create_database() for _ in range(4)]
+    installation = Installation(tmp_path, *databases)
+    yield installation
+    for coordinator in installation.coordinators.values():
+        coordinator.kill()
+    for database in databases:
+        server.drop_database(database)
 
 
 @pytest.mark.soak
-async def test_coordinators_of_both_versions_share_a_journal(
-    release: Path, journal: str, tmp_path: Path
+@pytest.mark.timeout(900)
+async def test_upgrade_and_rollback_fail_no_payment(
+    release: Path, installation: Installation
 ) -> None:
-    await upgrade_and_roll_back(release, journal, tmp_path)
+    payments = installation.payments
+    async with payments.running():
+        await installation.start(release)
+        async with payments.sending():
+            async with installation.unfinished_payments(release, ROOT, "upgrade"):
+                await installation.upgrade()
+            await installation.command(ROOT, "reconcile")
+            async with installation.unfinished_payments(ROOT, release, "rollback"):
+                await installation.roll_back(release)
+        for is_done in (
+            payments.has_all_receipts,
+            lambda: execute(installation.journal, COUNT_OPEN) == [(0,)],
+        ):
+            await until(is_done, seconds_max=3 * SECONDS_MAX, period_s=0.2)
+        await payments.check()
 
 
 @pytest.mark.soak
 async def test_upgrade_fails_when_the_release_has_another_schema(
-    other: Path, journal: str, tmp_path: Path
+    other: Path, installation: Installation
 ) -> None:
     for database in ("postgres", "mysql"):
         (other / JOURNAL / database / "0999_other.sql").write_text("CREATE TABLE other (n INT);")
+    await installation.start_coordinator(other, installation.addresses[0])
 
-    with pytest.RaisesGroup(SchemaMismatch):
-        await upgrade_and_roll_back(other, journal, tmp_path)
+    with pytest.raises(AssertionError, match="SCHEMA_MISMATCH"):
+        await installation.upgrade()

@@ -4,7 +4,6 @@ import itertools
 import json
 import random
 import re
-import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -36,7 +35,6 @@ from tests.conformance.fence.old_rows import CLOSED
 from tests.conformance.fence.stock import server_of
 from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
-from tests.servers.programs import require
 from tests.support.databases import Decisions
 from tests.support.pages import sections
 from tests.support.routines import (
@@ -48,6 +46,7 @@ from tests.support.routines import (
     body,
     installed,
     instant,
+    run_client,
 )
 
 Connect = Callable[..., Session]
@@ -505,20 +504,6 @@ def test_routines_raise_when_they_cannot_write(session: Session) -> None:
 
 
 # ---------------------------------------------------------------- installation and settings
-
-
-def run_client(url: str, script: str, *options: str) -> str:
-    """Run a script with psql or the client of MariaDB; return its output."""
-    parts = make_url(url)
-    if url.startswith("postgresql"):
-        psql = require("postgres")[0].resolve().with_name("psql")
-        command = [str(psql), "-XqAt", "--set=ON_ERROR_STOP=1", url]
-    else:
-        command = ["mariadb", "--no-defaults", "--skip-ssl", "-h127.0.0.1", f"-P{parts.port}"]
-        command += [f"-u{parts.username}", f"--password={parts.password}", str(parts.database)]
-    done = subprocess.run([*command, *options], input=script, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 @pytest.mark.mariadb
