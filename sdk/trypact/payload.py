@@ -567,7 +567,7 @@ def _options(schema: Any, named: dict[str, Any]) -> list[Any]:
     choices = choices.values() if isinstance(choices, dict) else choices
     options = [option for choice in choices for option in _options(choice, named)] or [schema]
     if (
-        schema["type"] in ("function-before", "function-wrap", "function-plain")
+        schema.get("type") in ("function-before", "function-wrap", "function-plain")
         or schema.get("custom_init")
         or callable(schema.get("discriminator"))
     ):
@@ -576,12 +576,12 @@ def _options(schema: Any, named: dict[str, Any]) -> list[Any]:
 
 
 def _schemas_at(schema: Any, key: str | int) -> list[Any]:
-    """Return the core schemas for a field or an item of a value."""
+    """Return the core schemas for a field, an item, or (before 2.14) a NamedTuple's argument."""
     if schema is _VALIDATOR:
         return [schema]
     if items := schema.get("items_schema" if isinstance(key, int) else "values_schema"):
         return [items[min(int(key), len(items) - 1)] if isinstance(items, list) else items]
-    fields = schema.get("fields", {})
+    fields = schema.get("fields") or schema.get("arguments_schema", {}).get("arguments_schema", {})
     found = []
     for place, field in enumerate(fields) if isinstance(fields, list) else fields.items():
         alias = field.get("validation_alias")

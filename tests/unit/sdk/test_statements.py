@@ -92,7 +92,9 @@ def test_participant_rejects_statement_for_fence_without_sql(shop: Participant) 
 MODELS = {
     "dataclass": lambda **fields: make_dataclass("Model", fields.items()),
     "msgspec": lambda **fields: msgspec.defstruct("Model", list(fields.items())),
-    "pydantic": lambda **fields: pydantic.create_model("Model", **fields),
+    "pydantic": lambda **fields: type(
+        "Model", (pydantic.BaseModel,), {"__annotations__": fields, "__module__": __name__}
+    ),
 }
 
 
