@@ -54,7 +54,7 @@ async def main(url: str) -> None:
         await jetstream.add_stream(
             name="orders", subjects=["order.placed"], duplicate_window=7 * 86_400.0
         )
-        subscription = JetStreamSubscription(jetstream, "order.placed", "warehouse")
+        subscription = JetStreamSubscription(connected, "order.placed", "warehouse")
         async with Relay(orders, outbox, JetStreamPublisher(jetstream)):
             place(17)
             # A service would call `await consumer.run(subscription)`, which does not return.

@@ -159,7 +159,7 @@ async def _nats(url: str) -> AsyncIterator[Broker]:
             await jetstream.add_stream(
                 name=STREAM, subjects=_SUBJECTS, duplicate_window=_DUPLICATE_WINDOW_S
             )
-        subscribe = partial(JetStreamSubscription, jetstream, idle=_IDLE_S)
+        subscribe = partial(JetStreamSubscription, connection, idle=_IDLE_S)
         yield Broker(JetStreamPublisher(jetstream), subscribe)
 
 

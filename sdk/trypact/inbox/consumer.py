@@ -217,7 +217,7 @@ class Consumer:
             if state is State.PROCESSING:
                 deadline = time.monotonic() + self._limits.deadline_ms / 1_000
                 with handling(self._inbox.group, message.id):
-                    failure = await self._process(message)
+                    failure = await self._process(message, source)
                 state = State.DONE
         except Exception as error:
             # A handler that is too slow loses its connection, but must not delay other keys.
@@ -255,7 +255,7 @@ class Consumer:
         blocked_by = head.message_id if head and is_behind else ""
         state = State.PROCESSING
         if blocked_by or may_be_duplicate:
-            state = self._inbox.begin(connection, message)
+            state = self._inbox.begin(connection, message, _source=source)
         if state is State.DEAD:
             stored.store(connection, message, source or message.topic)
         elif state is State.PROCESSING and blocked_by:
@@ -267,7 +267,7 @@ class Consumer:
         reason = f"{type(error).__name__}: {error}"
 
         def record(connection: Connection) -> State:
-            state = self._inbox.fail(connection, message, reason)
+            state = self._inbox.fail(connection, message, reason, _source=source)
             if state is State.DEAD or (state is State.FAILED and source):
                 self._inbox.stored.store(connection, message, source or message.topic)
             return state
@@ -305,17 +305,17 @@ class Consumer:
             logger.warning("purging the inbox failed: %s: %s", type(error).__name__, error)
         self._purge_lag = now - self._purged_at
 
-    async def _process(self, message: Message) -> BaseException | None:
+    async def _process(self, message: Message, source: str) -> BaseException | None:
         """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
         handler: Callable[[Any], Any] = partial(self._handler, message)
         if not self._guarded.dialect.is_async:
-            return await asyncio.to_thread(self._take_and_commit, message, handler, subject)
+            return await asyncio.to_thread(self._take_and_commit, message, source, handler, subject)
         from trypact._database.handlers.asynchronous import in_greenlet
 
         handler = in_greenlet(handler, subject)
         try:
-            return await greenlet_spawn(self._take_and_commit, message, handler, subject)
+            return await greenlet_spawn(self._take_and_commit, message, source, handler, subject)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
@@ -323,13 +323,13 @@ class Consumer:
             return error
 
     def _take_and_commit(
-        self, message: Message, handler: Callable[[Connection], object], subject: str
+        self, message: Message, source: str, handler: Callable[[Connection], object], subject: str
     ) -> Exception | None:
         with self._guarded.begin(self._limits) as transaction:
             if transaction.dialect.name == "postgresql":
                 transaction.send(self._limits.for_postgresql)
             with cancel_as_outage():
-                is_new = self._inbox.take(transaction.handle, message)
+                is_new = self._inbox.take(transaction.handle, message, _source=source)
             try:
                 if is_new:
                     transaction.run(handler, subject)

@@ -22,6 +22,7 @@ from trypact.inbox.tables import OPEN_STATES, State, Statements, inbox_table
 from trypact.outbox.message import GROUP_BYTES_MAX, Message, validate_text
 from trypact.outbox.subscription import UnreadableMessage
 from trypact.protocol.text import shorten
+from trypact.replays import derived_id
 
 PAGE_MAX = 1_000
 _DAY_S = 86_400.0
@@ -123,14 +124,14 @@ class Inbox:
         """
         create_table(connection, self.table)
 
-    def take(self, connection: Any, message: Message) -> bool:
+    def take(self, connection: Any, message: Message, *, _source: str = "") -> bool:
         """Mark a message as DONE, and return whether the caller must now apply its effects.
 
         False means that it is a duplicate: skip the effects and acknowledge the message. Waits for
-        a concurrent transaction that handles the same message. An `UnreadableMessage` is stored as
-        DEAD, and the result is False too.
+        a concurrent transaction that handles the same message. The result is False too for a
+        message that is stored as DEAD: an `UnreadableMessage`, or one whose id another topic has.
         """
-        return run_queries(connection, self._record(message, State.DONE)).changed
+        return run_queries(connection, self._record(message, State.DONE, _source)).changed
 
     async def take_async(self, connection: Any, message: Message) -> bool:
         """Like `take`, for an AsyncConnection, an AsyncSession or an async psycopg connection."""
@@ -145,25 +146,25 @@ class Inbox:
             return False
         return message.created_at < self._now() - self.retention * 1_000_000
 
-    def begin(self, connection: Any, message: Message) -> State:
+    def begin(self, connection: Any, message: Message, *, _source: str = "") -> State:
         """Count an attempt before handling a redelivered message; commit before the handler runs.
 
         The count reveals messages that crash their consumer. Returns PROCESSING if the message is
         to be handled, otherwise DONE or DEAD.
         """
-        return run_queries(connection, self._record(message, State.PROCESSING)).state
+        return run_queries(connection, self._record(message, State.PROCESSING, _source)).state
 
-    def fail(self, connection: Any, message: Message, error: str) -> State:
+    def fail(self, connection: Any, message: Message, error: str, *, _source: str = "") -> State:
         """Record a failed attempt, after its transaction was rolled back.
 
         Returns FAILED, DEAD after `attempts_max` attempts, or DONE if another consumer has handled
         the message meanwhile.
         """
-        return run_queries(connection, self._record(message, State.FAILED, shorten(error))).state
+        return run_queries(connection, self._record(message, State.FAILED, _source, error)).state
 
     def store_unreadable(self, connection: Any, message: UnreadableMessage, source: str) -> State:
         """Store a message as DEAD unless it has a row. `source` is the name of its subscription."""
-        return run_queries(connection, self._record(message, State.DEAD, source=source)).state
+        return run_queries(connection, self._record(message, State.DEAD, source)).state
 
     def counts(self, connection: Connection) -> list[Count]:
         """Return the number of the group's messages in each state."""
@@ -234,19 +235,18 @@ class Inbox:
         return connection.execute(self._sql.delete, {**values, "ids": ids}).rowcount if ids else 0
 
     def _record(
-        self, message: Message, state: State, last_error: str = "", source: str = ""
+        self, message: Message, state: State, source: str = "", last_error: str = ""
     ) -> QueryPlan[_RecordedState]:
         """Write the new state of a message unless it is DONE; return the resulting state."""
-        now, first = self._now(), self._limit(state, 0, 1)
-        is_expired = state is not State.DONE and self.is_expired(message)
-        first = State.DEAD if is_expired else first
-        values = {
+        now, is_expired = self._now(), state is not State.DONE and self.is_expired(message)
+        first = State.DEAD if is_expired else self._limit(state, 0, 1)
+        values: dict[str, Any] = {
             "group_name": self.group,
             "message_id": message.id,
             "topic": message.topic,
             "state": first.value,
             "attempts": 1,
-            "last_error": _EXPIRED if is_expired else last_error,
+            "last_error": _EXPIRED if is_expired else shorten(last_error),
             "created_at": now,
             "updated_at": now,
         }
@@ -257,17 +257,21 @@ class Inbox:
 
         def queries(dialect: str) -> Queries[_RecordedState]:
             inserted = yield Query(self._sql.insert(dialect), values)
+            rows = [] if inserted.changed == 1 else (yield Query(self._sql.state, key)).rows
+            if rows and (topic := rows[0][2]) != message.topic:
+                yield Query(self._sql.insert(dialect), values | _conflict(message, source, topic))
+                # After DEAD, the consumer would copy it into the row of the other message.
+                return _RecordedState(State.DONE, changed=False)
             if isinstance(message, UnreadableMessage):
                 if inserted.changed != 1 and (spare_id := message.spare_id):
                     yield Query(self._sql.insert(dialect), values | {"message_id": spare_id})
                 return _RecordedState(State.DEAD, changed=False)
             if inserted.changed == 1:
                 return _RecordedState(first, changed=True)
-            found = yield Query(self._sql.state, key)
-            if not found.rows:
+            if not rows:
                 # The row was DONE, and has just been purged.
                 return _RecordedState(State.DONE, changed=False)
-            before, attempts = State(found.rows[0][0]), found.rows[0][1]
+            before, attempts = State(rows[0][0]), rows[0][1]
             # `begin` has already counted the attempt of a message in PROCESSING.
             more = 0 if before is State.PROCESSING and state is not State.PROCESSING else 1
             after = self._limit(state, attempts, more)
@@ -276,7 +280,7 @@ class Inbox:
                 after = State.DEAD
             if before is State.DONE or before is after is State.DEAD:
                 return _RecordedState(before, changed=False)
-            error = last_error
+            error = shorten(last_error)
             if after is State.DEAD and state is State.PROCESSING:
                 more, error = 0, f"the consumer crashed while handling it ({attempts} attempts)"
             yield Query(
@@ -293,3 +297,13 @@ class Inbox:
         if state is not State.DONE and failed >= self._attempts_max:
             return State.DEAD
         return state
+
+
+def _conflict(message: Message, source: str, other_topic: str) -> dict[str, Any]:
+    """Return the columns of a message whose id is taken. It is DEAD, as it may be a routed copy."""
+    return copy_of(message, source or message.topic) | {
+        "message_id": f"conflict-{derived_id(message.topic, message.id)}",
+        "state": State.DEAD.value,
+        "last_error": f"a message of {other_topic} has its id {message.id!r}; skip it if it is a "
+        "copy, otherwise retry it, and make ids unique among topics, for example with `message_id`",
+    }

@@ -115,7 +115,7 @@ class Statements:
             columns.message_id == bindparam("key_id"),
         )
         # Locks the row where the database locks rows.
-        self.state = select(columns.state, columns.attempts).where(*at_key).with_for_update()
+        self.state = select(*columns["state", "attempts", "topic"]).where(*at_key).with_for_update()
         self.change = (
             update(table)
             .where(*at_key)

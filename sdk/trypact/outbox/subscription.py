@@ -134,7 +134,9 @@ class Subscription:
         spare_id = f"unreadable-{_hash(new_xid())}" if is_new and not found_id else ""
         # The values of headers can be secrets.
         place = f"record of {record.position or record.topic}, headers {list(record.headers)}"
-        reason = shorten(f"{shorten(str(error), 500)} ({place})")
+        # A later delivery with a valid id is not recognised as a duplicate of this row.
+        advice = "" if found_id else "; retry or rewind, not both"
+        reason = shorten(f"{shorten(str(error), 500)}{advice} ({place})")
         logger.error("message %s cannot be read: %s", message.id, reason)
         return set_unchecked(message, payload=record.body, reason=reason, spare_id=spare_id)
 

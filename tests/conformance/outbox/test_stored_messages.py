@@ -254,3 +254,30 @@ async def test_consumer_keeps_a_failed_message_until_it_can_store_it(
         await service.receive(*of_key(shop, "a", "a1", "a2"))
 
     assert (failures, service.ids, service.rows()["a2"].state) == ([], [], State.BLOCKED)
+
+
+@pytest.mark.parametrize("redelivered", [False, True])
+@pytest.mark.parametrize("first_state", [State.DONE, State.DEAD])
+async def test_message_is_dead_until_retried_when_another_topic_has_its_id(
+    shop: Shop, first_state: State, redelivered: bool
+) -> None:
+    service = Service(shop, "a queue", attempts_max=1)
+    service.broken = {"17"} if first_state is State.DEAD else set()
+    pay, refund = Message("pay", b"pay", id="17"), Message("refund", b"refund", id="17")
+    async with service.running():
+        await service.receive(pay, refund, refund, redelivered=redelivered)
+        rows = service.rows()
+        assert rows.pop("17").state == first_state
+        (dead,) = rows.values()
+        assert dead.state == State.DEAD
+        assert "a message of pay has its id '17'" in dead.last_error
+
+        service.broken.clear()
+        with shop.engine.begin() as connection:
+            service.inbox.retry(connection)
+        await service.until("17", State.DONE)
+        await service.until(dead.message_id, State.DONE)
+        await service.receive(pay, refund, redelivered=redelivered)
+
+    assert sorted(message.payload for message in service.handled) == [b"pay", b"refund"]
+    assert [row.state for row in service.rows().values()] == [State.DONE] * 2

@@ -77,7 +77,9 @@ class Streams(Broker):
         )
 
     async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
-        fields: Any = {**headers, "payload": body or b""}
+        # Only an entry with all of the publisher's fields has a body of its own.
+        empty = dict.fromkeys(("id", "topic", "key", "tag", "group", "created_at"), b"")
+        fields: Any = {**empty, **headers, "payload": body or b""}
         await self._redis.xadd(stream_of(TOPIC, self._prefix), fields)
 
     async def total(self) -> int:
@@ -106,7 +108,7 @@ class JetStream(Broker):
             error_cb=_ignore,
         )
         self._stream = self._prefix.strip(".")
-        self._jetstream = client.jetstream()
+        self._client, self._jetstream = client, client.jetstream()
         subject = self._prefix + TOPIC
         await self._jetstream.add_stream(StreamConfig(self._stream, subjects=[subject]))
         full = StreamConfig(f"{self._stream}-full", subjects=[self._prefix + FULL_TOPIC])
@@ -116,7 +118,7 @@ class JetStream(Broker):
         await client.close()
 
     def subscription(self, **options: Any) -> JetStreamSubscription:
-        return JetStreamSubscription(self._jetstream, TOPIC, "mail", prefix=self._prefix, **options)
+        return JetStreamSubscription(self._client, TOPIC, "mail", prefix=self._prefix, **options)
 
     async def produce(self, body: bytes | None, headers: dict[str, bytes]) -> None:
         # nats-py cannot send binary headers.

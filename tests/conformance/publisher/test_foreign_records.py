@@ -25,6 +25,8 @@ READABLE: list[tuple[bytes | None, dict[str, bytes]]] = [
     (b"duplicate", {"event": b"a"}),
     (b"duplicate", {"event": b"a"}),
     (None, {"event": b"tombstone"}),
+    *((code, {"event": code, "Status": code}) for code in (b"paid", b"200", b"404", b"408")),
+    (None, {"event": b"heartbeat", "Status": b"100", "Description": b"Idle Heartbeat"}),
     (b"odd headers", {"event": b"b", "binary": b"\x80", "long": b"x" * 9_000, "empty": b""}),
     (b"\xff" * PAYLOAD_BYTES_MAX, {"event": b"x" * 64}),
 ]
@@ -131,4 +133,5 @@ async def test_unreadable_record_is_stored_once_despite_database_error_and_lost_
     assert [(row.message_id, row.payload) for row in warehouse.dead()] == [
         (first.message.id, b"no id")
     ]
+    assert "retry or rewind, not both" in warehouse.dead()[0].last_error
     assert warehouse.handled == []

@@ -74,14 +74,14 @@ class JetStream:
         client = await outbox.connect_nats(
             f"nats://{servers.endpoint.address}", token=PASSWORD, tls=servers.trusted and tls
         )
-        self._jetstream = client.jetstream()
+        self._client = client
 
     def publisher(self) -> Any:
-        return outbox.JetStreamPublisher(self._jetstream)
+        return outbox.JetStreamPublisher(self._client.jetstream())
 
     def subscription(self) -> Any:
         # A message that was sent to a lost connection is delivered again after this time.
-        return outbox.JetStreamSubscription(self._jetstream, TOPIC, "shop", idle=5)
+        return outbox.JetStreamSubscription(self._client, TOPIC, "shop", idle=5)
 
 
 class Queues:

@@ -237,13 +237,15 @@ async def test_redis_subscription_claims_all_idle_entries(client: Redis, prefix:
 async def test_redis_subscription_reads_the_fields_of_a_foreign_stream(
     client: Redis, prefix: str
 ) -> None:
-    await client.xadd(prefix, {"id": "17", "event": "e1"})
+    fields: Any = {"id": "17", "event": "e1", "topic": "paid", "payload": "x", "created_at": "9"}
+    await client.xadd(prefix, fields)
     subscribe = partial(RedisSubscription, client, TOPIC, consumer="c", stream=prefix)
 
     found = await first_of(subscribe("a", message_id=lambda record: record.headers["event"]))
     missing = await first_of(subscribe("b"))
 
-    assert (found.message.id, found.message.read()) == ("e1", {"id": "17", "event": "e1"})
+    assert (found.message.id, found.message.read()) == ("e1", fields)
+    assert found.message.created_at == 0
     with pytest.raises(trypact.errors.InvalidRequest, match="id: is missing"):
         missing.message.read()
     for wrong in list[Any](["event", first_of]):
@@ -316,13 +318,15 @@ async def test_jetstream_subscription_repeats_unacknowledged_messages(
         jetstream = connection.jetstream()
         await jetstream.add_stream(name="receiving", subjects=["receiving.>"])
         await JetStreamPublisher(jetstream, prefix="receiving.").publish([message])
-        subscribe = partial(JetStreamSubscription, jetstream, group="members", prefix="receiving.")
+        subscribe = partial(JetStreamSubscription, connection, group="members", prefix="receiving.")
         deliveries = aiter(subscribe(TOPIC, idle=0.1))
         first, second = await anext(deliveries), await anext(deliveries)
         await jetstream.delete_consumer("receiving", "members_order-paid")
         after_loss = await anext(deliveries)
         with pytest.raises(trypact.errors.InvalidRequest, match=r"reads 'receiving\.order\.paid'"):
             await anext(aiter(subscribe("order-paid")))
+        with pytest.raises(trypact.errors.InvalidRequest, match="is no NATS client"):
+            JetStreamSubscription(jetstream, TOPIC, "members")  # type: ignore[arg-type]
 
     assert (first.message, first.redelivered) == (message, False)
     assert (second.message, second.redelivered) == (message, True)

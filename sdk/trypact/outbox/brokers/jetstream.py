@@ -33,6 +33,8 @@ _HEADERS = {name: header.title() for name, header in HEADERS.items()} | {"id": "
 _OPTIONS = {"max_reconnect_attempts": -1, "ping_interval": 2, "reconnect_time_wait": 1}
 _DAY_S = 86_400
 _FETCH_TIMEOUT_S = 2.0
+# Requests one message. It expires (in ns) before the timeout, so that requests do not overlap.
+_PULL = b'{"batch":1,"expires":%d}' % (_FETCH_TIMEOUT_S * 0.9e9)
 _RETRY_DELAY_S = 1.0
 
 
@@ -122,20 +124,21 @@ class JetStreamSubscription(Subscription):
     the stream.
 
     Args:
-        jetstream: the result of `nats.jetstream()`.
+        connection: the result of `connect_nats`.
         topic: the topic of the messages to receive; may contain the wildcards of NATS.
         group: the name of the consumer group.
         prefix: the `prefix` of the `JetStreamPublisher`.
         idle: seconds until an unacknowledged message is delivered again; the `ack_wait` with which
             the durable consumer is created.
         message_id: returns the id of a `Record` of another producer, or None for the default.
+        api_prefix: of the JetStream API; "$JS.hub.API" for the domain "hub".
 
     >>> from trypact.outbox import connect_nats
     >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
     ...     jetstream = connection.jetstream()
     ...     _ = await jetstream.add_stream(name="losses", subjects=["order.lost"])
     ...     _ = await JetStreamPublisher(jetstream).publish([Message("order.lost", {"order": 17})])
-    ...     async for delivery in JetStreamSubscription(jetstream, "order.lost", "insurance"):
+    ...     async for delivery in JetStreamSubscription(connection, "order.lost", "insurance"):
     ...         print(delivery.message.topic)
     ...         await delivery.ack()
     ...         break
@@ -144,17 +147,21 @@ class JetStreamSubscription(Subscription):
 
     def __init__(
         self,
-        jetstream: "JetStreamContext",
+        connection: Client,
         topic: str,
         group: str,
         *,
         prefix: str = "",
         idle: float = 60.0,
         message_id: IdFunction | None = None,
+        api_prefix: str = "$JS.API",
     ) -> None:
+        if not isinstance(connection, Client):
+            raise InvalidRequest("connection: is no NATS client; pass it without `.jetstream()`")
         require_number("idle", idle, 0.001, _DAY_S, "seconds")
         super().__init__(prefix + topic, message_id)
-        self._jetstream = jetstream
+        self._connection = connection
+        self._api_prefix = api_prefix
         self._prefix = prefix
         self._config = ConsumerConfig(
             durable_name=re.sub(r"[\s.*>/\\]", "-", f"{group}_{topic}"),
@@ -195,11 +202,17 @@ class JetStreamSubscription(Subscription):
     async def _receive(self) -> AsyncIterator["Msg"]:
         """Yield messages until an error occurs, such as the loss of the durable consumer."""
         subject, durable = str(self._config.filter_subject), self._config.durable_name
-        pull = await self._jetstream.pull_subscribe(subject, durable, config=self._config)
+        jetstream = self._connection.jetstream(prefix=self._api_prefix)
+        pull = await jetstream.pull_subscribe(subject, durable, config=self._config)
+        # Its `fetch` would mistake a message with a header "Status" for a status of the server.
+        await pull.unsubscribe()
+        replies = await self._connection.subscribe(self._connection.new_inbox())
         task = asyncio.current_task()
         try:
             while True:
-                if (other := (await pull.consumer_info()).config.filter_subject) != subject:
+                info = await pull.consumer_info()
+                pull_subject = f"{self._api_prefix}.CONSUMER.MSG.NEXT.{info.stream_name}.{durable}"
+                if (other := info.config.filter_subject) != subject:
                     raise InvalidRequest(
                         f"group: its consumer {durable!r} reads {other!r}; allowed: {subject!r}"
                     )
@@ -208,8 +221,13 @@ class JetStreamSubscription(Subscription):
                         # Before Python 3.12, nats-py can swallow a cancellation.
                         if task and task.cancelling():
                             raise asyncio.CancelledError
-                        # A fetch of several messages would wait until it has them all.
-                        yield (await pull.fetch(timeout=_FETCH_TIMEOUT_S))[0]
+                        if not replies.pending_msgs:
+                            await self._connection.publish(pull_subject, _PULL, replies.subject)
+                        # A status has no subject for its acknowledgement; 408 is the expiry.
+                        if (received := await replies.next_msg(_FETCH_TIMEOUT_S)).reply:
+                            yield received
+                        elif (received.headers or {}).get("Status") != "408":
+                            raise NatsError(received.headers)
         finally:
             with contextlib.suppress(NatsError):
-                await pull.unsubscribe()
+                await replies.unsubscribe()

@@ -320,10 +320,11 @@ class RedisSubscription(Subscription):
 
     def _decode(self, entry: bytes, fields: Mapping[bytes, bytes]) -> Message:
         headers = {as_text(name): value for name, value in fields.items()}
-        if (body := headers.get("payload")) is None:
+        body, names = headers.get("payload", b""), {name: name for name in HEADERS}
+        if any(name not in headers for name in (*_FIELDS, "created_at")):
             body = json.dumps({name: as_text(value) for name, value in headers.items()}).encode()
-        # In other entries, "id" may be the id of an order, which many messages share.
-        names = {name: name for name in HEADERS} if "topic" in headers else {}
+            # Another producer's "id" may be the id of an order, which many messages share.
+            names = {}
         position = f"{self._stream}, entry {entry.decode()}"
         return self._message_of(Record(self._topic, body, headers, position=position), names)
 
