@@ -241,7 +241,7 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
         (("call", "order.GetOrder", {"order": 17}), 2, 'no field named "order"'),
         (("call", "order.GetOrder", "17"), 2, "Pass a JSON object with {order_id}"),
         (("call", "order.GetOrder", "{"), 2, "Pass a JSON object with {order_id}"),
-        (("call", "order.ListOrders", {"status": "paid"}), 2, "|ORDER_STATUS_PAID|"),
+        (("call", "order.ListOrders", {"status": "paid"}), 2, "| ORDER_STATUS_PAID |"),
         (("call", "balance.Deposit", {"user_id": 1, "money_cents": 1.5}), 2, "integer: 1.5"),
         (("call", "order.PayOrder"), 2, "the operator has no such method"),
         (("sell",), 2, "No such command"),
