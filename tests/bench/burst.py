@@ -19,7 +19,7 @@ from tests.bench.results import BenchmarkResults, Burst
 
 SIZES = (500, 2_000)
 # The sizes alternate, so that changes in the speed of the machine affect both.
-TURNS = 5
+TURNS = 15
 
 
 def burst(plan: Plan) -> Iterator[Step]:
