@@ -141,7 +141,8 @@ async def test_stream_requests_leave_no_reference_cycles(harness: Harness) -> No
         gc.set_debug(flags)
         gc.garbage.clear()
 
-    assert not [kind for kind in left if kind.__module__.startswith("trypact_coordinator")]
+    # The `__module__` of some of Cython's types is a descriptor.
+    assert not [kind for kind in left if str(kind.__module__).startswith("trypact_coordinator")]
 
 
 async def test_stream_serves_interactive_transactions(harness: Harness) -> None:
