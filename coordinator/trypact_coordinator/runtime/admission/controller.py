@@ -8,6 +8,8 @@ existing transactions are not subject to admission control.
 import math
 from collections.abc import Callable
 
+import structlog
+
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.transaction import BranchSpec, Spec
@@ -15,6 +17,9 @@ from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
+log = structlog.get_logger(__name__)
+
+LOG_INTERVAL_S = 60.0
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
 # An overload has ended after this time without a rejection.
@@ -48,7 +53,7 @@ class AdmissionController:
         self._settings = settings
         self._dispatcher = dispatcher
         self._elapsed = elapsed
-        self._rejected_at = -math.inf
+        self._rejected_at = self._logged_at = -math.inf
 
     def overload(self) -> Overloaded | None:
         """Return the error for all new transactions, or None while they are admitted."""
@@ -68,7 +73,7 @@ class AdmissionController:
             reason = "The coordinator is overloaded"
         else:
             return None
-        return _overloaded(reason, RETRY_AFTER_MS)
+        return self._rejection(reason, RETRY_AFTER_MS)
 
     def _has_too_many_records(self) -> bool:
         """Allow a burst several batches, but only one while the CPU stays overloaded."""
@@ -88,9 +93,11 @@ class AdmissionController:
             actions += self._dispatcher.actions_awaited_by(spec.name)
         if action := self._dispatcher.overloaded_action(actions, WAIT_MS_MAX * MILLISECOND):
             reason = f"Calls wait over {WAIT_MS_MAX} ms for {action}, which is overloaded or down"
-            raise _overloaded(reason, WAIT_MS_MAX // 2)
+            raise self._rejection(reason, WAIT_MS_MAX // 2)
 
-
-def _overloaded(reason: str, retry_after_ms: int) -> Overloaded:
-    message = f"{reason}. The transaction was not started; retry after {retry_after_ms} ms."
-    return Overloaded(message, retry_after_ms)
+    def _rejection(self, reason: str, retry_after_ms: int) -> Overloaded:
+        if (now := self._elapsed()) >= self._logged_at + LOG_INTERVAL_S:
+            self._logged_at = now
+            log.warning("new transactions are rejected (logged once a minute)", why=reason)
+        message = f"{reason}. The transaction was not started; retry after {retry_after_ms} ms."
+        return Overloaded(message, retry_after_ms)
