@@ -48,7 +48,7 @@ def move(connection: Connection, source: str, target: str, n: int) -> bool:
 
 
 async def main(url: str, quantity: int) -> None:
-    engine = create_engine(url)
+    engine = create_engine(url, isolation_level="READ COMMITTED")
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
     # Outside a handler, because DDL commits implicitly in MySQL.
