@@ -59,6 +59,7 @@ END $$
 # A standby accepts "read-only connections".
 _READY = "database system is ready to accept"
 _STARTS_MAX = 5
+_SIGNAL_PERIOD_S = 0.5
 
 
 class PostgresServer:
@@ -188,7 +189,7 @@ class PostgresServer:
         assert self._process is not None
         # The main process stops first, so that it starts no further processes.
         self._process.send_signal(signal.SIGSTOP)
-        children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
+        children = self._children()
         try:
             _signal_all(children, signal.SIGSTOP)
             yield
@@ -261,10 +262,24 @@ class PostgresServer:
             ready.set()
 
     def _end(self, with_signal: signal.Signals) -> None:
-        if self._process is not None:
-            self._process.send_signal(with_signal)
-            self._process.wait()
-            self._process = None
+        if self._process is None:
+            return
+        self._process.send_signal(with_signal)
+        while self._process.returncode is None:
+            try:
+                self._process.wait(_SIGNAL_PERIOD_S)
+            except subprocess.TimeoutExpired:
+                # PostgreSQL does not signal the process of a connection that arrives during the
+                # shutdown, and waits a minute for it if the client is silent.
+                if with_signal is signal.SIGQUIT:
+                    _signal_all(self._children(), signal.SIGKILL)
+        self._process = None
+
+    def _children(self) -> list[str]:
+        """Return the ids of the main process's children, which only Linux lists."""
+        with suppress(FileNotFoundError):
+            return Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
+        return []
 
 
 def _signal_all(pids: list[str], sent: signal.Signals) -> None:
