@@ -10,7 +10,6 @@ import logging
 import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import partial
 from inspect import iscoroutinefunction
 
 from trypact._database.outage_log import OutageLog
@@ -96,11 +95,17 @@ class FenceCleanupTask:
         pause_s = interval_s * random.random()  # noqa: S311
         while True:
             await self._sleep(pause_s)
-            duration_s = await self._clean_up(interval_s)
+            duration_s = 0.0
+            try:
+                async with self._open_client() as client:
+                    duration_s = await self._clean_up(client, interval_s)
+            except Exception:
+                # For example, a certificate is unreadable at the moment.
+                logger.exception("%s: fence cleanup failed", self._name)
             idle_s = min(IDLE_FACTOR * duration_s, PAUSE_INTERVALS_MAX * interval_s)
             pause_s = max(interval_s * random.uniform(0.5, 1.5), idle_s)  # noqa: S311
 
-    async def _clean_up(self, interval_s: float) -> float:
+    async def _clean_up(self, client: Client | SyncClient, interval_s: float) -> float:
         """Clean each fence; return the seconds of the attempts that have succeeded.
 
         After an outage, a fence is repeated until the next run of the others is due.
@@ -112,8 +117,7 @@ class FenceCleanupTask:
             for database, fence in list(fences.items()):
                 name, started_at = f"{self._name}/{database}".rstrip("/"), loop.time()
                 try:
-                    async with self._cleaner(fence) as run:
-                        results.append(await run())
+                    results.append(await self._clean_fence(client, fence))
                 except (FenceUnavailable, CoordinatorUnavailable) as error:
                     self._outage_log.warn(f"{name}: fence cleanup failed", str(error))
                     continue
@@ -134,24 +138,27 @@ class FenceCleanupTask:
         return duration_s
 
     @contextlib.asynccontextmanager
-    async def _cleaner(
-        self, fence: CleanableFence
-    ) -> AsyncIterator[Callable[[], Awaitable[CleanupResult]]]:
-        """Open a client that suits the fence, and provide a function for one run."""
-        older_than = self._older_than + max(0.0, -self._clock.ahead_us / 1e6)
-        if iscoroutinefunction(fence.run):
-            from trypact.fence.asynchronous import AsyncFenceCleaner
-
+    async def _open_client(self) -> AsyncIterator[Client | SyncClient]:
+        """Open one client for all attempts of a run, because each client logs an outage again."""
+        if iscoroutinefunction(next(iter(self._fences.values())).run):
             async with Client(self._coordinator, installation=self._installation()) as client:
-                yield AsyncFenceCleaner(
-                    client, fence, older_than=older_than, participant=self._name
-                ).run
+                yield client
         else:
             with SyncClient(self._coordinator, installation=self._installation()) as sync_client:
-                cleaner = FenceCleaner(
-                    sync_client, fence, older_than=older_than, participant=self._name
-                )
-                yield partial(_run_in_thread, cleaner, sync_client)
+                yield sync_client
+
+    async def _clean_fence(
+        self, client: Client | SyncClient, fence: CleanableFence
+    ) -> CleanupResult:
+        older_than = self._older_than + max(0.0, -self._clock.ahead_us / 1e6)
+        if isinstance(client, SyncClient):
+            cleaner = FenceCleaner(client, fence, older_than=older_than, participant=self._name)
+            return await _run_in_thread(cleaner, client)
+        from trypact.fence.asynchronous import AsyncFenceCleaner
+
+        return await AsyncFenceCleaner(
+            client, fence, older_than=older_than, participant=self._name
+        ).run()
 
     def _log(self, name: str, result: CleanupResult) -> None:
         if result.removed:
