@@ -220,6 +220,26 @@ async def test_transaction_is_atomic_after_a_crash_at_each_failpoint(
         assert warehouse.shelf == (8, 0, 2)
 
 
+@pytest.mark.parametrize("step", [RESERVE, saga("warehouse.move")], ids=["tcc", "saga"])
+@pytest.mark.parametrize("moment", ["begin", "decision", "finish"])
+@pytest.mark.parametrize("side", ["before", "after"])
+async def test_transaction_visits_each_failpoint_once(
+    env: Environment, side: str, moment: str, step: Any
+) -> None:
+    env.crash_at(f"{side}-{moment}", visit=2)
+    # The retry of the message adds records after the transaction has settled.
+    env.faults("warehouse.notify").lose_reply()
+    await env.execute("order.submit", [step, message("warehouse.notify")])
+    await env.run_until_idle()
+    assert env.running
+
+    with contextlib.suppress(trypact.OutcomeUnknown):
+        await env.execute("order.submit", [step])
+        await env.advance(seconds=1)
+
+    assert not env.running
+
+
 async def test_decision_survives_a_coordinator_restart(
     env: Environment, warehouse: Warehouse
 ) -> None:

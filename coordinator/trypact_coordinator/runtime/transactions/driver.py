@@ -326,7 +326,7 @@ class Driver:
             self._evict_if_idle(active)
             return
         self._update_bytes(active, result.transaction)
-        self._failpoints.before_record(record)
+        self._failpoints.before_record(active.last_recorded, record.transaction)
         active.writing = True
         if record.forced:
             self._writer.submit(record, partial(self._on_written, active, record, result, reply))
@@ -350,8 +350,8 @@ class Driver:
             self._on_write_failed(active, record, status, reply)
             return
         self._stats.on_record(active.last_recorded, record.transaction)
+        self._failpoints.after_record(active.last_recorded, record.transaction)
         active.last_recorded = record.transaction
-        self._failpoints.after_record(record)
         if result is not None:
             self._run_effects(active, result, reply)
         self._process_inbox(active)

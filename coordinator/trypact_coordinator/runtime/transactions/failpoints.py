@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable
 from enum import Enum
 
-from trypact_coordinator.core.step_result import Record
+from trypact_coordinator.core.transaction import Transaction
 
 
 class Failpoint(Enum):
@@ -62,38 +62,27 @@ class Failpoints:
         """Select the failpoint in TRYPACT_FAILPOINT. Raises ValueError for an unknown name."""
         return cls(os.environ.get("TRYPACT_FAILPOINT", ""))
 
-    def before_record(self, record: Record) -> None:
-        """Visit the failpoint before a record is written, if there is one."""
-        if self._armed is None:
-            return
-        tx = record.transaction
-        if tx.version == 1:
-            self.visit(Failpoint.BEFORE_BEGIN)
-        elif tx.settled:
-            self.visit(Failpoint.BEFORE_FINISH)
-        elif tx.decided:
-            self.visit(Failpoint.BEFORE_DECISION)
-        elif tx.pivot_sent and record.forced:
-            self.visit(Failpoint.BEFORE_PIVOT)
+    def before_record(self, previous: Transaction | None, tx: Transaction) -> None:
+        """Visit the failpoints before `tx` replaces the recorded version `previous`."""
+        if self._armed is not None:
+            self._visit("before", previous, tx)
 
-    def after_record(self, record: Record) -> None:
-        """Visit the failpoint after a record became durable, if there is one."""
-        if self._armed is None:
-            return
-        tx = record.transaction
-        if tx.settled:
-            self.visit(Failpoint.AFTER_FINISH)
-        elif tx.decided:
-            self.visit(Failpoint.AFTER_DECISION)
-        elif tx.version == 1:
-            self.visit(Failpoint.AFTER_BEGIN)
-        elif tx.pivot_sent and record.forced:
-            self.visit(Failpoint.AFTER_PIVOT)
+    def after_record(self, previous: Transaction | None, tx: Transaction) -> None:
+        """Visit the failpoints after `tx` has become durable in the place of `previous`."""
+        if self._armed is not None:
+            self._visit("after", previous, tx)
 
-    def visit(self, failpoint: Failpoint) -> None:
-        """Stop the coordinator if this is the selected visit of the selected failpoint."""
-        if failpoint is not self._armed:
-            return
-        self._visits_left -= 1
-        if self._visits_left == 0:
-            self._die()
+    def _visit(self, side: str, previous: Transaction | None, tx: Transaction) -> None:
+        # One record can reach several stages: the decision to confirm a saga also settles it.
+        for stage in _stages(tx) - _stages(previous):
+            if Failpoint(f"{side}-{stage}") is self._armed:
+                self._visits_left -= 1
+                if self._visits_left == 0:
+                    self._die()
+
+
+def _stages(tx: Transaction | None) -> set[str]:
+    if tx is None:
+        return set()
+    stages = {"begin": True, "pivot": tx.pivot_sent, "decision": tx.decided, "finish": tx.settled}
+    return {stage for stage, is_reached in stages.items() if is_reached}
