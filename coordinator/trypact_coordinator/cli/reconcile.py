@@ -452,7 +452,7 @@ def _print_summary(rows: Sequence[dict[str, Any]], is_applied: bool) -> None:
         action = " in ".join(filter(None, (row["action"], row["database"])))
         key = (row["kind"], action, row["journal"] or "MISSING", row["fence"])
         groups.setdefault(key, []).append(row["xid"])
-    header = ("KIND", "ACTION", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "--APPLY")
+    header = ("KIND", "ACTION", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "REPAIR")
     lines = [(*key, str(len(ids)), ids[0], _REPAIRS[key[0]]) for key, ids in sorted(groups.items())]
     end = -1 if is_applied else None
     print_table(header[:end], [line[:end] for line in lines])
