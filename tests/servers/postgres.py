@@ -191,6 +191,7 @@ class PostgresServer:
         self._process.send_signal(signal.SIGSTOP)
         children = self._children()
         try:
+            assert children, "this system does not list the server's processes, so none can freeze"
             _signal_all(children, signal.SIGSTOP)
             yield
         finally:
