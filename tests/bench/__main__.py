@@ -35,6 +35,7 @@ from tests.bench.soak import soak
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.case import transfer
 from tests.support.repository import ROOT
+from tests.upgrade.last_release import last_release
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
@@ -143,7 +144,9 @@ def run(steps: list[Step], console: Console) -> BenchmarkResults:
                 results.failed.append(f"{step.name}: {type(error).__name__}")
             progress.advance(bar, step.seconds)
     conditions = f"{results.date}: {results.machine}. {results.note}".rstrip()
-    return replace(results, **{f"{field}_run": conditions for field in SEPARATE.values()})
+    results = replace(results, **{f"{field}_run": conditions for field in SEPARATE.values()})
+    results.comparisons_run += f" The last release was {last_release().version}."
+    return results
 
 
 def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:

@@ -8,6 +8,7 @@ import subprocess
 import tarfile
 import tomllib
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from trypact_coordinator.core.transaction import Transaction
@@ -18,11 +19,20 @@ from tests.support.repository import ROOT
 RECORD = "last-release.toml"
 
 
+class Release(NamedTuple):
+    version: str
+    commit: str
+
+
+# Installations of this release can still upgrade, and some tests depend on its behaviour.
+RELEASE_0_1 = Release("0.1.0", "61326ac0fe094fd27144c567ae05faac422d7c23")
+
+
 class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""
 
 
-def recorded_transaction() -> Transaction:
+def transaction_of_0_1() -> Transaction:
     """Return the sample without the fields that were added since release 0.1.0."""
     tx = full_transaction()
     branches = (
@@ -32,13 +42,16 @@ def recorded_transaction() -> Transaction:
     return replace(tx, branches=tuple(branches))
 
 
-def extract_release(folder: Path, repository: Path = ROOT) -> None:
-    """Write the files of the last release into a folder.
+def last_release(repository: Path = ROOT) -> Release:
+    return Release(**tomllib.loads((repository / RECORD).read_text()))
+
+
+def extract_release(folder: Path, repository: Path = ROOT, release: Release | None = None) -> None:
+    """Write the files of a release into a folder, by default those of the last release.
 
     Raises ReleaseUnavailable, or ValueError if the record is wrong.
     """
-    record = tomllib.loads((repository / RECORD).read_text())
-    version, commit = record["version"], record["commit"]
+    version, commit = release or last_release(repository)
     if not commit:
         raise ReleaseUnavailable(f"{RECORD} names no commit")
     # A branch or a tag could move.

@@ -87,11 +87,11 @@ def branch(amount: str) -> str:
 
 
 async def test_requests_match_and_open_transactions_finish_after_upgrade(
-    release: Path, tmp_path: Path
+    release_0_1: Path, tmp_path: Path
 ) -> None:
     bank, raw = Bank(tmp_path), [trypact.tcc("bank.pay", b'{"amount":19.90}')]
     # Without a type, the Try accepts "NaN", as the typed Try of 0.1.0 did.
-    async with bank.running(release, dict) as client:
+    async with bank.running(release_0_1, dict) as client:
         assert await bank.add("interactive", "19.90") == 200
         assert await bank.add("confirmed", '"NaN"') == 200
         assert await bank.add("cancelled", '"NaN"') == 200
@@ -109,7 +109,7 @@ async def test_requests_match_and_open_transactions_finish_after_upgrade(
         assert await bank.send("POST", "confirmed/commit", '{"branches": ["pay"]}') == 200
         assert await bank.send("POST", "cancelled/rollback", "{}") == 200
 
-    async with bank.running(release, dict) as client:
+    async with bank.running(release_0_1, dict) as client:
         await client.execute("pay", raw, xid="new-grpc")
         assert await bank.execute("new", "19.90") == 200
 

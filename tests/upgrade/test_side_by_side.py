@@ -26,7 +26,7 @@ from tests.support.routines import run_client
 from tests.support.sandbox import SHOWN
 from tests.support.waiting import SECONDS_MAX, until
 from tests.upgrade.edits import JOURNAL, edit
-from tests.upgrade.last_release import environment_of, recorded_transaction
+from tests.upgrade.last_release import environment_of, transaction_of_0_1
 from tests.upgrade.payments import FROZEN_ACCOUNT, Payments
 from tests.upgrade.services import Payment
 
@@ -62,7 +62,7 @@ def run_python(tree: Path, script: Path, folder: Path, stdin: bytes = b"") -> by
 
 
 def reencode_transaction(release: Path) -> None:
-    tx = recorded_transaction()
+    tx = transaction_of_0_1()
     rows = msgspec.msgpack.encode([(tx.xid, encode_spec(tx), encode_progress(tx))])
 
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, rows) == rows

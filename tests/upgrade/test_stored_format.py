@@ -18,27 +18,36 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 from trypact_coordinator.audit import AuditEntry, hash_of
 from trypact_coordinator.core.errors import UnreadableRow
+from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal import codec, sql_objects
+from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
-from tests.upgrade.last_release import recorded_transaction
+from tests.upgrade.last_release import transaction_of_0_1
 
 FORMATS = Path(__file__).with_name("formats")
-# The two blobs of `recorded_transaction`, in hexadecimal, with an empty line between them.
-SPEC, PROGRESS = map(bytes.fromhex, (FORMATS / "transaction_1.txt").read_text().split("\n\n"))
+SAMPLES = pytest.mark.parametrize(
+    ("number", "tx"), [(1, transaction_of_0_1()), (2, full_transaction())], ids=["0.1", "0.2"]
+)
 
 
-def test_codec_reads_a_recorded_transaction() -> None:
-    assert codec.decode("everything", SPEC, PROGRESS) == recorded_transaction()
+def recorded_blobs(number: int) -> list[bytes]:
+    """Return the two blobs of a sample, which are in hexadecimal with an empty line between."""
+    text = (FORMATS / f"transaction_{number}.txt").read_text()
+    return [bytes.fromhex(blob) for blob in text.split("\n\n")]
 
 
-def test_codec_writes_the_recorded_bytes() -> None:
-    tx = recorded_transaction()
+@SAMPLES
+def test_codec_reads_a_recorded_transaction(number: int, tx: Transaction) -> None:
+    assert codec.decode("everything", *recorded_blobs(number)) == tx
 
-    assert (codec.encode_spec(tx), codec.encode_progress(tx)) == (SPEC, PROGRESS)
+
+@SAMPLES
+def test_codec_writes_the_recorded_bytes(number: int, tx: Transaction) -> None:
+    assert [codec.encode_spec(tx), codec.encode_progress(tx)] == recorded_blobs(number)
 
 
 def test_traffic_has_the_recorded_fields_and_positions() -> None:
@@ -73,7 +82,7 @@ def test_traffic_has_the_recorded_fields_and_positions() -> None:
 
 @pytest.mark.parametrize("encoded", [0, 1])
 def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
-    blobs = [SPEC, PROGRESS]
+    blobs = recorded_blobs(2)
     fields = msgpack.decode(blobs[encoded][1:])
     blobs[encoded] = blobs[encoded][:1] + msgpack.encode([*fields, "new"])
     with pytest.raises(UnreadableRow, match="at most length"):
@@ -82,7 +91,7 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
 
 def stored_hashes() -> list[str]:
     """Return the fingerprint by which a repeated request is recognised, and an audit row's hash."""
-    tx = recorded_transaction()
+    tx = transaction_of_0_1()
     branches = [branch.spec for branch in tx.branches]
     content = fingerprint(tx.spec.name, tx.spec.timeout_ms, branches, tx.spec.metadata)
     return [content.hex(), hash_of(1, 2, AuditEntry(3, *"abcdefghij"), "previous")]

@@ -230,12 +230,12 @@ async def test_mounted_participant_has_its_own_retention(
 
 
 @pytest.mark.go
-async def test_coordinator_warns_once_about_the_routines_of_the_last_release(
+async def test_coordinator_warns_once_about_the_routines_of_release_0_1(
     tmp_path: Path,
     postgres_url: str,
-    release: Path,
+    release_0_1: Path,
 ) -> None:
-    execute(postgres_url, (release / "sdk/trypact/fence/routines/postgresql.sql").read_text())
+    execute(postgres_url, (release_0_1 / "sdk/trypact/fence/routines/postgresql.sql").read_text())
     fence = Fence("limits", postgres_url)
     keys = fence.insert([fence.row("confirmed", "use", "tcc", "CONFIRMED")])
 

@@ -187,10 +187,12 @@ def journal(request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.soak
 @pytest.mark.processes
-async def test_last_release_keeps_the_headers_and_does_not_show_them(
-    release: Path, journal: str, service: Service, tmp_path: Path
+async def test_release_0_1_keeps_the_headers_and_does_not_show_them(
+    release_0_1: Path, journal: str, service: Service, tmp_path: Path
 ) -> None:
-    old, address = await asyncio.to_thread(start_coordinator, journal, "", environment_of(release))
+    old, address = await asyncio.to_thread(
+        start_coordinator, journal, "", environment_of(release_0_1)
+    )
     try:
         await migrate(journal)
         async with deployed(tmp_path, journal=journal) as site:
