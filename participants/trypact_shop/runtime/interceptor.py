@@ -59,7 +59,7 @@ class _InterceptingServer:
         """Add the methods of a service."""
         name = service.removeprefix(_PACKAGE)
         wrapped = {key: self._wrap(f"{name}.{key}", method) for key, method in handlers.items()}
-        # The asyncio server of grpcio 1.76 ignores registered methods.
+        # The asyncio server of grpcio 1.80 ignores registered methods.
         generic = grpc.method_handlers_generic_handler(service, wrapped)
         self._server.add_generic_rpc_handlers([generic])
         self._server.add_registered_method_handlers(service, wrapped)
