@@ -261,7 +261,7 @@ class _Run:
 
     def _mark_complete_transactions(self) -> None:
         for rows in _by_xid(self.differences.values(), "LOST_TRANSACTION").values():
-            found = [(Kind[row["branch_kind"].upper()], FenceStatus[row["fence"]]) for row in rows]
+            found = [(Kind[row["branch_kind"]], FenceStatus[row["fence"]]) for row in rows]
             if not is_half_done(found):
                 for row in rows:
                     row["kind"] = _LOST_AND_COMPLETE
@@ -392,7 +392,7 @@ def _view(difference: Any) -> dict[str, Any]:
         "kind": enum_name(admin_pb2.DifferenceKind.DESCRIPTOR, difference.kind),
         "xid": difference.xid,
         "branch_id": difference.branch_id,
-        "branch_kind": kind_name(difference.branch_kind),
+        "branch_kind": kind_name(difference.branch_kind).upper(),
         "participant": difference.action.partition(".")[0],
         "action": difference.action,
         "database": difference.database,
