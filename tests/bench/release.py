@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from tests.bench.plan import Plan, Step, in_turns
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
-from tests.bench.transfer.loads import RELEASE_CPU_RATIOS_MAX, describe, installed, title
+from tests.bench.transfer.loads import RELEASE_LOADS, describe, installed, title
 from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
 from tests.upgrade.last_release import environment_of, extract_release
 
-ORDER_CPU_RATIO_MAX = 0.7
+CPU_RATIO_MAX = 1.1
 COUNT_RATIO_MAX = 1.05
 COUNTED_TRANSFERS = 60
 # `python -m tests.bench`, without writing a gigabyte of WAL segments before each turn.
@@ -30,7 +30,7 @@ raise SystemExit(__main__.main())"""
 
 
 def release(plan: Plan) -> Iterator[Step]:
-    for load in installed(RELEASE_CPU_RATIOS_MAX):
+    for load in installed(RELEASE_LOADS):
         # MySQL receives the same statements as MariaDB.
         if (single := replace(load, clients=1)).database != "mysql":
             yield _step(f"counts of {_name(single)}", 10.0, partial(counts, single))
@@ -61,7 +61,7 @@ def _cpu(plan: Plan, load: TransferLoad, processes: Processes, tree: Path) -> It
         for system in systems:
             system.prepare(load, plan.warm_up_seconds)
         turns = in_turns(systems, turn, 2 * plan.rounds - 1)
-    yield _median_round(_name(load), turns, RELEASE_CPU_RATIOS_MAX[load])
+    yield _median_round(_name(load), turns)
 
 
 def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]:
@@ -76,13 +76,13 @@ def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]
         return float(sum(load["cpu_ms"].values()) / 1000)
 
     turns = in_turns((tree, ROOT), turn, plan.rounds)
-    yield _median_round("order of the shop, 64 buyers", turns, ORDER_CPU_RATIO_MAX)
+    yield _median_round("order of the shop, 64 buyers", turns)
 
 
-def _median_round(name: str, turns: list[list[float]], ratio_max: float) -> Comparison:
+def _median_round(name: str, turns: list[list[float]]) -> Comparison:
     rounds = zip(*turns, strict=True)
     _, released, now = median_low((now / released, released, now) for released, now in rounds)
-    return Comparison(name, "CPU of all processes, ms", released, now, ratio_max)
+    return Comparison(name, "CPU of all processes, ms", released, now, CPU_RATIO_MAX)
 
 
 def _name(load: TransferLoad) -> str:

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 import trypact
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
+from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 
 from tests.servers.process import BIN, ServerProcess, free_address, start_coordinator
 from tests.servers.sql import execute
@@ -26,7 +27,7 @@ from tests.support.routines import run_client
 from tests.support.sandbox import SHOWN
 from tests.support.waiting import SECONDS_MAX, until
 from tests.upgrade.edits import JOURNAL, edit
-from tests.upgrade.last_release import environment_of, transaction_of_0_1
+from tests.upgrade.last_release import environment_of
 from tests.upgrade.payments import FROZEN_ACCOUNT, Payments
 from tests.upgrade.services import Payment
 
@@ -62,7 +63,7 @@ def run_python(tree: Path, script: Path, folder: Path, stdin: bytes = b"") -> by
 
 
 def reencode_transaction(release: Path) -> None:
-    tx = transaction_of_0_1()
+    tx = full_transaction()
     rows = msgspec.msgpack.encode([(tx.xid, encode_spec(tx), encode_progress(tx))])
 
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, rows) == rows
@@ -222,10 +223,12 @@ def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Ins
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("origin", ["0.1", "last"])
 async def test_upgrade_and_rollback_fail_no_payment(
-    release: Path, installation: Installation
+    origin: str, release_0_1: Path, release: Path, installation: Installation
 ) -> None:
     payments = installation.payments
+    release = release_0_1 if origin == "0.1" else release
     async with payments.running():
         await installation.start(release)
         async with payments.sending():

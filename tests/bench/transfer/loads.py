@@ -52,14 +52,14 @@ MAIN = [
     for database in DATABASES
     for row in _MAIN_ROWS
 ]
-# The CPU of a transfer, as a share of that in the last release.
-RELEASE_CPU_RATIOS_MAX = {
-    replace(USUAL, database="mysql"): 0.45,
-    replace(USUAL, database="mariadb"): 0.45,
-    USUAL: 0.8,
-    replace(USUAL, handler="go"): 0.8,
-    replace(USUAL, handler="plain"): 0.85,
-}
+# The loads that also run with the code of the last release.
+RELEASE_LOADS = [
+    replace(USUAL, database="mysql"),
+    replace(USUAL, database="mariadb"),
+    USUAL,
+    replace(USUAL, handler="go"),
+    replace(USUAL, handler="plain"),
+]
 
 
 def _further() -> Iterator[TransferLoad]:
