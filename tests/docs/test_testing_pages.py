@@ -35,11 +35,11 @@ def test_conformance_page_shows_the_output_of_the_command(sandbox: Sandbox) -> N
     sandbox.save(page[""])
     blocks = page["Test a participant in another language"]
     sandbox.save(blocks)
-    start, command, _, _, start_wrong, wrong_command, output = blocks
+    start, _, command, _, start_wrong, wrong_command, output = blocks
 
     right = sandbox.run_unchecked(with_actual_port(sandbox, start, command))
     assert right.returncode == 0
-    assert "warehouse.reserve: 18 passed, 4 skipped; atomicity was not checked" in right.stdout
+    assert "warehouse.reserve: 20 passed, 2 skipped; not checked: restart" in right.stdout
 
     wrong = sandbox.run_unchecked(with_actual_port(sandbox, start_wrong, wrong_command))
     assert wrong.returncode == 1

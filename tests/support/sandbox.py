@@ -74,7 +74,7 @@ class Sandbox:
             process.kill()
 
     def _words(self, line: str) -> list[str]:
-        words = shlex.split(line.replace(SHOWN, self.address))
+        words = shlex.split(line.replace(SHOWN, self.address).replace("\\\n", ""))
         return [str(BIN / words[0]), *words[1:]]
 
     def _environment(self) -> dict[str, str]:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -72,13 +73,14 @@ def ledger(tmp_path: Path) -> Iterator[Ledger]:
         engine.dispose()
 
 
+WAIVED = ("refused-payload", "restart")
 ACTIONS = ("ledger.book", "ledger.note")
 BRANCHES = (trypact.tcc("ledger.book"), trypact.message("ledger.note"))
 
 
 def with_conformance(ledger: Ledger) -> None:
     for action in ACTIONS:
-        asyncio.run(conformance(ledger.participant, action, probe=ledger.total))
+        asyncio.run(conformance(ledger.participant, action, probe=ledger.total, waive=WAIVED))
 
 
 def with_assert_atomic(ledger: Ledger) -> None:
@@ -129,17 +131,19 @@ def test_tool_finds_writes_outside_of_the_fence(ledger: Ledger, tool: Tool, oper
         tool(ledger)
 
 
-@pytest.mark.parametrize(
-    ("lost", "named"), [(("confirm",), "Confirm"), (("try", "cancel"), "Try and Cancel")]
-)
-async def test_conformance_names_the_operations_without_a_visible_write(
-    ledger: Ledger, lost: tuple[str, ...], named: str
+@pytest.mark.parametrize("lost", [("confirm",), ("try", "cancel")])
+async def test_conformance_fails_for_an_operation_without_a_visible_write_unless_waived(
+    ledger: Ledger, lost: tuple[str, ...]
 ) -> None:
     ledger.broken, ledger.commits = lost, False
 
-    report = await conformance(ledger.participant, "ledger.book", probe=ledger.total)
+    run = partial(conformance, ledger.participant, "ledger.book", probe=ledger.total)
 
-    assert f"; atomicity was partly checked ({named} did not change the probe" in report.summary
+    with pytest.raises(NotConformant, match="did not change the probe") as raised:
+        await run(waive=[*WAIVED, "probe"])
+
+    assert raised.value.report.unwaived == lost
+    assert (await run(waive=[*WAIVED, *lost])).passed
 
 
 async def test_conformance_fails_if_a_rehearsal_is_rejected_before_its_handler() -> None:
@@ -197,7 +201,7 @@ async def test_conformance_rehearses_the_attempt_that_succeeds(warehouse: Wareho
 @pytest.mark.parametrize(
     ("bug", "reported"),
     [
-        ("", "skipped; atomicity was not checked (external effects"),
+        ("", "skipped; not checked: external-effects"),
         ("ignores the key", "The handler repeated its external effect"),
         ("ignores an unknown Try", "Cancel did not undo an interrupted Try"),
     ],
@@ -227,5 +231,7 @@ async def test_conformance_requires_idempotence_of_an_external_fence(
         stack.push_async_callback(target.close)
         report = await run_cases(target, subject, CASES[:1])
 
-    assert report.passed == (not bug)
+    assert (report.failed, report.unwaived) == (
+        (("atomicity",), ()) if bug else ((), ("external-effects",))
+    )
     assert reported in str(report)

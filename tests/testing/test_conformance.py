@@ -17,6 +17,7 @@ from tests.testing.warehouse import Warehouse
 
 PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
+INPUTS = ["probe", "refused-payload", "restart"]
 
 
 def test_every_conformance_case_has_a_broken_fence() -> None:
@@ -81,6 +82,7 @@ async def test_sqlalchemy_fence_passes_conformance_for_every_kind(
         PIECE,
         refused_payload=refused,
         probe=lambda: (warehouse.shelf, len(warehouse.mail)),
+        waive=["refused-payload", "restart"],
     )
 
     assert report.passed
@@ -96,6 +98,7 @@ async def test_sqlalchemy_fence_passes_conformance_with_crashes(
         f"warehouse.{verb}",
         PIECE if verb == "reserve" else None,
         probe=lambda: (warehouse.shelf, len(warehouse.mail)),
+        waive=["refused-payload"],
     )
 
     passed = {result.name for result in report.results if result.status is CaseStatus.PASSED}
@@ -111,7 +114,7 @@ async def test_conformance_defaults_to_the_only_action() -> None:
         stock.message("notify")(lambda call, ledger: None)
         return stock
 
-    assert (await conformance(make)).action == "stock.notify"
+    assert (await conformance(make, waive=["probe"])).action == "stock.notify"
     with pytest.raises(trypact.errors.InvalidRequest, match=r"stock\.reserve, stock\.notify"):
         await conformance(lambda: stock_participant(fence))
 
@@ -144,14 +147,24 @@ async def test_conformance_does_not_retry_an_unserved_action(warehouse: Warehous
 
 
 async def test_conformance_report_names_what_skipped_cases_require(warehouse: Warehouse) -> None:
-    report = await conformance(warehouse.participant, "warehouse.reserve", PIECE)
+    report = await conformance(warehouse.participant, "warehouse.reserve", PIECE, waive=INPUTS)
 
     text = str(report)
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
     assert "skipped, requires a way to restart the participant: crash-between-calls" in text
     assert text.splitlines()[-1] == (
-        "warehouse.reserve: 18 passed, 4 skipped; atomicity was not checked (requires a probe)"
+        "warehouse.reserve: 18 passed, 4 skipped; not checked: probe, refused-payload, restart"
     )
+
+
+@pytest.mark.parametrize("missing", INPUTS)
+async def test_conformance_fails_without_an_input_that_is_not_waived(
+    warehouse: Warehouse, missing: str
+) -> None:
+    others = [name for name in INPUTS if name != missing]
+
+    with pytest.raises(NotConformant, match=rf"add \['{missing}'\] to the argument `waive`"):
+        await conformance(warehouse.participant, "warehouse.reserve", PIECE, waive=others)
 
 
 async def test_conformance_logs_a_repeated_traceback_once(
@@ -195,7 +208,7 @@ async def test_conformance_calls_a_remote_participant_over_grpc(warehouse: Wareh
         report = await run_cases(target, subject)
         await target.close()
 
-    assert report.passed, str(report)
+    assert not report.failed, str(report)
 
 
 async def test_conformance_fails_crash_cases_when_the_restart_fails(

@@ -17,6 +17,7 @@ from tests.testing.warehouse import Warehouse
 pytestmark = pytest.mark.processes
 
 PIECE = '{"pieces": 1}'
+WAIVERS = ("--waive", "probe", "--waive", "restart")
 KIOSK = """
 import sys
 from sqlalchemy import text
@@ -86,8 +87,19 @@ def coordinator(tmp_path: Path) -> Iterator[str]:
     process.kill()
 
 
-async def test_conformance_command_exits_0_when_every_case_passes(address: str) -> None:
-    ran = await run_conformance(address, "warehouse.reserve", "--payload", PIECE)
+async def test_conformance_command_exits_1_when_an_omitted_check_is_not_waived(
+    address: str,
+) -> None:
+    ran = await run_conformance(address, "warehouse.notify", "--kind", "message", *WAIVERS[2:])
+
+    assert ran.code == 1
+    assert "was checked only in part" in ran.error
+    assert ran.error.rstrip().endswith("or add --waive probe")
+
+
+async def test_conformance_command_exits_0_when_omitted_checks_are_waived(address: str) -> None:
+    options = ("--payload", PIECE, "--waive", "refused-payload", *WAIVERS)
+    ran = await run_conformance(address, "warehouse.reserve", *options)
 
     assert ran.code == 0, ran.err
     header, *rows = ran.out.splitlines()
@@ -95,7 +107,7 @@ async def test_conformance_command_exits_0_when_every_case_passes(address: str) 
     assert rows[1].split()[:2] == ["passed", "try-and-cancel"]
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
     assert rows[-1] == (
-        "warehouse.reserve: 18 passed, 4 skipped; atomicity was not checked (requires a probe)"
+        "warehouse.reserve: 18 passed, 4 skipped; not checked: probe, refused-payload, restart"
     )
 
 
@@ -110,7 +122,8 @@ async def test_conformance_command_shows_failed_calls_and_exits_1(address: str) 
 
 
 async def test_conformance_command_prints_json(address: str) -> None:
-    ran = await run_conformance(address, "warehouse.notify", "--kind", "message", "-o", "json")
+    options = ("--kind", "message", "-o", "json", *WAIVERS)
+    ran = await run_conformance(address, "warehouse.notify", *options)
 
     assert ran.code == 0, ran.err
     assert [(row["case"], row["status"]) for row in json.loads(ran.out)] == [

@@ -65,9 +65,8 @@ async def mail_service(check: Check) -> AsyncIterator[str]:
 )
 async def test_conformance_finds_a_faulty_signature_check(check: Check, failing: list[str]) -> None:
     async with mail_service(check) as url:
-        result = await run(
-            "conformance", url, "mail.send", "--kind", "message", "-o", "json", secret=SECRET
-        )
+        options = ("--kind", "message", "--waive", "probe", "--waive", "restart", "-o", "json")
+        result = await run("conformance", url, "mail.send", *options, secret=SECRET)
 
     rows = json.loads(result.out)
     assert [row["case"] for row in rows if row["status"] == "failed"] == failing

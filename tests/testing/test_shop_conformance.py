@@ -26,6 +26,7 @@ class ActionCase:
     # The tables with the effects of its branches.
     tables: tuple[str, ...] = ()
     refused_payload: Callable[[int], dict[str, Any]] | None = None
+    waived: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.setting.name}.{self.verb}"
@@ -42,6 +43,8 @@ ACTIONS = [
         lambda n: {"order_id": n, "lines": lines(1)},
         ("stock",),
         lambda n: {"order_id": n, "lines": lines(1_000)},
+        # The Confirm of an unpaid order leaves the stock reserved.
+        ("confirm",),
     ),
     ActionCase(
         harnesses.BALANCE,
@@ -63,6 +66,7 @@ ACTIONS = [
         harnesses.an_order,
         (),
         lambda n: harnesses.an_order(n, buyer=13),
+        ("probe",),
     ),
     ActionCase(
         harnesses.MEMBER,
@@ -70,7 +74,9 @@ ACTIONS = [
         lambda n: {"order_id": n, "user_id": 1, "points": 3, "growth": 1},
         ("member",),
     ),
-    ActionCase(harnesses.NOTIFICATION, "send", lambda n: {"order_id": n, "user_id": 1}),
+    ActionCase(
+        harnesses.NOTIFICATION, "send", lambda n: {"order_id": n, "user_id": 1}, waived=("probe",)
+    ),
 ]
 
 
@@ -90,6 +96,7 @@ async def test_shop_participant_passes_every_conformance_case(
         action.payload,
         refused_payload=action.refused_payload,
         probe=(lambda: harness.rows(*action.tables)) if action.tables else None,
+        waive=action.waived,
     )
     harness.close()
 

@@ -21,7 +21,7 @@ from trypact.protocol.tables import print_line
 from trypact.protocol.urls import has_secret
 from trypact.testing.conformance_suite import run_cases
 from trypact.testing.conformance_suite.case_run import ActionUnderTest, NotServed
-from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.cases import CASES, WAIVERS
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, Report
 from trypact.testing.conformance_suite.target import RemoteTarget, Target, Unreachable
 
@@ -90,6 +90,14 @@ def _pair(text: str) -> tuple[str, str]:
     help="Kills the participant, restarts it at the same address, and returns.",
 )
 @click.option(
+    "--waive",
+    type=click.Choice(list(WAIVERS)),
+    multiple=True,
+    metavar="CHECK",
+    help="A check that may be omitted: probe, refused-payload or restart without that option; try, "
+    "confirm or cancel if that handler writes nothing; external-effects. Can be repeated.",
+)
+@click.option(
     "--request-timeout",
     type=duration_ms,
     default="10s",
@@ -107,13 +115,15 @@ def conformance(
     shared_result: tuple[tuple[str, str], ...],
     probe: str | None,
     restart: str | None,
+    waive: tuple[str, ...],
     request_timeout: int,
     output: Format,
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
     The test tries about sixty branches and confirms some of them, so use a test database. The calls
-    to a URL are signed with the secret in TRYPACT_SIGNING_SECRET.
+    to a URL are signed with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case
+    fails, or if a check could not run and is not waived.
     """
     if _is_url(address):
         _check_url(address, payload, refused_payload or "", *dict(shared_result).values())
@@ -127,16 +137,23 @@ def conformance(
         request_timeout=request_timeout / 1_000,
         metadata=dict(metadata),
         shared_results={step: result.encode() for step, result in shared_result},
+        waived=waive,
         # Starts at the current time, so that repeated runs use different numbers.
         numbers=itertools.count(clock.now_us() // 1_000_000),
     )
     report = asyncio.run(_run_cases(address, subject))
     _print(report, output)
-    if not report.passed:
+    if report.failed:
         raise CommandError(
             f"{action} at {address} is not conformant",
             f"{len(report.failed)} of {len(report.results)} cases fail: {', '.join(report.failed)}",
             "See the failed calls above; docs/explanation/failure-modes.md explains the faults.",
+        )
+    if report.unwaived:
+        raise CommandError(
+            f"{action} at {address} was checked only in part",
+            "; ".join(WAIVERS[name] for name in report.unwaived),
+            f"Supply what is missing, or add --waive {' --waive '.join(report.unwaived)}",
         )
 
 

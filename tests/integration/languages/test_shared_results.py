@@ -156,7 +156,8 @@ async def test_library_shares_and_reads_results_in_every_operation(library: Libr
         await library.expect(xid, ["echo"], "try")
 
     options = ("--kind", "message", "--payload", '["car"]', "--shared-result", f"car={BOOKING}")
-    await library.cli("conformance", library.service.url, READ, *options)
+    waivers = ("--waive", "probe", "--waive", "restart")
+    await library.cli("conformance", library.service.url, READ, *options, *waivers)
 
 
 async def check_largest_calls_and_their_replay(library: Library) -> None:

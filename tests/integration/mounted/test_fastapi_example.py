@@ -46,6 +46,7 @@ def test_example_registers_as_its_warning_shows_and_survives_a_kill(
         assert service.get("/fees") == {"pending": 0, "earned": 10}
 
         payloads = ("--payload", '{"cents": 500}', "--refused-payload", '{"cents": 0}')
-        conformance = [BIN / "trypact", "conformance", url, "fees.charge", *payloads]
+        waivers = ("--waive", "probe", "--waive", "restart")
+        conformance = [BIN / "trypact", "conformance", url, "fees.charge", *payloads, *waivers]
         run_tool(conformance, tmp_path, {"TRYPACT_SIGNING_SECRET": secret})
         assert service.get("/fees")["pending"] == 0

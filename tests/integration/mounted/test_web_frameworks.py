@@ -271,7 +271,8 @@ def test_asgi_application_ends_an_endless_body(servers: Any) -> None:
 def test_mounted_participant_passes_the_conformance_suite(front: Front) -> None:
     url = f"http://127.0.0.1:{front.port}{front.path}"
     payloads = ("--payload", "5", "--refused-payload", '"refuse"')
-    command = [BIN / "trypact", "conformance", url, "fees.charge", *payloads]
+    waivers = ("--waive", "probe", "--waive", "restart")
+    command = [BIN / "trypact", "conformance", url, "fees.charge", *payloads, *waivers]
 
     run_tool(command, ROOT, {"TRYPACT_SIGNING_SECRET": SECRET})
 

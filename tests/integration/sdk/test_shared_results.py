@@ -141,9 +141,11 @@ async def test_conformance_passes_the_given_results_to_the_handler(
     def bill(call: trypact.Call[Any], connection: Connection) -> None:
         assert call.result_of("flight", Booking) == Booking(7)
 
-    await conformance(agency.participant, "agency.bill", shared_results={"flight": Booking(7)})
+    waived = ["probe", "refused-payload", "restart"]
+    results = {"flight": Booking(7)}
+    await conformance(agency.participant, "agency.bill", shared_results=results, waive=waived)
     with pytest.raises(NotConformant):
-        await conformance(agency.participant, "agency.bill")
+        await conformance(agency.participant, "agency.bill", waive=waived)
     assert "shared_results=" in caplog.text
 
 

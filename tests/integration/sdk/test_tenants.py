@@ -257,7 +257,10 @@ async def test_testing_tools_reach_the_chosen_database(tmp_path: Path) -> None:
     ) as env:
         await env.execute("pay", [DEBIT], metadata=metadata)
         await assert_atomic(env)
-    await conformance(bank.participant, metadata=metadata, probe=lambda: bank.free("b"))
+    waived = ["confirm", "refused-payload", "restart"]
+    await conformance(
+        bank.participant, metadata=metadata, probe=lambda: bank.free("b"), waive=waived
+    )
 
     assert bank.free("a") == [1000]
 

@@ -1,12 +1,12 @@
 """Conformance suite: calls a participant in every order that a coordinator may produce.
 
-    report = await conformance(inventory, "inventory.reserve", {"sku": "tea", "pieces": 1})
+    report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
 The cases cover atomicity, crashes, and duplicate, reordered, concurrent and late calls. The command
 `trypact conformance ADDRESS ACTION` runs them against a participant in any language.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,7 +22,7 @@ from trypact.testing.conformance_suite.case_run import (
     NotServed,
     Skipped,
 )
-from trypact.testing.conformance_suite.cases import CASES, Case
+from trypact.testing.conformance_suite.cases import CASES, WAIVERS, Case
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
 from trypact.testing.conformance_suite.target import LocalTarget, Target
 from trypact.testing.log_folding import folded_log
@@ -41,6 +41,7 @@ async def conformance(
     metadata: Mapping[str, str] | None = None,
     shared_results: Mapping[str, Any] | None = None,
     probe: Callable[[], Any] | None = None,
+    waive: Collection[str] = (),
     request_timeout: float = 10.0,
 ) -> Report:
     """Run all cases for one action of a participant in this process, for each of its kinds.
@@ -50,24 +51,25 @@ async def conformance(
             tested too: each restart calls it again.
         action: for example "inventory.reserve"; optional if the participant has only one action.
         payload: a payload that the action can accept about sixty times in a row, or a function that
-            returns such a payload. The function receives a number that is different for each
-            branch.
+            returns such a payload for a number, which is different for each branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
         metadata: the metadata of each call, for example its tenant.
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
-            Without it, only the answers are checked, and neither atomicity nor effects.
+        waive: the checks that may be omitted: "probe", "refused-payload", "restart",
+            "external-effects", and "try", "confirm" or "cancel" if that handler writes nothing.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
-    Raises NotConformant, whose message is the report, and InvalidRequest for an unknown action.
+    Raises NotConformant, whose message is the report, if a case fails or if a check could not run
+    and is not waived. Raises InvalidRequest for an unknown action.
 
-    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
+    >>> waive = ["probe", "refused-payload", "restart"]
+    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
     >>> report.passed, report.failed
     (True, ())
     """
-    target = LocalTarget(
-        (lambda: participant) if isinstance(participant, Participant) else participant
-    )
+    create = (lambda: participant) if isinstance(participant, Participant) else participant
+    target = LocalTarget(create)
     action, kinds = _served(target.participant, action)
     subject = ActionUnderTest(
         action,
@@ -76,19 +78,17 @@ async def conformance(
         refused_payload=None if refused_payload is None else _payloads(refused_payload),
         probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
+        waived=waive,
         request_timeout=request_timeout,
         metadata=metadata or {},
         shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
     )
-    results: list[CaseResult] = []
     try:
         with folded_log():
-            for kind in kinds:
-                report = await run_cases(target, replace(subject, kind=kind))
-                results += report.results
+            reports = [await run_cases(target, replace(subject, kind=kind)) for kind in kinds]
     finally:
         await target.close()
-    whole = Report(action, tuple(results))
+    whole = replace(reports[0], results=tuple(each for one in reports for each in one.results))
     if not whole.passed:
         raise NotConformant(whole)
     return whole
@@ -120,13 +120,15 @@ async def run_cases(
             results.append(await _run(case, CaseRun(target, subject), obstacle))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
                 obstacle = f"{case.name} failed"
-    return Report(subject.action, tuple(results))
+    return Report(subject.action, tuple(results), frozenset(subject.waived))
 
 
 async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
     result = partial(CaseResult, case.name, run.subject.kind, case.description)
-    if obstacle or not case.is_available(run.subject):
-        return result(CaseStatus.SKIPPED, obstacle or f"requires {case.requires}")
+    if obstacle:
+        return result(CaseStatus.SKIPPED, obstacle)
+    if not case.is_available(run.subject):
+        return result(CaseStatus.SKIPPED, WAIVERS[case.requires], unchecked=(case.requires,))
     try:
         await case.run(run)
     except Skipped as reason:
@@ -136,7 +138,10 @@ async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
         if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
             raise
         return result(CaseStatus.FAILED, str(failure), tuple(map(str, run.trace)))
-    return result(CaseStatus.PASSED, run.unchecked)
+    if unchecked := tuple(dict.fromkeys(run.unchecked)):
+        reasons = "; ".join(WAIVERS[name] for name in unchecked)
+        return result(CaseStatus.SKIPPED, reasons, unchecked=unchecked)
+    return result(CaseStatus.PASSED)
 
 
 def _payloads(payload: Any) -> Callable[[int], bytes]:

@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -59,6 +59,8 @@ class ActionUnderTest:
     # The metadata of each call, and its results of earlier steps.
     metadata: Mapping[str, str] = field(default_factory=dict)
     shared_results: Mapping[str, bytes] = field(default_factory=dict)
+    # The names of the checks that may be omitted.
+    waived: Collection[str] = ()
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
 
@@ -71,7 +73,7 @@ class NotServed(Failed):
 
 
 class Skipped(Exception):
-    """The case does not apply to the participant. The message has the reason."""
+    """The case does not apply to the participant, so it needs no waiver. The message says why."""
 
 
 class TraceLine(NamedTuple):
@@ -106,8 +108,8 @@ class CaseRun:
         self.target = target
         # Whether a rehearsal has found a fence for effects that no rollback can undo.
         self.has_external_effects = False
-        # What the case could not check, although it has passed.
-        self.unchecked = ""
+        # The checks that apply to the action but could not run, as keys of `WAIVERS`.
+        self.unchecked: list[str] = []
         # All branches of a case use the database that the participant has chosen for the first.
         self._database = ""
 

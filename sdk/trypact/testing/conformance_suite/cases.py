@@ -20,7 +20,6 @@ from trypact.testing.conformance_suite.case_run import (
     Branch,
     CaseRun,
     Failed,
-    Skipped,
 )
 from trypact.testing.probes import NEVER_CHANGED
 
@@ -49,6 +48,19 @@ EMPTY_CANCEL_MUST = "Cancel must succeed without a Try: the call of the Try may 
 # Why an operation must not succeed.
 LATE_TRY_MUST_NOT = "A Try after its Cancel must not succeed: its effects are never undone."
 
+# The checks that a user can waive, each with the reason why it could not run.
+WAIVERS = {
+    "probe": "requires a probe",
+    "refused-payload": "requires a payload that the action refuses",
+    "restart": "requires a way to restart the participant",
+    "external-effects": "external effects cannot be rolled back, but retries did not repeat them",
+    **{
+        each.value: f"{each.value.capitalize()} did not change the probe, so it writes nothing, "
+        "or its writes are lost or not read"
+        for each in (TRY, CONFIRM, CANCEL)
+    },
+}
+
 ResultT = TypeVar("ResultT")
 
 
@@ -58,7 +70,7 @@ class Case(NamedTuple):
     run: Callable[[CaseRun], Awaitable[None]]
     # The kinds of branches that it applies to.
     kinds: frozenset[Kind]
-    # An optional input that the case needs, and whether it was given.
+    # The key in `WAIVERS` of an optional input that the case needs, and whether it was given.
     requires: str = ""
     is_available: Callable[[ActionUnderTest], bool] = lambda subject: True
 
@@ -99,11 +111,10 @@ async def atomicity(case: CaseRun) -> None:
             await case.rehearse(TRY, interrupted)
             await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
             await case.expect_state(state, "Cancel did not undo an interrupted Try.")
-        raise Skipped("external effects cannot be rolled back, but retries did not repeat them")
+        case.unchecked = ["external-effects"]
+        return
     # A handler whose writes are lost looks like an empty one, which is permitted.
-    if others := dict.fromkeys(each for each, _, _ in steps if each not in effective):
-        names = " and ".join(each.value.capitalize() for each in others)
-        case.unchecked = f"{names} did not change the probe; any writes there are lost or not read"
+    case.unchecked = [each.value for each, _, _ in steps if each not in effective]
 
 
 # ---------------------------------------------------------------- the usual order
@@ -453,7 +464,7 @@ async def _gather(calls: Sequence[Awaitable[ResultT]]) -> list[ResultT]:
 _TCC = frozenset({Kind.TCC})
 _WITH_TRY = frozenset({Kind.TCC, Kind.SAGA})
 _DELIVERIES = frozenset({Kind.MESSAGE, Kind.NOTICE})
-_RESTART = "a way to restart the participant"
+_RESTART = "restart"
 
 
 def _can_restart(subject: ActionUnderTest) -> bool:
@@ -461,7 +472,7 @@ def _can_restart(subject: ActionUnderTest) -> bool:
 
 
 CASES: tuple[Case, ...] = (
-    Case(atomicity, frozenset(Kind), "a probe", lambda subject: subject.probe is not None),
+    Case(atomicity, frozenset(Kind), "probe", lambda subject: subject.probe is not None),
     Case(try_and_cancel, _WITH_TRY),
     Case(try_and_confirm, _TCC),
     Case(duplicate_try, _WITH_TRY),
@@ -481,7 +492,7 @@ CASES: tuple[Case, ...] = (
     Case(
         repeated_refusal,
         _WITH_TRY,
-        "a payload that the action refuses",
+        "refused-payload",
         lambda subject: subject.refused_payload is not None,
     ),
     Case(duplicate_delivery, _DELIVERIES),

@@ -9,7 +9,8 @@ from trypact.enums import Kind
 class CaseStatus(StrEnum):
     """The status of a case.
 
-    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
+    >>> waive = ["probe", "refused-payload", "restart"]
+    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
     >>> [result.name for result in report.results if result.status is CaseStatus.FAILED]
     []
     """
@@ -23,7 +24,8 @@ class CaseStatus(StrEnum):
 class CaseResult:
     """The result of one case.
 
-    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
+    >>> waive = ["probe", "refused-payload", "restart"]
+    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
     >>> print(report.results[1].description)
     Try succeeds, and Cancel undoes its effects
     """
@@ -32,28 +34,42 @@ class CaseResult:
     kind: Kind
     description: str
     status: CaseStatus
-    # Why the case failed or was skipped, or what a passed case could not check.
+    # Why the case failed, or was skipped in whole or in part.
     message: str = ""
     # The calls and answers of a failed case, in order.
     trace: tuple[str, ...] = ()
+    # The names of the checks that apply to the action but could not run, such as "probe".
+    unchecked: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Report:
     """The results of all cases for one action. Its text is a table.
 
-    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
+    >>> waive = ["probe", "refused-payload", "restart"]
+    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
     >>> print(report.summary)
-    inventory.reserve: ... passed, ... skipped; atomicity was not checked (requires a probe)
+    inventory.reserve: ... passed, ... skipped; not checked: probe, refused-payload, restart
     """
 
     action: str
     results: tuple[CaseResult, ...]
+    # The names of the checks that may be omitted.
+    waived: frozenset[str] = frozenset()
 
     @property
     def passed(self) -> bool:
-        """Whether no case failed."""
-        return not self.failed
+        """Whether no case failed, and each check that could not run is waived."""
+        return not self.failed and not self.unwaived
+
+    @property
+    def unwaived(self) -> tuple[str, ...]:
+        """The names of the checks that could not run and are not waived."""
+        return tuple(name for name in self._unchecked if name not in self.waived)
+
+    @property
+    def _unchecked(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(name for each in self.results for name in each.unchecked))
 
     @property
     def failed(self) -> tuple[str, ...]:
@@ -81,19 +97,15 @@ class Report:
 
     @property
     def summary(self) -> str:
-        """The number of cases with each status, and whether atomicity is unchecked, in one line."""
+        """The number of cases with each status, and the checks that could not run, in one line."""
         statuses = [each.status for each in self.results]
         counts = [f"{statuses.count(each)} {each}" for each in CaseStatus if each in statuses]
-        summary = f"{self.action}: {', '.join(counts)}"
-        for each in self.results:
-            if each.name == "atomicity" and each.message and each.status is not CaseStatus.FAILED:
-                extent = "not" if each.status is CaseStatus.SKIPPED else "partly"
-                return f"{summary}; atomicity was {extent} checked ({each.message})"
-        return summary
+        unchecked = f"; not checked: {', '.join(self._unchecked)}" if self._unchecked else ""
+        return f"{self.action}: {', '.join(counts)}{unchecked}"
 
 
 class NotConformant(AssertionError):
-    """A participant failed at least one case. The message is the report.
+    """A case failed, or a check could not run and is not waived. The message is the report.
 
     >>> try:
     ...     await conformance(inventory, "inventory.reserve", {"pieces": 99})
@@ -104,4 +116,6 @@ class NotConformant(AssertionError):
 
     def __init__(self, report: Report) -> None:
         self.report = report
-        super().__init__(f"{report}")
+        names = list(report.unwaived)
+        remedy = f"\nSupply what the skipped cases require, or add {names} to the argument `waive`."
+        super().__init__(f"{report}{'' if report.failed else remedy}")
