@@ -48,6 +48,7 @@ The first paragraph of a class's docstring is its default message. The `code` of
 google.rpc.ErrorInfo reason. Codes that callers handle in the same way share a class.
 """
 
+import sys
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact.protocol.limits import RETRY_AFTER_MS_MAX
@@ -539,6 +540,8 @@ class Refuse(HandlerAnswer):
         self.reason = shorten(str(reason) if text is None else encode_reason(reason, str(text)))
         self.code, self.text = decode_reason(self.reason)
         self.failed = failed
+        # Python sets it only for a raised exception, and a batch handler returns its refusals.
+        self.__context__ = sys.exception()
         super().__init__(self.reason)
 
 

@@ -1,5 +1,6 @@
 """The meaning of database errors, for all drivers and the libraries that wrap them."""
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
@@ -35,6 +36,8 @@ _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
     | {f"SQLITE_CONSTRAINT_{name}" for name in ("UNIQUE", "PRIMARYKEY", "ROWID", "CHECK")}
 )
+# MySQL, MariaDB and SQLite name the constraint only in their messages.
+_CONSTRAINT = re.compile(r"(?i).*(?:for key|constraint) (?:failed: (.+)|\\?['`]([^'`\\]+))")
 
 
 class ErrorClass(Enum):
@@ -83,6 +86,15 @@ def is_lock_timeout(error: Exception) -> bool:
 def is_violation(error: Exception) -> bool:
     """Whether a statement has violated a unique, check or exclusion constraint."""
     return error_code(error) in _VIOLATIONS
+
+
+def constraint_name(violation: Exception) -> str:
+    """Return the name of a violated constraint, without the values in the error's message."""
+    original = _original(violation)
+    details = getattr(original, "diag", original.__cause__)
+    found = _CONSTRAINT.match(str(original))
+    in_message = found[1] or found[2] if found else "without a name"
+    return getattr(details, "constraint_name", None) or in_message
 
 
 def is_read_only(error: Exception) -> bool:

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Protocol
 
-from trypact._database.errors import driver_message, is_lock_wait
+from trypact._database.errors import driver_message, error_code, is_lock_wait
 from trypact.call import FenceRequest
-from trypact.errors import FenceUnavailable
+from trypact.errors import FenceUnavailable, Refuse
 from trypact.fence import rules
 from trypact.fence.local import LocalFence, LocalTransaction, RowStore, subject_of
 from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchHandler, CallResult
@@ -86,6 +86,12 @@ def _report_failure(calls: Sequence[BatchCall], error: Exception) -> None:
     logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))
 
 
+def _follows_database_error(result: object) -> bool:
+    """Whether a handler has refused a call for an error that the batch may have caused."""
+    cause = result.__context__ if isinstance(result, Refuse) else None
+    return isinstance(cause, Exception) and bool(error_code(cause))
+
+
 class _Batch:
     """One local transaction for calls of different branches.
 
@@ -111,10 +117,13 @@ class _Batch:
             outcomes = []
             for one, result in zip(new, results, strict=True):
                 is_done = key_of(one.call) in self._inserted
-                outcome = rules.outcome_of_handler(one.call, result, is_done=is_done)
-                outcomes.append((one.call, outcome))
+                if not _follows_database_error(result):
+                    outcome = rules.outcome_of_handler(one.call, result, is_done=is_done)
+                    outcomes.append((one.call, outcome))
+                elif is_done:
+                    self._transaction.remove(key_of(one.call))
             self._apply(outcomes)
-        return [self._results[key_of(one.call)] for one in calls]
+        return [self._results.get(key_of(one.call), RUN_INDIVIDUALLY) for one in calls]
 
     def _claim(self, calls: Sequence[BatchCall]) -> list[BatchCall]:
         """Lock the rows, answer duplicates and late calls, and return the calls for the handler.

@@ -61,7 +61,7 @@ class StatementCall(NamedTuple):
     # One INSERT, UPDATE or DELETE of SQLAlchemy, and its sorted executions.
     statement: Any
     runs: Sequence[StatementRun]
-    # Takes the result or error of each execution, and returns or raises as a handler does.
+    # Takes the result of each execution, and returns or raises as a handler does.
     finish: Callable[[Any], "bytes | PendingType"]
     # The reason if the statement changes no row; "" with `each`, other `rows` or RETURNING.
     refusal: str
@@ -193,7 +193,8 @@ class BatchFence(Fence, Protocol):
         All results are RUN_INDIVIDUALLY if the handler raises, if the transaction is aborted, or if
         its COMMIT fails. The caller then runs the calls one by one, so that a failing call does not
         affect the others. The handler can thus receive a call twice; the writes of its first run
-        are rolled back, or the fence row shows them.
+        are rolled back, or the fence row shows them. A call that the handler refuses while it
+        handles an error of the database also runs individually.
 
         Blocks. Does not raise.
         """

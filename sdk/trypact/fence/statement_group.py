@@ -2,15 +2,15 @@
 
 One statement claims the fence rows of all calls, and the users' statements follow unchanged, in the
 order of their rows. The claim expects the usual call: a first Try or Deliver, or the Confirm or
-Cancel of a branch in TRIED. If a call is unusual, or its changes have to be undone, the group rolls
-back and runs again without it. See docs/decisions/0047-one-group-for-statement-handlers.md.
+Cancel of a branch in TRIED. If a call is unusual or fails, or its changes have to be undone, the
+group runs again without it. See docs/decisions/0047-one-group-for-statement-handlers.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from trypact._database.compiled import compiled
-from trypact._database.errors import ErrorClass, is_outage, is_violation
+from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.handlers.guard import SqlTransaction, send_together
 from trypact._database.queries import Result
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
@@ -26,7 +26,8 @@ from trypact.fence.rules import CallOutcome, Key
 ATTEMPTS_MAX = 3
 
 _Calls = Mapping[Key, StatementCall]
-_Results = list[Result | Exception]
+# None stands for a statement that has failed.
+_Results = list[Result | None]
 # These fail if the application has switched the driver to autocommit, in which nothing rolls back.
 _REQUIRE_TRANSACTION = (("SAVEPOINT trypact", None), ("RELEASE SAVEPOINT trypact", None))
 
@@ -100,9 +101,7 @@ class StatementGroup:
                 )
         return results
 
-    def _run_isolated(
-        self, transaction: SqlTransaction, sql: Any, values: Any
-    ) -> Result | Exception:
+    def _run_isolated(self, transaction: SqlTransaction, sql: Any, values: Any) -> Result | None:
         if self._is_postgresql:
             transaction.defer("SAVEPOINT trypact")
         try:
@@ -112,7 +111,7 @@ class StatementGroup:
                 raise
             if self._is_postgresql:
                 transaction.defer("ROLLBACK TO trypact")
-            return error
+            return None
         finally:
             if self._is_postgresql:
                 transaction.defer("RELEASE trypact")
@@ -123,13 +122,13 @@ class StatementGroup:
 
 def _outcome(one: StatementCall, results: _Results, now: int) -> CallOutcome | None:
     """Return the outcome of a claimed call; None if it must not be committed."""
-    if rules.try_too_late(one.call, now):
+    # Even a violated constraint may be caused by the group, whose calls share `now()`.
+    if None in results or rules.try_too_late(one.call, now):
         return None
     try:
         return rules.outcome_of_handler(one.call, one.finish(results), is_done=True)
     except Exception as error:
-        # After an error other than a violation, MySQL may have rolled back the whole transaction.
-        clean = (is_violation(r) if isinstance(r, Exception) else not r.changed for r in results)
-        if all(clean) and isinstance(error, Refuse) and one.call.operation is Operation.TRY:
+        has_changed = any(result and result.changed for result in results)
+        if isinstance(error, Refuse) and one.call.operation is Operation.TRY and not has_changed:
             return rules.outcome_of_handler(one.call, error, is_done=True)
         return None

@@ -1,6 +1,7 @@
 """Statement handlers: operations that consist of one INSERT, UPDATE or DELETE."""
 
 import dataclasses
+import logging
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,7 +14,7 @@ from types import GenericAlias, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from trypact._database.errors import driver_message, is_violation
+from trypact._database.errors import constraint_name, driver_message, is_violation
 from trypact._database.handlers.sql_text import without_quoted, without_strings
 from trypact._database.queries import Result
 from trypact._optional_imports import requires_extra
@@ -26,6 +27,8 @@ from trypact.payload import decode, encode
 
 if TYPE_CHECKING:
     from trypact._database.handlers.guard import SqlConnection
+
+logger = logging.getLogger("trypact.participant")
 
 # Parameters that come from the call, whatever the request contains.
 _OF_CALL = ("xid", "branch_id")
@@ -82,9 +85,10 @@ def statement(
         sql: a string of SQL with parameters such as `:sku`, or a statement of SQLAlchemy Core with
             `bindparam("sku")`.
         refuse: the reason with which the call is refused if the statement changes too few rows, or
-            if a Try violates a unique or check constraint. A refused Try cancels the transaction.
-            If a Confirm, Cancel or message is refused, the branch is stuck and an operator sees the
-            reason. Pass a code, or a code and a text: `("taken", "the seat is booked")`.
+            if a Try violates a unique or check constraint, whose name is then appended. A refused
+            Try cancels the transaction. If a Confirm, Cancel or message is refused, the branch is
+            stuck and an operator sees the reason. Pass a code, or a code and a text:
+            `("taken", "the seat is booked")`.
         each: a list in the request, such as "lines". The statement runs for all its elements or for
             none, and their fields are parameters too. An empty list is refused.
         rows: the number of rows that the statement must change, if it is not one; or the minimum
@@ -127,12 +131,13 @@ class Statement:
     def __init__(
         self, sql: Any, refuse: str | tuple[str, str] | None, each: str | None, rows: Rows | None
     ) -> None:
-        if isinstance(refuse, tuple):
-            refuse = Refuse(*refuse).reason
+        refuse = Refuse(*refuse).reason if isinstance(refuse, tuple) else refuse
         if refuse is not None and not (isinstance(refuse, str) and refuse):
             raise ValueError(f"refuse: {refuse!r}; allowed: a reason, such as 'out_of_stock'")
         self.sql = _executable(sql)
         self._refuse = refuse
+        # Each action with the constraints whose first violation has been logged.
+        self._logged: set[tuple[str, str]] = set()
         self.each = each
         self.declares_rows = rows is not None
         self._rows_min, self._rows_max = _row_limits(rows)
@@ -230,15 +235,14 @@ class Statement:
         return sorted(runs)
 
     def finish(
-        self, call: Call[Any], runs: Sequence[StatementRun], results: Iterable[Result | Exception]
+        self, call: Call[Any], runs: Sequence[StatementRun], results: Iterable[Result]
     ) -> dict[str, Any] | None:
         """Return the row of RETURNING. Raises the first refusal or error of an execution."""
         remaining = iter(results)
         for _, index, values in runs:
             element = self.element(index, values)
             try:
-                if isinstance(result := next(remaining), Exception):
-                    raise result
+                result = next(remaining)
             except Exception as error:
                 self._refuse_violation(call, error, element)
                 raise
@@ -248,8 +252,16 @@ class Statement:
         return None
 
     def _refuse_violation(self, call: Call[Any], error: Exception, element: str) -> None:
-        if call.operation is Operation.TRY and is_violation(error):
-            raise Refuse((self._refuse or driver_message(error)) + element) from None
+        if call.operation is not Operation.TRY or not is_violation(error):
+            return
+        why = f"violates the constraint {constraint_name(error)}"
+        if (call.action, why) not in self._logged:
+            self._logged.add((call.action, why))
+            message = "%s try of %s is refused, because it %s; further such refusals are not logged"
+            logger.warning(message, call.action, call.xid, why)
+        if self._refuse:
+            raise Refuse(f"{self._refuse}{element}: {why}") from None
+        raise Refuse(driver_message(error) + element) from None
 
     def _require_rows(self, call: Call[Any], changed: int, element: str) -> None:
         if self._upserts_one_row:

@@ -67,9 +67,10 @@ def test_group_stays_together_despite_refusals_and_bad_payloads(inventory: Inven
 
     results = inventory.together(*calls)
 
-    others = dict.fromkeys(refused, NO_STOCK) | dict.fromkeys(bad, RUN_INDIVIDUALLY)
+    others = dict.fromkeys(refused, NO_STOCK) | dict.fromkeys((0, 20, 40, *bad), RUN_INDIVIDUALLY)
     assert results == [others.get(n, Ok()) for n in range(60)]
-    assert [inventory.individually(calls[n]) for n in (0, 1, 10)] == [NO_STOCK, Ok(), NO_STOCK]
+    assert [inventory.individually(calls[n]) for n in (1, 10)] == [Ok(), NO_STOCK]
+    assert inventory.individually(calls[0]).reason.startswith("out_of_stock: violates")
     assert inventory.store.stock() == (896, 104, 0)
 
 

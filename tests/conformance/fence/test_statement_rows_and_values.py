@@ -166,7 +166,7 @@ def test_lines_run_in_the_order_of_the_unique_key(inventory: Inventory, sql: str
     # Both lines would be refused, so the reason shows which has run first.
     for xid, (a, b) in {"x": (1, 2), "y": (2, 1)}.items():
         lines = order(("b", b, "1"), ("a", a, "1"))
-        assert answer("try", xid, lines) == Refused("no: lines[1] (sku=a)")
+        assert answer("try", xid, lines).reason.startswith("no: lines[1] (sku=a)")
 
 
 @on(DRIVERS)
@@ -220,7 +220,8 @@ def test_try_is_refused_when_it_violates_a_constraint(inventory: Inventory) -> N
 
     answers = inventory.answers(*(call("try", str(i), one, "book") for i, one in enumerate(seats)))
 
-    assert answers == [Ok(), *[Refused("taken")] * 3, Ok()]
+    assert answers[0] == answers[4] == Ok()
+    assert all(one.reason.startswith("taken: violates the constraint") for one in answers[1:4])
     assert isinstance(book("confirm", "0", seats[0]), Exception)
     assert inventory.sql("SELECT sku FROM seat ORDER BY sku") == [("a",), ("d",)]
 
