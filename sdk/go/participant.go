@@ -209,9 +209,9 @@ func store(ctx context.Context, conn Conn, body string, result any, err error) (
 }
 
 var errFalseResult = errors.New(
-	"the result of a Try is false, which does not refuse it; to refuse, use trypact.Refuse(reason)")
+	"the result is false, which is no success; to refuse, use trypact.Refuse(reason)")
 
-// isFalse reports whether a result reads as a refusal: false, or an object with "ok": false.
+// isFalse reports whether a result reads as a failure: false, or an object with "ok": false.
 func isFalse(result []byte) bool {
 	var fields struct{ Ok json.RawMessage }
 	_ = json.Unmarshal(result, &fields)
@@ -284,7 +284,7 @@ func (p *Participant[Tx]) Complete(
 		return fmt.Errorf("trypact: the key must have the Database of its call: %w", err)
 	}
 	result, expiresAt := splitExpiry(result)
-	if encoded, _ := json.Marshal(result); key.Operation == "try" && isFalse(encoded) {
+	if encoded, _ := json.Marshal(result); isFalse(encoded) {
 		return errFalseResult
 	}
 	answer := map[string]any{"ok": result}

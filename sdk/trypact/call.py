@@ -257,21 +257,23 @@ def encode_value(result: Any, source: str, *, is_try: bool, is_saga: bool = Fals
         raise ParticipantError(
             f"{source} returned Reserved; allowed: only for the Try of a tcc branch"
         )
-    if is_try and _reads_as_refusal(encoded.result):
-        raise ParticipantError(
-            f"the result of {source} is false, which does not refuse a Try; to refuse, raise "
-            "trypact.Refuse(reason), or use `refuse` or `refused=` for a pending Try"
-        )
+    try:
+        value = JSON_SYNTAX.decode(encoded.result.decode()) if b"false" in encoded.result else None
+    except (ValueError, RecursionError):
+        value = None
+    reject_false(value, source, is_try=is_try)
     return encoded
 
 
-def _reads_as_refusal(result: bytes) -> bool:
-    """Whether a result is `false` or has `"ok": false`, with which other systems refuse."""
-    try:
-        value = JSON_SYNTAX.decode(result.decode()) if b"false" in result else None
-    except (ValueError, RecursionError):
-        return False
-    return (value.get("ok") if isinstance(value, dict) else value) is False
+def reject_false(result: object, source: str, *, is_try: bool = False) -> None:
+    """Raise ParticipantError for False or an `ok` that is False, with which other systems fail."""
+    if (result.get("ok") if isinstance(result, dict) else getattr(result, "ok", result)) is False:
+        remedy = (
+            "to refuse, raise trypact.Refuse(reason), or use `refuse` or `refused=` when pending"
+            if is_try
+            else "to be called again, raise trypact.RetryLater(), or leave a pending operation open"
+        )
+        raise ParticipantError(f"the result of {source} is false, which is no success; {remedy}")
 
 
 def encode_checked(

@@ -220,7 +220,7 @@ class HttpTransport:
         pending, url = pool.calls.pop(request), pool.endpoint.address
         self._timers.cancel((pool, request))
         answer = _CLOSED if request.cancelled() else request.result()
-        answer = http_wire.reject_false_try(pending.call, answer)
+        answer = http_wire.reject_false(pending.call, answer)
         if not pending.is_late:
             self._answer(pool, pending, answer)
             return

@@ -216,11 +216,13 @@ def answer_of(
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
-def reject_false_try(call: Call, answer: Answer) -> Answer:
-    """Return the answer to a call, or a failure if a Try has meant `{"ok": false}` to refuse."""
-    if call.operation is Operation.TRY and isinstance(answer, Ok) and answer.result == b"false":
-        why = '{"ok": false} does not refuse a Try; to refuse, answer {"refused": "REASON"}'
-        return Unknown(f"HTTP 200: {why}", Failure.HANDLER_FAILED)
+def reject_false(call: Call, answer: Answer) -> Answer:
+    """Return the answer to a call, or a failure for `{"ok": false}`, which reads as one."""
+    if isinstance(answer, Ok) and answer.result == b"false":
+        remedy = "to be called again, answer 503 with Retry-After, as RetryLater does"
+        if call.operation is Operation.TRY:
+            remedy = 'to refuse, answer {"refused": "REASON"}'
+        return Unknown(f'HTTP 200: {{"ok": false}} is no success; {remedy}', Failure.HANDLER_FAILED)
     return answer
 
 

@@ -273,6 +273,12 @@ func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 			t.Error("the remedy is missing:", errs)
 		}
 	}
+	for _, key.Operation = range []string{"confirm", "cancel", "deliver"} {
+		err := b.Complete(context.Background(), key, false, nil)
+		if !strings.Contains(fmt.Sprint(err), "is no success") {
+			t.Error("false has completed", key.Operation, err)
+		}
+	}
 	b.returns(map[string]bool{"vip": false}, nil)
 	b.expect(b.debit("try"), `200 {"ok": {"vip": false}}`)
 }

@@ -327,6 +327,9 @@ BEGIN
   ELSEIF operation = 'try' AND result REGEXP '^[[:space:]]*false[[:space:]]*$' THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
+  ELSEIF result REGEXP '^[[:space:]]*false[[:space:]]*$' THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: false is no success; to be called again, roll back and answer with status 503';
   ELSEIF operation IN ('try', 'deliver') THEN
     CALL _trypact_encode(result, expires_at, encoded);
   END IF;

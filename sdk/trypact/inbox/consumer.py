@@ -19,6 +19,7 @@ from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.time_limits import time_limits
 from trypact._database.transactions import LocalDatabase
+from trypact.call import reject_false
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
@@ -55,8 +56,9 @@ class Consumer:
         inbox: the inbox of the consumer's group.
         handler: takes the message and the connection on which it writes its effects. Use an
             `async def` with an AsyncEngine. An exception rolls the effects back, and the message is
-            retried until it is DEAD. The same happens if the handler ends the transaction, hides a
-            database error that aborts it, writes on another connection, or omits an `await`.
+            retried until it is DEAD. The same happens if the handler returns False, ends the
+            transaction, hides a database error that aborts it, writes on another connection, or
+            omits an `await`.
         call_timeout: the seconds that a slow handler needs. As in a participant, its local
             transaction is rolled back after four times as long, and at least 60 s.
 
@@ -332,7 +334,7 @@ class Consumer:
                 is_new = self._inbox.take(transaction.handle, message, _source=source)
             try:
                 if is_new:
-                    transaction.run(handler, subject)
+                    reject_false(transaction.run(handler, subject), subject)
             except Exception as error:
                 if transaction.handle.invalidated or not is_outage(error):
                     raise

@@ -353,8 +353,8 @@ class BoundHandler:
         with self._running.context(calls, timeout_ms):
             results = self._handler(calls, connection)
         require_finished(results, f"the batch handler of {_name(calls[0])}")
-        if results is None:
-            return [None] * len(calls)
+        if results is None or results is False:
+            return [results] * len(calls)
         if not isinstance(results, Sequence) or len(results) != len(calls):
             returned = len(results) if isinstance(results, Sequence) else type(results).__name__
             raise ParticipantError(

@@ -50,7 +50,8 @@ export interface Call<P> extends Key {
 /**
  * Writes the effect of an operation with `db`, and must neither commit nor roll back.
  * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
- * JSON value of at most 64 KiB, except `false` and `{ ok: false }`; throw a Refuse instead.
+ * JSON value of at most 64 KiB. No handler may return `false` or `{ ok: false }`; throw a Refuse
+ * or RetryLater instead.
  */
 export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
 
@@ -188,7 +189,7 @@ export class Participant<C> {
       throw new TypeError("trypact: the key must have the `database` of its call");
     }
     const fence = this.#databases.fence(key.database || undefined);
-    if (operation === "try") rejectFalse(result, "pass");
+    rejectFalse(result, STAYS_PENDING);
     let answer: object = { ok: result ?? null };
     if (result instanceof Refuse) answer = { refused: result.reason, failed: result.failed };
     else if (result instanceof Error) throw result;
@@ -200,7 +201,7 @@ export class Participant<C> {
     await fence.transact(key, async (session) => {
       const status = await finish(session);
       if (status !== null) throw new NotPending(status);
-      if (effect) await lend(session.transaction, effect);
+      if (effect) rejectFalse(await lend(session.transaction, effect), STAYS_PENDING);
     });
     if (!fence.isPool) await fence.checkCommit(key, finish);
     await this.#client
@@ -302,7 +303,7 @@ export class Participant<C> {
       const result = await handling;
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
-      if (call.operation === "try") rejectFalse(result, "throw");
+      rejectFalse(result, call.operation === "try" ? REFUSE_INSTEAD : RETRY_INSTEAD);
       if (result === PENDING) return session.call("trypact_pending", body);
       if (result instanceof Expiring) {
         const at = result.at.toISOString();
@@ -367,12 +368,15 @@ async function parsed<C>(route: Route<C>, call: Call<unknown>): Promise<Call<unk
   }
 }
 
-/** Throws if the result of a Try reads as a refusal, because it would be confirmed. */
-function rejectFalse(result: unknown, verb: "throw" | "pass"): void {
+const REFUSE_INSTEAD = "to refuse, throw new Refuse(reason)";
+const RETRY_INSTEAD = "to be called again, throw new RetryLater(seconds)";
+const STAYS_PENDING = "the operation stays pending; to refuse, pass new Refuse(reason)";
+
+/** Throws if a result reads as a failure, because the operation would count as done. */
+function rejectFalse(result: unknown, remedy: string): void {
   const value = result instanceof Expiring ? result.result : result;
   if (value === false || (value as { ok?: unknown } | null)?.ok === false) {
-    const remedy = `to refuse, ${verb} new Refuse(reason)`;
-    throw new TypeError(`the result of a Try is false, which does not refuse it; ${remedy}`);
+    throw new TypeError(`the result is false, which is no success; ${remedy}`);
   }
 }
 

@@ -247,6 +247,27 @@ test("Try whose result is false fails without an effect", async (t) => {
   assert.equal(await bank.call("try"), '200 {"ok":{"vip":false}}');
 });
 
+test("other handler or effect whose result is false fails without an effect", async (t) => {
+  const bank = new Bank(t);
+  let result: unknown = false;
+  const handler = (db: Db) => bank.write(db, "lost").then(() => result);
+  bank.participant.tcc("bank.hold", { try: async () => 1, confirm: handler, cancel: handler });
+  bank.participant.message("bank.send", { deliver: handler });
+  assert.equal(await bank.call("deliver", "send", "message"), FAILED);
+  await bank.call("try", "hold");
+  for (const operation of ["confirm", "cancel"]) {
+    assert.deepEqual([await bank.call(operation, "hold"), await bank.effects()], [FAILED, []]);
+    assert.match(String(bank.log.pop()), /throw new RetryLater/);
+  }
+  result = PENDING;
+  await bank.call("confirm", "hold");
+  result = { ok: false };
+  const key = { xid: bank.xid, branch_id: "b", operation: "confirm" } as const;
+  await assert.rejects(bank.participant.complete(key, false), /stays pending/);
+  await assert.rejects(bank.participant.complete(key, null, handler), /stays pending/);
+  assert.equal((await bank.effects()).length, 1);
+});
+
 test("participant without a secret rejects a call that is signed with the empty key", async () => {
   for (const secret of ["", " ", "whsec_"]) {
     const participant = new Participant(new pg.Pool(), { secret, log: ignore });

@@ -1,9 +1,11 @@
-"""A Try whose result reads as a refusal fails, and commits nothing."""
+"""A handler whose result reads as a failure fails, and commits nothing."""
 
 import asyncio
 import inspect
+import itertools
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +23,14 @@ from tests.support.databases import StockStore
 
 FALSE = (False, {"ok": False, "why": "no"}, BoolValue(), trypact.Reserved(False, expires_in=60))
 REMEDY = r"to refuse, raise trypact\.Refuse"
+RETRY = r"to be called again, raise trypact\.RetryLater"
+AFTER_THE_DECISION = (
+    (Kind.TCC, Operation.CONFIRM),
+    (Kind.TCC, Operation.CANCEL),
+    (Kind.SAGA, Operation.CANCEL),
+    (Kind.MESSAGE, Operation.DELIVER),
+    (Kind.NOTICE, Operation.DELIVER),
+)
 RESERVE = [trypact.tcc("shop.reserve", id="b")]
 
 
@@ -65,6 +75,33 @@ def test_fence_rolls_back_a_try_whose_result_is_false(store: StockStore) -> None
 
 
 @pytest.mark.parametrize(
+    "store", ["sqlite", "aiosqlite", "django sqlite", "psycopg", "redis"], indirect=True
+)
+def test_fence_rolls_back_each_other_operation_whose_result_is_false(store: StockStore) -> None:
+    is_async = hasattr(store, "asynchronous")
+
+    def answer(handler: Any, kind: Kind, operation: Operation) -> None:
+        shop = trypact.Participant("shop", fence=getattr(store, "asynchronous", store.fence))
+        shop.tcc("tcc")(SimpleNamespace(try_=handler, confirm=handler, cancel=handler))
+        shop.saga("saga")(SimpleNamespace(try_=handler, cancel=handler))
+        shop.message("message")(handler)
+        shop.notice("notice")(handler)
+        fenced = FenceRequest(kind.value, "b", f"shop.{kind}", kind, operation)
+        call = IncomingCall(fenced, b"", 1, Decision.UNDECIDED, "")
+        asyncio.run(shop.answer_async(call)) if is_async else shop.answer(call)
+
+    for kind in (Kind.TCC, Kind.SAGA):
+        answer(reserving(store, None), kind, Operation.TRY)
+    handlers = [reserving(store, result) for result in FALSE[:3]]
+    if not is_async:
+        handlers += [trypact.batch_handler(reserving(store, each)) for each in (False, [False])]
+    for handler, (kind, operation) in itertools.product(handlers, AFTER_THE_DECISION):
+        with pytest.raises(ParticipantError, match=RETRY):
+            answer(handler, kind, operation)
+        assert store.stock() == (6, 0, 0)
+
+
+@pytest.mark.parametrize(
     ("store", "form"),
     [("sqlite", "plain"), ("sqlite", "batch handler"), ("external", "empty")],
     indirect=["store"],
@@ -105,3 +142,29 @@ async def test_pending_try_cannot_be_completed_with_false(store: StockStore) -> 
         with pytest.raises(ParticipantError, match=REMEDY):
             store.complete(effect, "try", ok=False)
         assert (store.stock(), store.status()) == ((10, 0, 0), "TRY_PENDING")
+
+
+async def test_pending_delivery_cannot_be_completed_with_false(store: StockStore) -> None:
+    shop = trypact.Participant("shop", fence=store.fence)
+    shop.message("ship")(lambda call, handle: trypact.PENDING)
+    effect = partial(reserving(store, False), None)
+    async with Environment([shop]) as env:
+        await env.execute("order", [trypact.message("shop.ship", id="b")], xid="x")
+        await env.advance(seconds=1)
+        with pytest.raises(ParticipantError, match=RETRY):
+            await shop.completer(env).run("x", "b", "deliver", effect)
+        with pytest.raises(ParticipantError, match=RETRY):
+            await env.report("x", "b", "deliver", ok=False)
+        assert (store.stock(), store.status()) == ((10, 0, 0), "DELIVER_PENDING")
+
+
+@pytest.mark.parametrize("store", ["external"], indirect=True)
+async def test_external_fence_repeats_a_confirm_that_returns_false(store: StockStore) -> None:
+    results = [None, False]
+    shop = trypact.Participant("shop", fence=store.fence)
+    handlers = dict.fromkeys(("try_", "cancel"), lambda call, effect: None)
+    shop.tcc("reserve")(SimpleNamespace(confirm=lambda call, effect: results.pop(), **handlers))
+    async with Environment([shop]) as env:
+        assert (await env.execute("order", RESERVE)).confirmed
+        await env.run_until_idle()
+    assert results == []

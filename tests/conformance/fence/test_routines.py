@@ -888,4 +888,19 @@ def test_routines_reject_false_as_the_result_of_a_try(session: Session) -> None:
     with pytest.raises(DatabaseError, match="does not refuse"), session.transaction():
         session.call("complete", "x", "b", "try", '{"ok": false}')
     assert session.status() == "TRY_PENDING"
-    assert session.answer(body("deliver", "y"), lambda: ("ok", "false")) == '{"ok": false}'
+
+
+@pytest.mark.parametrize("operation", ["confirm", "cancel", "deliver"])
+def test_routines_reject_false_as_the_result_of_other_operations(
+    session: Session, operation: str
+) -> None:
+    if operation != "deliver":
+        session.answer(body("try"), lambda: ("ok", "null"))
+    before = session.status()
+    with pytest.raises(DatabaseError, match="to be called again"):
+        session.answer(body(operation), lambda: ("ok", "false"))
+    assert session.status() == before
+
+    session.answer(body(operation), lambda: ("pending",))
+    with pytest.raises(DatabaseError, match="false is no success"), session.transaction():
+        session.call("complete", "x", "b", operation, '{"ok": false}')

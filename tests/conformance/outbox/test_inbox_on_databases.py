@@ -56,6 +56,22 @@ async def test_async_consumer_handles_a_duplicate_message_once(
     assert shop.orders == 1
 
 
+async def test_consumer_rolls_back_a_handler_whose_result_is_false(
+    shop: Shop, inbox: Inbox, async_engine: AsyncEngine
+) -> None:
+    def handle(message: Message, connection: Connection) -> bool:
+        ship(message, connection)
+        return False
+
+    async def handle_async(message: Message, connection: AsyncConnection) -> object:
+        return {"ok": await connection.run_sync(lambda below: handle(message, below))}
+
+    for engine, handler in ((shop.engine, handle), (async_engine, handle_async)):
+        assert not await Consumer(engine, inbox, handler).handle(Delivery())
+        state, _, error = row_of(shop, inbox)
+        assert (shop.orders, state, "RetryLater" in error) == (0, State.FAILED, True)
+
+
 async def test_decimal_passes_the_outbox_and_the_inbox_exactly(shop: Shop, inbox: Inbox) -> None:
     def store(message: Message, connection: Connection) -> None:
         row = {"id": f"{message.topic} {message.read(Decimal)}"}

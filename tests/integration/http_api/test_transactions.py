@@ -350,11 +350,13 @@ async def test_requests_over_grpc_are_compared_without_converting_numbers(harnes
     assert comparable.__code__ not in [entry.code for entry in profile.getstats()]
 
 
-async def test_report_of_a_try_is_rejected_when_ok_is_false(http: httpx.AsyncClient) -> None:
-    response = await http.post("t/branches/b/report", json={"operation": "try", "ok": False})
+async def test_report_is_rejected_when_ok_is_false(http: httpx.AsyncClient) -> None:
+    for operation in ("try", "confirm", "cancel", "deliver"):
+        report = {"operation": operation, "ok": False}
+        response = await http.post("t/branches/b/report", json=report)
 
-    assert problem(response) == (400, "INVALID_ARGUMENT")
-    assert "to refuse" in response.text
+        assert problem(response) == (400, "INVALID_ARGUMENT")
+        assert "to refuse" in response.text
 
 
 async def test_report_is_rejected_unless_it_has_one_answer(http: httpx.AsyncClient) -> None:

@@ -74,17 +74,17 @@ async def test_answers_decide_as_over_grpc(deployment: Deployment, service: Serv
     assert second.at - first.at >= 1_000_000
 
 
-async def test_ok_false_fails_only_a_try(deployment: Deployment, service: Service) -> None:
+async def test_ok_false_fails_the_call(deployment: Deployment, service: Service) -> None:
     service.script = {
-        ("x", operation): [response(200, b'{"ok": false }') for _ in range(5)]
-        for operation in ("try", "cancel")
+        ("x", operation): [response(200, b'{"ok": false }') for _ in range(count)]
+        for operation, count in (("try", 5), ("cancel", 1))
     }
 
     with pytest.raises(trypact.TransactionFailed, match=r'to refuse, answer {"refused"'):
         await deployment.client.execute("pay", USE, xid="x")
 
     assert (await deployment.client.wait("x")).cancelled
-    assert service.operations("x") == ["try"] * 5 + ["cancel"]
+    assert service.operations("x") == ["try"] * 5 + ["cancel"] * 2
 
 
 async def test_call_carries_the_trace_of_its_initiator(harness: Harness, service: Service) -> None:

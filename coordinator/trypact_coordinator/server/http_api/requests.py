@@ -227,8 +227,8 @@ def report(body: Any, xid: str, branch_id: str) -> initiator_pb2.ReportBranchReq
     if "ok" in fields:
         if fields.get("failed"):
             raise InvalidArgument("failed", "is only for a refusal")
-        if fields["ok"] == b"false" and fields["operation"] == transaction_pb2.OPERATION_TRY:
-            why = "is false, which does not refuse a Try"
+        if fields["ok"] == b"false":
+            why = "is false, which is no success"
             raise InvalidArgument("ok", why, 'another result, or "refused": "REASON" to refuse')
         answer.ok.result, answer.ok.expires_at_us = fields["ok"], fields.get("expires_at", 0)
     else:

@@ -257,6 +257,8 @@ BEGIN
     RAISE 'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
   ELSIF operation = 'try' AND result ~ '^[[:space:]]*false[[:space:]]*$' THEN
     RAISE 'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
+  ELSIF result ~ '^[[:space:]]*false[[:space:]]*$' THEN
+    RAISE 'trypact: false is no success; to be called again, roll back and answer with status 503';
   ELSIF operation IN ('try', 'deliver') THEN
     encoded := _trypact_encode(result, expires_at);
   END IF;

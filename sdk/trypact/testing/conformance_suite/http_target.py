@@ -81,7 +81,7 @@ class HttpTarget:
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response
-        return http_wire.reject_false_try(call, http_wire.answer_of(*response, now_us() / 1e6))
+        return http_wire.reject_false(call, http_wire.answer_of(*response, now_us() / 1e6))
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
         """Read rows of the fence. Never raises: errors become Unknown."""

@@ -33,8 +33,14 @@ public class WalletApplication {
           wallet.freeze(call.payload());
           return call.ok();
         },
-        call -> wallet.spend(call.payload()), // Confirm
-        call -> wallet.release(call.payload())); // Cancel
+        call -> { // Confirm
+          wallet.spend(call.payload());
+          return call.ok();
+        },
+        call -> { // Cancel
+          wallet.release(call.payload());
+          return call.ok();
+        });
     return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");
   }
 }

@@ -8,7 +8,7 @@ import java.time.Instant;
 
 /** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
 public final class Call<P> {
-  /** The value with which a {@link TryHandler} states that it does not refuse its call. */
+  /** The value with which a {@link Handler} states that it has not failed. */
   public static final class Accepted {
     private Accepted() {}
   }
@@ -93,12 +93,12 @@ public final class Call<P> {
     return null;
   }
 
-  /** Returns the value of a Try that has succeeded. */
+  /** Returns the value of a handler that has succeeded. */
   public Accepted ok() {
     return new Accepted();
   }
 
-  /** Sets the result, which is stored as JSON of at most 64 KiB. A Try's must not be false. */
+  /** Sets the result, which is stored as JSON of at most 64 KiB. It must not be false. */
   public Accepted result(Object value) {
     result = value;
     return ok();

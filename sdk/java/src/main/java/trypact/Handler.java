@@ -1,7 +1,14 @@
 package trypact;
 
-/** Business code that runs in the fence's local transaction. An exception rolls it back. */
+/**
+ * Business code that runs in the fence's local transaction. It returns {@link Call#ok}, {@link
+ * Call#result} or {@link Call#pending}. An exception, such as {@link Refusal} or {@link
+ * RetryLater}, rolls its writes back.
+ *
+ * <p>The method is not void, because Java would then accept a lambda that returns false after a
+ * failure, and discard its value.
+ */
 @FunctionalInterface
-public interface Handler<T> {
-  void run(T argument) throws Exception;
+public interface Handler<P> {
+  Call.Accepted run(Call<P> call) throws Exception;
 }

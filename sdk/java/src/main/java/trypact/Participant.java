@@ -31,7 +31,7 @@ public final class Participant {
   /** The HTTP response to a call. The body is JSON, to be sent in UTF-8. */
   public record Response(int status, Map<String, String> headers, String body) {}
 
-  private record Route<P>(Class<P> type, Handler<Call<P>> handler) {}
+  private record Route<P>(Class<P> type, Handler<P> handler) {}
 
   static final int BODY_BYTES_MAX = 2 << 20;
   static final System.Logger LOG = System.getLogger("trypact");
@@ -96,25 +96,20 @@ public final class Participant {
 
   /** Adds a tcc action, such as "wallet.debit". The type is Void if it has no payload. */
   public <P> Participant tcc(
-      String action,
-      Class<P> type,
-      TryHandler<P> reserve,
-      Handler<Call<P>> confirm,
-      Handler<Call<P>> cancel) {
-    return add(action, "tcc", "try", type, checked(reserve))
+      String action, Class<P> type, Handler<P> reserve, Handler<P> confirm, Handler<P> cancel) {
+    return add(action, "tcc", "try", type, reserve)
         .add(action, "tcc", "confirm", type, confirm)
         .add(action, "tcc", "cancel", type, cancel);
   }
 
   /** Adds a saga step with its compensation. */
   public <P> Participant saga(
-      String action, Class<P> type, TryHandler<P> step, Handler<Call<P>> compensate) {
-    return add(action, "saga", "try", type, checked(step))
-        .add(action, "saga", "cancel", type, compensate);
+      String action, Class<P> type, Handler<P> step, Handler<P> compensate) {
+    return add(action, "saga", "try", type, step).add(action, "saga", "cancel", type, compensate);
   }
 
   /** Adds an action that receives messages and notices. */
-  public <P> Participant message(String action, Class<P> type, Handler<Call<P>> deliver) {
+  public <P> Participant message(String action, Class<P> type, Handler<P> deliver) {
     return add(action, "message", "deliver", type, deliver)
         .add(action, "notice", "deliver", type, deliver);
   }
@@ -125,27 +120,15 @@ public final class Participant {
     return this;
   }
 
-  private static <P> Handler<Call<P>> checked(TryHandler<P> handler) {
-    Objects.requireNonNull(handler);
-    return call -> {
-      if (handler.run(call) == null) {
-        throw new NullPointerException(
-            "a Try returned null; return call.ok(), or throw new Refusal(reason) to refuse");
-      }
-    };
-  }
-
-  /** Throws if the result of a Try reads as a refusal, because it would be confirmed. */
-  private static void rejectFalse(String operation, JsonNode json, String remedy) {
-    if (operation.equals("try")
-        && BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
-      throw new IllegalArgumentException(
-          "the result of a Try is false, which does not refuse it; to refuse, " + remedy);
+  /** Throws if a result reads as a failure, because the operation would count as done. */
+  private static void rejectFalse(JsonNode json, String remedy) {
+    if (BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
+      throw new IllegalArgumentException("the result is false, which is no success; " + remedy);
     }
   }
 
   private <P> Participant add(
-      String action, String kind, String operation, Class<P> type, Handler<Call<P>> handler) {
+      String action, String kind, String operation, Class<P> type, Handler<P> handler) {
     var route = new Route<>(type, Objects.requireNonNull(handler));
     if (routes.putIfAbsent(List.of(action, kind, operation), route) != null) {
       throw new IllegalArgumentException(action + " has " + kind + " handlers already");
@@ -206,18 +189,13 @@ public final class Participant {
    * lost report is only logged, because the coordinator calls again and gets the same answer.
    *
    * @param operation "try", "confirm", "cancel" or "deliver"
-   * @param effect writes in the same local transaction; after an exception, the operation stays
-   *     pending
+   * @param effect writes in the same local transaction; after false or an exception, the operation
+   *     stays pending
    * @return null if the operation was pending; otherwise the branch's status, and nothing is
    *     written
    */
   public String complete(
-      Client client,
-      String xid,
-      String branchId,
-      String operation,
-      Object result,
-      Handler<Connection> effect)
+      Client client, String xid, String branchId, String operation, Object result, Effect effect)
       throws Exception {
     return complete(client, null, xid, branchId, operation, result, effect);
   }
@@ -230,10 +208,10 @@ public final class Participant {
       String branchId,
       String operation,
       Object result,
-      Handler<Connection> effect)
+      Effect effect)
       throws Exception {
     JsonNode json = Json.MAPPER.readTree(payloads.write(result));
-    rejectFalse(operation, json, "call refuse instead of complete");
+    rejectFalse(json, "call refuse instead of complete, or leave the operation pending");
     ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", json);
     return finish(client, database, xid, branchId, operation, answer, effect);
   }
@@ -249,7 +227,7 @@ public final class Participant {
       Client client, String database, String xid, String branchId, String operation, String reason)
       throws Exception {
     ObjectNode answer = Json.MAPPER.createObjectNode().put("refused", reason);
-    return finish(client, database, xid, branchId, operation, answer, connection -> {});
+    return finish(client, database, xid, branchId, operation, answer, connection -> true);
   }
 
   private String finish(
@@ -259,7 +237,7 @@ public final class Participant {
       String id,
       String operation,
       ObjectNode answer,
-      Handler<Connection> effect)
+      Effect effect)
       throws Exception {
     var call = new Envelope(xid, id, operation, "", database, Map.of());
     Fence fence = fenceOf(database);
@@ -291,10 +269,13 @@ public final class Participant {
    * Throws if the transaction ends within the effect, as `trypact_ok` does for a handler. After a
    * deadlock that the effect has caught, MySQL would commit the next statements without the fence.
    */
-  private void runEffect(Fence fence, Connection db, Handler<Connection> effect) throws Exception {
+  private void runEffect(Fence fence, Connection db, Effect effect) throws Exception {
     try (Statement statement = db.createStatement()) {
       statement.execute("SAVEPOINT trypact_effect");
-      effect.run(Routines.withoutCommit(db));
+      if (!effect.run(Routines.withoutCommit(db))) {
+        throw new IllegalStateException(
+            "the effect returned false, so the operation stays pending; complete it again later");
+      }
       fence.transactions.flush();
       statement.execute("RELEASE SAVEPOINT trypact_effect");
     }
@@ -421,7 +402,7 @@ public final class Participant {
       P payload = decode(body, fields.path("operation").asText(), route.type);
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
       try {
-        route.handler.run(call);
+        Objects.requireNonNull(route.handler.run(call), "a handler returned null, not call.ok()");
         fence.transactions.flush();
       } catch (Exception error) {
         for (var reason : reasons.entrySet()) {
@@ -434,9 +415,10 @@ public final class Participant {
       }
       String result = payloads.write(call.result);
       rejectFalse(
-          fields.path("operation").asText(),
           Json.MAPPER.readTree(result),
-          "throw new Refusal(reason)");
+          fields.path("operation").asText().equals("try")
+              ? "to refuse, throw new Refusal(reason)"
+              : "to be called again, throw new RetryLater(delay)");
       return call.isPending
           ? Routines.call(db, "pending", body)
           : Routines.call(db, "ok_until", body, result, Objects.toString(call.expiresAt, null));

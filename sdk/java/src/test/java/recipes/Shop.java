@@ -39,7 +39,6 @@ import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
 import trypact.Envelope;
-import trypact.Handler;
 import trypact.Participant;
 import trypact.SpringTransactions;
 import trypact.TransactionGuard;
@@ -308,7 +307,7 @@ public final class Shop {
     };
   }
 
-  private void serve(String name, Handler<Move> method) {
+  private void serve(String name, Work<Move> method) {
     serve(name, new Participant(new SpringTransactions(tm, db)), (c, move) -> method.run(move));
   }
 

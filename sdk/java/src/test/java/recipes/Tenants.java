@@ -120,7 +120,7 @@ public final class Tenants extends AbstractRoutingDataSource {
     var tenants = new SpringTransactions(tm, db).tenants(TENANT::set, TENANT::remove);
     var participant =
         new Participant(tenants, call -> call.field("metadata").path("tenant").asText());
-    Handler<Call<Debit>> debit = call -> debit(tm, db, call);
+    Work<Call<Debit>> debit = call -> debit(tm, db, call);
     serve(name + "/tenants", participant, debit);
     serve(
         name + "/replicas", new Participant(new SpringTransactions(tm, db).withReplicas()), debit);
@@ -134,7 +134,7 @@ public final class Tenants extends AbstractRoutingDataSource {
         query -> {
           TENANT.set("a");
           participant.complete(
-              client, query.get("database"), query.get("xid"), "b", "try", 1, c -> {});
+              client, query.get("database"), query.get("xid"), "b", "try", 1, c -> true);
           if (!"a".equals(TENANT.get())) {
             throw new IllegalStateException("the controller has lost its tenant");
           }
@@ -186,21 +186,18 @@ public final class Tenants extends AbstractRoutingDataSource {
             call.payload().cents);
   }
 
-  private void serve(String path, Participant bank, Handler<Call<Debit>> handler) {
-    bank.tcc(
-        "bank.debit",
-        Debit.class,
+  private void serve(String path, Participant bank, Work<Call<Debit>> handler) {
+    Handler<Debit> debit =
         call -> {
           handler.run(call);
           return call.ok();
-        },
-        handler,
-        handler);
+        };
+    bank.tcc("bank.debit", Debit.class, debit, debit, debit);
     Shop.mount(server, path, bank);
   }
 
   /** Adds a route that returns null, or the message of its exception. */
-  private void get(String path, Handler<Map<String, String>> handler) {
+  private void get(String path, Work<Map<String, String>> handler) {
     server.createContext(
         "/" + path,
         exchange -> {

@@ -44,7 +44,7 @@ class ClientTest {
   private static final BigDecimal AMOUNT = new BigDecimal("12345678901234567890.123456789");
   private static final BlockingQueue<String> PENDING = new LinkedBlockingQueue<>();
   // What the proxy does with the next requests. Without a fault, it forwards the request.
-  private static final Queue<Handler<HttpExchange>> FAULTS = new ConcurrentLinkedQueue<>();
+  private static final Queue<Work<HttpExchange>> FAULTS = new ConcurrentLinkedQueue<>();
   private static final HttpClient HTTP = HttpClient.newHttpClient();
   private static Database database;
   private static Participant bank;
@@ -63,7 +63,7 @@ class ClientTest {
         Debit.class,
         Database.accepting(ClientTest::reserve),
         Database::write,
-        call -> {});
+        Call::ok);
     int port = Integer.parseInt(System.getenv("PORT"));
     proxy = "http://127.0.0.1:" + port;
     server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 0);
@@ -106,7 +106,7 @@ class ClientTest {
 
   private static void proxy(HttpExchange exchange) throws IOException {
     try {
-      Handler<HttpExchange> fault = FAULTS.poll();
+      Work<HttpExchange> fault = FAULTS.poll();
       if (fault != null) {
         fault.run(exchange);
         return;
@@ -137,7 +137,7 @@ class ClientTest {
     exchange.close();
   }
 
-  private static Handler<HttpExchange> problem(int status, String code) {
+  private static Work<HttpExchange> problem(int status, String code) {
     String body = "{\"code\": \"" + code + "\"}";
     return exchange -> respond(exchange, status, "application/problem+json", body);
   }

@@ -60,12 +60,14 @@ final class Database {
     }
   }
 
-  static void write(Connection connection, String xid) throws SQLException {
+  static boolean write(Connection connection, String xid) throws SQLException {
     query(connection, "INSERT INTO effect VALUES ('" + id() + "', '" + xid + "')");
+    return true;
   }
 
-  static void write(Call<?> call) throws SQLException {
+  static Call.Accepted write(Call<?> call) throws SQLException {
     write(call.connection(), call.xid());
+    return call.ok();
   }
 
   /** Returns the number of effects and the status of the fence row, such as "1 TRIED". */
@@ -76,7 +78,7 @@ final class Database {
         + query("SELECT status FROM trypact_fence" + where);
   }
 
-  static <P> TryHandler<P> accepting(Handler<Call<P>> handler) {
+  static <P> Handler<P> accepting(Work<Call<P>> handler) {
     return call -> {
       handler.run(call);
       return call.ok();

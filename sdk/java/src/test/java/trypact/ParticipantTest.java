@@ -67,13 +67,13 @@ class ParticipantTest {
                     .map(transactions -> Arguments.of(db, transactions)));
   }
 
-  private <P> Participant participant(Class<P> type, Handler<Call<P>> handler) {
+  private <P> Participant participant(Class<P> type, Work<Call<P>> handler) {
     return new Participant(transactions, SECRET)
-        .tcc("a.b", type, accepting(handler), handler, handler);
+        .tcc("a.b", type, accepting(handler), accepting(handler), accepting(handler));
   }
 
-  private String tryWith(Handler<Call<Void>> afterWrite) throws IOException {
-    Handler<Call<Void>> handler =
+  private String tryWith(Work<Call<Void>> afterWrite) throws IOException {
+    Work<Call<Void>> handler =
         call -> {
           write(call);
           afterWrite.run(call);
@@ -81,7 +81,7 @@ class ParticipantTest {
     return call(participant(Void.class, handler), xid, "try", "null");
   }
 
-  private static <T> Handler<T> throwing(Exception error) {
+  private static <T> Work<T> throwing(Exception error) {
     return ignored -> {
       throw error;
     };
@@ -99,7 +99,7 @@ class ParticipantTest {
                 "a.b",
                 Exact.class,
                 call -> call.result(call.payload()),
-                call -> seen.add(call.tryResult(Exact.class)),
+                accepting(call -> seen.add(call.tryResult(Exact.class))),
                 Database::write);
 
     assertEquals("200 {'ok':" + json.replace('"', '\'') + "}", call(participant, xid, "try", json));
@@ -121,7 +121,7 @@ class ParticipantTest {
   void sagasMessagesAndNoticesRunOnce() throws Exception {
     var participant =
         new Participant(transactions, SECRET)
-            .saga("a.b", Void.class, accepting(Database::write), Database::write)
+            .saga("a.b", Void.class, Database::write, Database::write)
             .message("a.b", Void.class, Database::write);
     for (String step : List.of("saga try", "saga cancel", "message deliver", "notice deliver")) {
       String[] words = step.split(" ");
@@ -147,9 +147,29 @@ class ParticipantTest {
   void tryThatReturnsNullFails() throws Exception {
     var participant =
         new Participant(transactions, SECRET)
-            .tcc("a.b", Void.class, call -> null, call -> {}, call -> {});
+            .tcc("a.b", Void.class, call -> null, Call::ok, Call::ok);
     assertEquals(FAILED, call(participant, xid, "try", "null"));
     assertEquals("0 null", database.state(xid));
+  }
+
+  @Test
+  void handlerWhoseResultIsFalseFailsWithoutAnEffect() throws Exception {
+    Handler<Void> failing =
+        call -> {
+          write(call);
+          return call.result(false);
+        };
+    var participant =
+        new Participant(transactions, SECRET)
+            .tcc("a.b", Void.class, Call::ok, failing, failing)
+            .message("a.b", Void.class, failing);
+    assertEquals(OK, call(participant, xid, "try", "null"));
+    assertEquals(FAILED, call(participant, xid, "confirm", "null"));
+    assertEquals(FAILED, call(participant, xid, "cancel", "null"));
+    assertEquals("0 TRIED", database.state(xid));
+    byte[] message = Database.body(xid + "m", "message", "deliver", "null");
+    assertEquals(500, Database.send(participant, message).status());
+    assertEquals("0 null", database.state(xid + "m"));
   }
 
   @Test
@@ -179,7 +199,7 @@ class ParticipantTest {
 
   @Test
   void handlerThatFailsOrEndsTheTransactionLeavesNothing() throws Exception {
-    List<Handler<Call<Void>>> faults =
+    List<Work<Call<Void>>> faults =
         List.of(
             throwing(new IOException("a secret")),
             call -> assertEquals("an Error", ""),
@@ -255,9 +275,10 @@ class ParticipantTest {
                 });
           }
         };
-    Handler<Call<Void>> write = Database::write;
+    Work<Call<Void>> write = Database::write;
     var participant =
-        new Participant(dying, SECRET).tcc("a.b", Void.class, accepting(write), write, write);
+        new Participant(dying, SECRET)
+            .tcc("a.b", Void.class, accepting(write), accepting(write), accepting(write));
 
     assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
     assertEquals("0 null", database.state(xid));
@@ -270,7 +291,7 @@ class ParticipantTest {
         database.isPostgres() ? "idle_in_transaction_session_timeout = 1" : "wait_timeout = 1";
     String lock = "SELECT id FROM effect WHERE id = '" + xid + "' FOR UPDATE";
     database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
-    Handler<Call<Void>> pause =
+    Work<Call<Void>> pause =
         call -> {
           query(call.connection(), lock);
           query(call.connection(), "SET " + limit);
@@ -295,7 +316,7 @@ class ParticipantTest {
                     TransactionGuard.of(new DataSourceTransactionManager(source)), source)
                 : Transactions.jdbc(source);
         String before = settings(connection);
-        Map<String, Handler<Call<Void>>> handlers =
+        Map<String, Work<Call<Void>>> handlers =
             Map.ofEntries(
                 Map.entry(OK, Database::write),
                 Map.entry(FAILED, throwing(new IOException())),
@@ -304,7 +325,12 @@ class ParticipantTest {
           var handler = handlers.get(answer);
           var participant =
               new Participant(own, SECRET)
-                  .tcc("a.b", Void.class, accepting(handler), handler, handler);
+                  .tcc(
+                      "a.b",
+                      Void.class,
+                      accepting(handler),
+                      accepting(handler),
+                      accepting(handler));
           assertEquals(answer, call(participant, Database.id(), "try", "null"));
           assertEquals(before, settings(connection));
         }
@@ -347,11 +373,11 @@ class ParticipantTest {
   @Test
   void pendingOperationIsCompletedOnceEvenIfTheReportIsLost() throws Exception {
     var participant = participant(Void.class, Call::pending);
-    Handler<Connection> effect = connection -> write(connection, xid);
-    Handler<Connection> aborted =
+    Effect effect = connection -> write(connection, xid);
+    Effect aborted =
         connection -> {
           catchAbortingError(connection);
-          write(connection, xid);
+          return write(connection, xid);
         };
     assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
 
@@ -360,6 +386,9 @@ class ParticipantTest {
     assertThrows(
         IllegalArgumentException.class,
         () -> participant.complete(UNREACHABLE, xid, "b", "try", false, effect));
+    assertThrows(
+        IllegalStateException.class,
+        () -> participant.complete(UNREACHABLE, xid, "b", "try", 7, db -> !write(db, xid)));
     assertEquals("0 TRY_PENDING", database.state(xid));
     assertNull(participant.complete(UNREACHABLE, xid, "b", "try", 7, effect));
     assertEquals("TRIED", participant.complete(UNREACHABLE, xid, "b", "try", 8, effect));

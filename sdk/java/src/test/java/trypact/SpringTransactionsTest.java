@@ -106,13 +106,18 @@ class SpringTransactionsTest {
     };
   }
 
-  private Participant participant(DataSource pool, Handler<Call<Void>> handler) {
+  private Participant participant(DataSource pool, Work<Call<Void>> handler) {
     return new Participant(new SpringTransactions(setup.manager, pool), Database.SECRET)
-        .tcc("a.b", Void.class, Database.accepting(handler), handler, handler)
+        .tcc(
+            "a.b",
+            Void.class,
+            Database.accepting(handler),
+            Database.accepting(handler),
+            Database.accepting(handler))
         .refuseOn(DataIntegrityViolationException.class, "DUPLICATE");
   }
 
-  private void check(String answer, String state, Handler<Call<Void>> handler) throws IOException {
+  private void check(String answer, String state, Work<Call<Void>> handler) throws IOException {
     assertEquals(
         answer, Database.call(participant(setup.database.pool, handler), xid, "try", "null"));
     assertEquals(state, setup.database.state(xid));

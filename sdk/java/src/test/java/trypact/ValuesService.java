@@ -42,10 +42,11 @@ public final class ValuesService {
     return call.result(echoed.result("echo", Values.class));
   }
 
-  private static void store(Call<Values> call) throws Exception {
+  private static Call.Accepted store(Call<Values> call) throws Exception {
     Values v = call.tryResult(Values.class);
     Object[] row = {call.xid(), v.amount, v.id, v.rate, "" + v.instant, v.due, "" + v.uuid, v.tip};
     insert(call, "INSERT INTO seen VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row);
+    return call.ok();
   }
 
   private static Call.Accepted read(Call<String[]> call) throws Exception {
@@ -61,7 +62,7 @@ public final class ValuesService {
     return call.ok();
   }
 
-  private static void initiate(Call<Booking> call) {
+  private static Call.Accepted initiate(Call<Booking> call) {
     Branch echo = Branch.saga("python.echo", call.payload()).shareResult();
     Branch read = Branch.saga("library.read", List.of("echo")).with("after", List.of("echo"));
     client.transaction("trip", "one-shot").execute(echo, read);
@@ -70,6 +71,7 @@ public final class ValuesService {
       tx.add(read, Object.class);
       tx.commit();
     }
+    return call.ok();
   }
 
   private static void insert(Call<?> call, String sql, Object[] row) throws Exception {
@@ -92,7 +94,7 @@ public final class ValuesService {
         ValuesService::relay,
         ValuesService::store,
         ValuesService::store);
-    Handler<Call<String[]>> read = ValuesService::read;
+    Handler<String[]> read = ValuesService::read;
     participant.tcc("library.read", String[].class, ValuesService::read, read, read);
     participant.saga("library.read", String[].class, ValuesService::read, read);
     participant.message("library.read", String[].class, read);

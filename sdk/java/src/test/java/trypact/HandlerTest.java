@@ -10,21 +10,25 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 
-class TryHandlerTest {
+class HandlerTest {
   private static final String SERVICE =
       """
       class Service {
         boolean freeze(Object call) { return false; }
 
         void serve(trypact.Participant participant) {
-          participant.tcc("a.b", Void.class, %1$s, call -> {}, call -> {});
-          participant.saga("a.c", Void.class, %1$s, call -> {});
+          participant.tcc("a.b", Void.class, %1$s, call -> call.ok(), call -> call.ok());
+          participant.tcc("a.b", Void.class, call -> call.ok(), %1$s, call -> call.ok());
+          participant.tcc("a.b", Void.class, call -> call.ok(), call -> call.ok(), %1$s);
+          participant.saga("a.c", Void.class, %1$s, call -> call.ok());
+          participant.saga("a.c", Void.class, call -> call.ok(), %1$s);
+          participant.message("a.d", Void.class, %1$s);
         }
       }""";
 
   @ParameterizedTest
-  @CsvSource({"call -> call.ok(), 0", "call -> freeze(call), 2", "this::freeze, 2"})
-  void tryThatReturnsABooleanDoesNotCompile(String handler, int errors, @TempDir Path folder)
+  @CsvSource({"call -> call.ok(), 0", "call -> freeze(call), 6", "this::freeze, 6"})
+  void handlerThatReturnsABooleanDoesNotCompile(String handler, int errors, @TempDir Path folder)
       throws Exception {
     Path source = Files.writeString(folder.resolve("Service.java"), SERVICE.formatted(handler));
     var output = new ByteArrayOutputStream();

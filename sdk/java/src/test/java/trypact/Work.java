@@ -1,0 +1,6 @@
+package trypact;
+
+/** A consumer that may throw. */
+interface Work<T> {
+  void run(T argument) throws Exception;
+}
