@@ -556,6 +556,9 @@ components:
         tried:
           type: boolean
           description: For a Cancel whose Try has answered OK. Without its row, refuse it.
+        no_cancel:
+          type: boolean
+          description: For the Try of a pivot or of a step after it, which no Cancel can follow.
         database: {$ref: "#/components/schemas/Database"}
         fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         replay:

@@ -114,7 +114,7 @@ func (f *fence[Tx]) checkCommit(
 	err = f.transact(ctx, call, func(_ Tx, conn Conn) (err error) {
 		if stored, err = conn.call(ctx, routine, args...); err != nil {
 			return fmt.Errorf("checking that Transactions has committed: %w", err)
-		} else if stored == "" {
+		} else if stored == "" || stored == "completed" || stored == "cancel_follows" {
 			return errNoCommit
 		}
 		return nil

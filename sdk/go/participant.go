@@ -266,15 +266,26 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 	_, _ = io.WriteString(w, answer)
 }
 
-// NotPendingError means that an operation was completed or cancelled before. Nothing was written.
-type NotPendingError struct {
-	Status string // of the branch, such as TRIED or CANCELLED
+// The errors of [Participant.Complete] for an operation that is not pending. Nothing was written.
+var (
+	// ErrTooEarly means that the handler has not committed yet. Repeat the completion later.
+	ErrTooEarly = errors.New("trypact: the operation is not pending yet")
+	// ErrAlreadyCompleted means that the operation already has its result or its refusal.
+	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete")
+	// ErrCancelled means that the branch was cancelled, so the result is no longer needed.
+	ErrCancelled = errors.New("trypact: the branch was cancelled before its completion")
+)
+
+// notPending has the errors for the results of trypact_finish that have written nothing.
+var notPending = map[string]error{
+	"too_early": ErrTooEarly, "already_completed": ErrAlreadyCompleted, "cancelled": ErrCancelled,
 }
 
-func (e *NotPendingError) Error() string { return "trypact: not pending, but " + e.Status }
-
 // Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
-// nil, in the same local transaction. It fails with a [NotPendingError] if the operation is not
+// nil, in the same local transaction. The Cancel of a refused Try undoes its writes, so effect runs
+// with a refusal only if no Cancel follows: for a pivot, and for any operation but Try.
+//
+// It fails with [ErrTooEarly], [ErrAlreadyCompleted] or [ErrCancelled] if the operation is not
 // pending. A failed report is only logged, because the coordinator's next call gets the answer too.
 func (p *Participant[Tx]) Complete(
 	ctx context.Context, key Key, result any, effect func(Tx) error,
@@ -307,16 +318,16 @@ func (p *Participant[Tx]) Complete(
 	}
 	args := []any{key.Xid, key.BranchID, key.Operation, string(encoded)}
 	err = fence.transact(ctx, call, func(tx Tx, conn Conn) error {
-		status, err := conn.call(ctx, "trypact_complete", args...)
-		if status != "" {
-			return &NotPendingError{status}
-		} else if err != nil || effect == nil {
+		outcome, err := conn.call(ctx, "trypact_finish", args...)
+		if notPending[outcome] != nil {
+			return notPending[outcome]
+		} else if outcome != "completed" || effect == nil {
 			return err
 		}
 		return conn.unbroken(ctx, func() error { return effect(tx) })
 	})
 	if err == nil && !fence.isBuiltIn {
-		_, err = fence.checkCommit(ctx, call, "trypact_complete", args...)
+		_, err = fence.checkCommit(ctx, call, "trypact_finish", args...)
 	}
 	if err != nil {
 		return err

@@ -118,6 +118,8 @@ class FenceRequest(NamedTuple):
     tried: bool = False
     # How long the call may wait for each lock, in milliseconds; 0 for the default.
     lock_wait_ms: int = 0
+    # For a Try: whether no Cancel undoes it, as for a pivot or a step without a compensation.
+    no_cancel: bool = False
 
     def report_lock_wait(self, *, of_batch: bool = False) -> None:
         """Report that a timeout or a deadlock has ended a wait of this call for a lock.

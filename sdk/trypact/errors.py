@@ -38,7 +38,9 @@
     │   ├── TryTooLate
     │   ├── WrongTable
     │   ├── FenceUnavailable
+    │   ├── CompletionTooEarly
     │   └── NotPending
+    │       ├── AlreadyCompleted
     │       └── CancelledBeforeCompletion
     └── HandlerAnswer                   raised by handlers as an answer, not as a failure
         ├── Refuse
@@ -480,8 +482,20 @@ class FenceUnavailable(ParticipantError):
     """The participant's database does not answer, or the result of its COMMIT is unknown."""
 
 
+class CompletionTooEarly(ParticipantError):
+    """The operation has not committed its PENDING yet; repeat the completion later.
+
+    A webhook can overtake the commit of the handler that has caused it. A wrong xid or branch id
+    raises this error too, and so does a branch whose fence row was cleaned up.
+    """
+
+
 class NotPending(ParticipantError):
-    """The branch has no PENDING operation to complete."""
+    """The operation has ended, so its completion must not be repeated."""
+
+
+class AlreadyCompleted(NotPending):
+    """The operation already has its result or its refusal. Nothing was written."""
 
 
 class CancelledBeforeCompletion(NotPending):

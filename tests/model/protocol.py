@@ -5,7 +5,8 @@ The core itself is called, not modelled. The model covers its environment:
 * network: a request is delivered late, repeatedly or never, or its answer is lost;
 * coordinator: it crashes at any moment, before or after a record is durable, and a new one recovers
   from the last durable record;
-* participants: one fence row for each branch, which answers OK, REFUSED, RETRY or PENDING;
+* participants: one fence row for each branch, which answers OK, REFUSED, RETRY or PENDING. A
+  pending Try is completed or declined at any moment;
 * time: it passes in ticks. A call is answered by its timeout, and a timer fires when it is due;
 * initiator and operator: they send requests at any moment. The initiator can have two runs.
 
@@ -42,6 +43,7 @@ from trypact_coordinator.core.transaction import (
     NEVER,
     NO_TIMER,
     SETTLED,
+    AnswerKind,
     Branch,
     BranchSpec,
     BranchState,
@@ -240,7 +242,7 @@ class Model:
             yield Fence.PENDING, Pending()
         elif fence in (Fence.TRIED, Fence.CONFIRMED):
             yield fence, Ok()
-        elif fence is Fence.REFUSED:
+        elif fence in (Fence.REFUSED, Fence.DECLINED):
             yield fence, Refused("no")
         else:
             yield from self.apply_late_try(fence)
@@ -270,7 +272,7 @@ class Model:
         fences = (*world.fences[:n], fence, *world.fences[n + 1 :])
         if fence is Fence.CANCELLED and world.fences[n] is Fence.TRIED:
             for first, later in (*self.saga_pairs, *world.added_after):
-                if first == n and fences[later] in (Fence.TRIED, Fence.PENDING):
+                if first == n and fences[later] in (Fence.TRIED, Fence.PENDING, Fence.DECLINED):
                     raise Violation("I10: a step was compensated before a later one")
         return world._replace(fences=fences)
 
@@ -316,13 +318,19 @@ class Model:
                     yield label, self.with_fence(world, n, fence)
         for n, fence in enumerate(world.fences):
             if fence is Fence.PENDING:
-                done = self.with_fence(world, n, Fence.TRIED)
-                branch_id = self.specs[n].id
-                yield f"pending {branch_id} completes", done
-                if world.tx is not None:
-                    reported = Reported(branch_id, Operation.TRY, Ok())
-                    done = self.answered(done, n)
-                    yield from self.steps(done, reported, f"{branch_id} completes and reports")
+                declined = Fence.DECLINED if self.roles[n] in CANCELLABLE else Fence.REFUSED
+                yield from self._completions(world, n, Fence.TRIED, Ok())
+                yield from self._completions(world, n, declined, Refused("no"))
+
+    def _completions(
+        self, world: World, n: int, fence: Fence, answer: Ok | Refused
+    ) -> Iterator[tuple[str, World]]:
+        done, branch_id = self.with_fence(world, n, fence), self.specs[n].id
+        label = f"pending {branch_id} becomes {fence.name}"
+        yield label, done
+        if world.tx is not None:
+            reported = Reported(branch_id, Operation.TRY, answer)
+            yield from self.steps(self.answered(done, n), reported, f"{label} and reports")
 
     def _answers(self, world: World) -> Iterator[tuple[str, World]]:
         assert world.tx is not None
@@ -415,7 +423,7 @@ class Model:
         before, after = world.tx, outcome.transaction
         if before is None or before.decided or after.decision is not Decision.CANCEL:
             return
-        refused = any(branch.state is BranchState.REFUSED for branch in after.branches)
+        refused = any(branch.last_answer is AnswerKind.REFUSED for branch in after.branches)
         spent = after.cancellation is not None and after.cancellation.cause is CancelCause.GIVEN_UP
         given_up = spent and any(spec.attempts_max or spec.retry_for_ms for spec in self.specs)
         if not (refused or given_up or world.cancel_requested or before.deadline_at <= NOW):
@@ -442,7 +450,7 @@ class Model:
                 wanted = Fence.CONFIRMED if branch.spec.kind is Kind.TCC else Fence.TRIED
                 if fence is not wanted:
                     raise Violation(f"I2: confirmed, but {branch.spec.id} is {fence.name}")
-            elif fence in (Fence.TRIED, Fence.PENDING, Fence.CONFIRMED):
+            elif fence in (Fence.TRIED, Fence.PENDING, Fence.DECLINED, Fence.CONFIRMED):
                 raise Violation(f"I2: cancelled, but {branch.spec.id} is {fence.name}")
 
     def closes(self, world: World) -> bool:

@@ -258,6 +258,11 @@ def test_model_detects_pending_work_completed_after_cancel():
     assert_detected(Leaves(PARALLEL._replace(pending=True)), "I2: cancelled, but . is")
 
 
+def test_model_detects_declined_try_without_a_cancel(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(answers, "_may_have_committed", lambda draft, branch: False)
+    assert_detected(Model(PARALLEL._replace(pending=True)), "I2: cancelled, but . is DECLINED")
+
+
 def test_model_detects_refusal_treated_as_ok(monkeypatch: pytest.MonkeyPatch):
     pair = (BranchState.TRYING, BranchTrigger.REFUSED)
     monkeypatch.setitem(BRANCH, pair, BranchState.TRIED)

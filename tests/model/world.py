@@ -53,13 +53,16 @@ class Fence(IntEnum):
     CONFIRMED = 4
     CANCELLED = 5
     DELIVERED = 6
+    # Refused after PENDING. Its writes remain until its Cancel.
+    DECLINED = 7
 
 
 # The status that Inspect returns for a row.
 STATUS = {
     Fence.NONE: FenceStatus.MISSING,
     Fence.PENDING: FenceStatus.TRY_PENDING,
-    **{fence: FenceStatus[fence.name] for fence in Fence if fence > Fence.PENDING},
+    Fence.DECLINED: FenceStatus.TRY_PENDING,
+    **{each: FenceStatus[each.name] for each in Fence if Fence.PENDING < each < Fence.DECLINED},
 }
 
 
@@ -135,7 +138,8 @@ def relative_or_past(at: int) -> int:
 def normalized_branch(branch: Branch) -> Branch:
     return replace(
         branch,
-        attempt=min(branch.attempt, 1),
+        # The refusal of a repeated Try is followed by a Cancel.
+        attempt=min(branch.attempt, 2 if branch.state is BranchState.TRYING else 1),
         failures=0,
         due_at=relative(branch.due_at),
         try_may_run_until=relative(branch.try_may_run_until)

@@ -16,6 +16,7 @@ from trypact_coordinator.core.transaction import (
     NO_TIMER,
     SETTLED,
     VOTING,
+    AnswerKind,
     Branch,
     BranchSpec,
     BranchState,
@@ -270,7 +271,7 @@ class Oracle:
                     tried = self.effects[(tx.xid, branch.spec.id), Operation.TRY]
                     self.check(bool(tried), "I2", f"{tx.xid} confirmed without {branch.spec.id}")
             return
-        refused = any(b.state is BranchState.REFUSED for b in tx.branches)
+        refused = any(b.last_answer is AnswerKind.REFUSED for b in tx.branches)
         requested = "cancel" in self.cancel_causes.get(tx.xid, ())
         late = tx.decided_at >= tx.deadline_at
         given_up = tx.cancellation is not None and tx.cancellation.cause is CancelCause.GIVEN_UP

@@ -38,7 +38,8 @@ class Account:
 def plan(amount: int, outcome: str = "ok") -> bytes:
     """Return the payload of a branch: the amount, and the outcome of its Try.
 
-    The outcome is "ok", "refused", "pending", or "brief" for an expiring reservation.
+    The outcome is "ok", "refused", "pending", "declined" for a refusal after PENDING, or "brief"
+    for an expiring reservation.
     """
     return f"{amount}:{outcome}".encode()
 
@@ -53,6 +54,8 @@ class Site:
         self.fence: dict[Key, Row] = {}
         # The items that each successful Try has taken.
         self.taken: dict[Key, int] = {}
+        # The writes of pending Tries, which their completion or their Cancel removes.
+        self.in_review: set[Key] = set()
         self.refused_once: set[Key] = set()
         self.up = True
 
@@ -84,11 +87,18 @@ class Site:
         request = _request_of(call)
         key = rules.key_of(request)
         try:
-            rules.require_pending(key, self.fence.get(key), request.operation)
-        except (trypact.errors.NotPending, trypact.errors.CancelledBeforeCompletion):
+            row = rules.require_pending(key, self.fence.get(key), request.operation)
+        except (trypact.errors.NotPending, trypact.errors.CompletionTooEarly):
             return None
-        result = self._reserve(key, call)
-        return self._commit(key, rules.outcome_of_handler(request, result, is_done=False))
+        result = None if _plan_of(call)[1] == "declined" else self._reserve(key, call)
+        answer = sdk.Ok(result) if isinstance(result, bytes) else sdk.Refused("no")
+        if isinstance(answer, sdk.Ok) or call.no_cancel:
+            self.in_review.discard(key)
+        else:
+            self.oracle.note(f"{self.name}: {key[0]}/{key[1]} is declined")
+        cancel_follows = rules.awaits_cancel(row)
+        update = rules.completed_row(request.operation, answer, cancel_follows=cancel_follows)
+        return self._commit(key, CallOutcome(answer, update))
 
     def inspect(self, query: FenceQuery) -> FencePage:
         """Return the rows of the query's branches, or else all rows."""
@@ -141,7 +151,8 @@ class Site:
         self.oracle.on_shared_results(key, call.shared_results)
         if call.operation is Operation.TRY:
             return self._try(key, call)
-        # The Cancel of a PENDING Try has nothing to release.
+        self.in_review.discard(key)
+        # The Cancel of a PENDING Try has no items to release.
         if call.operation is Operation.CANCEL and key not in self.taken:
             return b""
         self.oracle.on_effect(self.name, key, call.operation)
@@ -160,7 +171,8 @@ class Site:
         amount, outcome = _plan_of(call)
         if outcome == "refused" and call.decision is not Decision.CONFIRM:
             return trypact.Refuse("no")
-        if outcome == "pending" and amount <= self.account.available:
+        if outcome in ("pending", "declined") and amount <= self.account.available:
+            self.in_review.add(key)
             return trypact.PENDING
         return self._reserve(key, call)
 
@@ -192,6 +204,5 @@ def _plan_of(call: Call) -> tuple[int, str]:
 
 def _request_of(call: Call) -> sdk.FenceRequest:
     kind, operation = trypact.Kind[call.branch.kind.name], trypact.Operation[call.operation.name]
-    return sdk.FenceRequest(
-        call.xid, call.branch_id, call.branch.action, kind, operation, tried=call.tried
-    )
+    request = sdk.FenceRequest(call.xid, call.branch_id, call.branch.action, kind, operation)
+    return request._replace(tried=call.tried, no_cancel=call.no_cancel)

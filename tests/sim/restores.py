@@ -15,7 +15,7 @@ from tests.sim.participants import Site
 from tests.sim.simulation import Simulation
 
 _AUDIT = AuditEntry(0, "ops", "reconcile", reason="commits were lost")
-_BACKED_UP = ("account", "fence", "taken")
+_BACKED_UP = ("account", "fence", "taken", "in_review")
 
 
 async def reconcile(run: Simulation) -> Counter[Outcome]:

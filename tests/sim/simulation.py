@@ -452,6 +452,8 @@ class Simulation:
                 self.oracle.check(
                     not open_row, "L2", f"{site.name} still has a reservation of {key}"
                 )
+                is_undone = key not in site.in_review
+                self.oracle.check(is_undone, "I2", f"{site.name} has kept the writes of {key}")
 
     def _kind_of(self, key: tuple[str, str]) -> Kind:
         tx = self.oracle.durable(key[0])

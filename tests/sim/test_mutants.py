@@ -12,7 +12,7 @@ import trypact
 from msgspec.structs import replace
 from trypact.fence import rules
 from trypact.fence.rules import Resolution, RowUpdate, Status
-from trypact_coordinator.core import draft, step
+from trypact_coordinator.core import answers, draft, step
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger
@@ -94,12 +94,21 @@ def test_simulator_detects_duplicate_try_with_another_result(monkeypatch: pytest
 def test_simulator_detects_pending_work_completed_after_cancel(monkeypatch: pytest.MonkeyPatch):
     require_pending = rules.require_pending
 
-    def allows(key: Any, row: Any, operation: Any) -> None:
-        if row.status is not Status.CANCELLED:
-            require_pending(key, row, operation)
+    def allows(key: Any, row: Any, operation: Any) -> Any:
+        return row if row.status is Status.CANCELLED else require_pending(key, row, operation)
 
     monkeypatch.setattr(rules, "require_pending", allows)
     assert_detected("I6|I2|L2|I3")
+
+
+def test_simulator_detects_declined_try_without_a_cancel(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(answers, "_may_have_committed", lambda draft, branch: False)
+    assert_detected("L2: .* still has a reservation")
+
+
+def test_simulator_detects_cancel_that_skips_a_declined_try(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(rules, "awaits_cancel", lambda row: False)
+    assert_detected("I2: .* has kept the writes")
 
 
 def test_simulator_detects_missing_cancel_after_unknown_try(monkeypatch: pytest.MonkeyPatch):

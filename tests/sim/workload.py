@@ -140,7 +140,7 @@ def _draw_branch(
     topic = TOPIC if kind is Kind.MESSAGE and rng.random() < 0.4 else ""
     # Only the reservation of a tcc branch can expire.
     brief = ("brief",) * 2 if kind is Kind.TCC else ()
-    outcome = rng.choice(("ok",) * 10 + ("refused", "pending") + brief)
+    outcome = rng.choice(("ok",) * 10 + ("refused", "pending", "declined") + brief)
     return BranchSpec(
         id=branch_id,
         kind=kind,
@@ -159,7 +159,7 @@ def _draw_branch(
 def _with_pivot(rng: random.Random, branches: list[BranchSpec]) -> list[BranchSpec]:
     """Add a pivot after all tcc and saga branches, and up to two steps after it."""
     tried = tuple(b.id for b in branches if not b.is_delivery)
-    outcome = rng.choice(("ok",) * 4 + ("refused", "pending"))
+    outcome = rng.choice(("ok",) * 4 + ("refused", "pending", "declined"))
     pivot = BranchSpec(
         "pivot",
         Kind.SAGA,

@@ -41,9 +41,10 @@ def body(operation: str, xid: str = "x", payload: str = "null", **fields: Any) -
         "not_after": None,
         "decision": None,
         "initiator": "",
-        "metadata": {},
         **fields,
     }
+    # The routines parse only the fields before it.
+    head["metadata"] = head.pop("metadata", {})
     return f'{json.dumps(head)[:-1]}, "payload": {payload}}}'
 
 

@@ -79,8 +79,12 @@ def reported(draft: Draft, event: Reported) -> None:
     has_refused = branch.stuck and not branch.in_flight and branch.last_answer in _REFUSALS
     if has_refused and isinstance(event.answer, Refused):
         return
-    if OUTSTANDING_OPERATION.get(branch.state) is event.operation:
-        _ANSWERS[type(event.answer)](draft, index, branch, event.operation, event.answer)
+    if OUTSTANDING_OPERATION.get(branch.state) is not event.operation:
+        return
+    if isinstance(event.answer, Refused):
+        _refused(draft, index, branch, event.operation, event.answer, is_report=True)
+    else:
+        _ok(draft, index, branch, event.operation, event.answer)
 
 
 def _ok(draft: Draft, index: int, branch: Branch, operation: Operation, answer: Ok) -> None:
@@ -118,13 +122,21 @@ def _shorten_deadline(draft: Draft, branch: Branch, expires_at: int) -> None:
 
 
 def _refused(
-    draft: Draft, index: int, branch: Branch, operation: Operation, answer: Refused
+    draft: Draft,
+    index: int,
+    branch: Branch,
+    operation: Operation,
+    answer: Refused,
+    *,
+    is_report: bool = False,
 ) -> None:
     kind = AnswerKind.FAILED if answer.failed else AnswerKind.REFUSED
     branch = _record(draft, index, operation, kind, answer.reason)
     is_final = not (answer.failed and draft.may_have_lost_decision)
     if operation is Operation.TRY and branch.role in VOTING and is_final:
-        draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False)
+        draft.update_branch(index, in_flight=False, stuck=False, due_at=0, try_may_run_until=0)
+        if not (branch.role in CANCELLABLE and (is_report or _may_have_committed(draft, branch))):
+            draft.move_branch(index, BranchTrigger.REFUSED)
         if not draft.tx.decided:
             cause = CancelCause.FAILED if answer.failed else CancelCause.REFUSED
             draft.decide(Decision.CANCEL, Cancellation.by_branch(cause, branch))
@@ -139,6 +151,14 @@ def _refused(
         wait_us = slow_retry_us(draft.policy, draft.jitter_key(branch), branch.attempt)
         draft.update_branch(index, in_flight=False, due_at=draft.now + wait_us, stuck=True)
         draft.write_lazily()
+
+
+def _may_have_committed(draft: Draft, branch: Branch) -> bool:
+    """Whether an earlier call of a refused Try may have committed writes, which need a Cancel.
+
+    Any such call may have answered PENDING, even if that answer or its record was lost.
+    """
+    return branch.attempt > 1 or draft.tx.recovered
 
 
 def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answer: Retry) -> None:

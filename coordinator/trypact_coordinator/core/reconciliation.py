@@ -140,6 +140,9 @@ def _forces_decision(tx: Transaction, branch: Branch, fence: FenceStatus) -> boo
 def _contradicts(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
     if branch.role is Role.RETRIABLE and fence is _F.REFUSED and branch.state is _B.CONFIRMED:
         return True
+    if branch.role is Role.PIVOT and branch.state is _B.REFUSED and fence is _F.TRY_PENDING:
+        # No Cancel undoes its writes, and no replay can repeat the writes of its completer.
+        return True
     if branch.state is _B.NOT_NEEDED:
         return fence is not _F.MISSING
     return tx.decided and decision_shown(branch, fence) not in (None, tx.decision)

@@ -68,6 +68,12 @@ class Call(msgspec.Struct, frozen=True, gc=False):
         """The branch's id."""
         return self.branch.id
 
+    @property
+    def no_cancel(self) -> bool:
+        """Whether it is the Try of a pivot or of a step after it, which no Cancel can follow."""
+        is_forward = self.branch.pivot or self.decision is Decision.CONFIRM
+        return is_forward and self.operation is Operation.TRY
+
 
 class StepResult(msgspec.Struct, frozen=True, gc=False):
     """The transaction after a step, and what the runtime must do next.

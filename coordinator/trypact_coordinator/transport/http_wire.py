@@ -90,6 +90,7 @@ class _Body(msgspec.Struct, gc=False):
     decision: str | None
     initiator: str
     tried: bool | msgspec.UnsetType
+    no_cancel: bool | msgspec.UnsetType
     database: str | msgspec.UnsetType
     fence_id: str | msgspec.UnsetType
     replay: dict[str, str] | msgspec.UnsetType
@@ -136,6 +137,7 @@ def body_of(call: Call) -> bytes:
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
             call.tried or msgspec.UNSET,
+            call.no_cancel or msgspec.UNSET,
             call.database or msgspec.UNSET,
             call.fence_id or msgspec.UNSET,
             _result_field(call.first_result) if call.is_replay else msgspec.UNSET,

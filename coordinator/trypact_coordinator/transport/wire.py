@@ -72,6 +72,8 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.initiator = call.initiator
     if call.tried:
         body.tried = True
+    if call.no_cancel:
+        body.no_cancel = True
     if call.database:
         body.database = call.database
     if call.shared_results:

@@ -495,18 +495,47 @@ func TestPendingOperationIsCompletedOnce(t *testing.T) {
 		key, ctx := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}, context.Background()
 		effect := func(tx *sql.Tx) error { return b.write(tx, "completed") }
 		b.returns(nil, trypact.ErrPending)
+		expectError(b.t, b.Complete(ctx, key, 1, effect), trypact.ErrTooEarly)
 		b.expect(b.debit("try"), `202 {"pending": true}`)
 		aborted := func(tx *sql.Tx) error { b.abort(tx); effect(tx); return nil }
 		if b.Complete(ctx, key, 1, aborted) == nil {
 			b.t.Fatal("an aborted completion has succeeded")
 		}
 		must(0, b.Complete(ctx, key, 2, effect))
-		var late *trypact.NotPendingError
-		err := b.Complete(ctx, key, 3, effect)
-		if !errors.As(err, &late) || late.Status != "TRIED" {
-			b.t.Fatal(err)
-		}
+		expectError(b.t, b.Complete(ctx, key, 3, effect), trypact.ErrAlreadyCompleted)
 		b.expect(b.debit("try"), `200 {"ok": 2}`)
 		b.expectEffects("completed try")
 	})
+}
+
+func TestDeclinedTryIsUndoneByItsCancelOrElseByTheEffect(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		b.Client.URL = "no coordinator"
+		decline := func() error {
+			key := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}
+			undo := func(tx *sql.Tx) error { return b.write(tx, "effect") }
+			return b.Complete(context.Background(), key, trypact.Refuse("NO"), undo)
+		}
+		b.returns(nil, trypact.ErrPending)
+		b.expect(b.debit("try"), `202 {"pending": true}`)
+		must(0, decline())
+		expectError(b.t, decline(), trypact.ErrAlreadyCompleted)
+		b.expect(b.debit("try"), `200 {"refused": "NO"}`)
+		b.expect(b.debit("cancel"), `200 {"ok": null}`)
+		expectError(b.t, decline(), trypact.ErrCancelled)
+		b.expectEffects("cancel0 try")
+
+		b.xid += "/pivot"
+		pivot := strings.Replace(b.body("bank.pay", "saga", "try", `{"Cents": 1}`), "{", `{"no_cancel": true,`, 1)
+		b.expect(signed(pivot, time.Now()), `202 {"pending": true}`)
+		must(0, decline())
+		b.expectEffects("effect try")
+	})
+}
+
+func expectError(t *testing.T, err, expected error) {
+	t.Helper()
+	if !errors.Is(err, expected) {
+		t.Fatalf("error %v, expected %v", err, expected)
+	}
 }

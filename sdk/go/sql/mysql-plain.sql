@@ -34,7 +34,8 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
   result MEDIUMBLOB NOT NULL,
   -- The reason of a refused Try. In a pending status, 'running in 17' while a handler runs in the
-  -- connection with that id.
+  -- connection with that id. In TRY_PENDING also 'no cancel' if no Cancel will follow, or the
+  -- refusal of a declined Try after 'refused: ' or 'failed: '.
   reason TEXT NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at BIGINT NOT NULL,
@@ -163,19 +164,22 @@ BEGIN
   END IF;
 END;
 
--- Stores that trypact_complete will complete the operation later. Returns the answer.
+-- Stores that trypact_finish will complete the operation later. Returns the answer.
 DROP PROCEDURE IF EXISTS trypact_pending;
 CREATE PROCEDURE trypact_pending(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
 BEGIN
   DECLARE xid, branch_id, action, kind, operation, pending MEDIUMTEXT CHARSET utf8mb4;
   DECLARE not_after BIGINT;
   DECLARE encoded MEDIUMBLOB;
-  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  DECLARE head LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  CALL _trypact_read_call(head, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
   CALL _trypact_end_handler();
   CALL _trypact_fail_rehearsal(body);
   CALL _trypact_check_replay(body, NULL);
-  CALL _trypact_update(xid, branch_id, pending, NULL, '');
+  CALL _trypact_update(xid, branch_id, pending, NULL,
+    IF(JSON_CONTAINS(head, 'true', '$.no_cancel'), 'no cancel', ''));
   CALL _trypact_return('{"pending": true}');
 END;
 
@@ -196,15 +200,56 @@ BEGIN
   CALL _trypact_refuse(body, reason, TRUE);
 END;
 
--- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns NULL if it was
--- pending, and otherwise the status of the branch, which is UNKNOWN without a row.
+-- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns one of:
+--
+--   completed          write the effect, or undo a refused operation, and commit
+--   cancel_follows     write nothing and commit, because a Cancel undoes this refused Try
+--   too_early          the handler has not committed yet; roll back, and repeat this later
+--   already_completed  roll back
+--   cancelled          roll back
+DROP PROCEDURE IF EXISTS trypact_finish;
+CREATE PROCEDURE trypact_finish(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
+  answer LONGTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE status TEXT CHARSET utf8mb4;
+  CALL _trypact_complete(xid, branch_id, operation, answer, TRUE, status);
+  CALL _trypact_return(CASE
+    WHEN status IS NULL THEN 'completed'
+    WHEN status = 'DECLINED' THEN 'cancel_follows'
+    WHEN operation IN ('try', 'confirm') AND status LIKE 'CANCEL%' THEN 'cancelled'
+    WHEN operation = 'try' AND status IN ('TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'confirm' AND status = 'CONFIRMED'
+      OR operation = 'cancel' AND status IN ('REFUSED', 'CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'deliver' AND status = 'DELIVERED' THEN 'already_completed'
+    ELSE 'too_early'
+  END);
+END;
+
+-- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
+-- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
 DROP PROCEDURE IF EXISTS trypact_complete;
 CREATE PROCEDURE trypact_complete(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
   answer LONGTEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
-  DECLARE pending, status, kind, spaced, head, tail, reason LONGTEXT CHARSET utf8mb4;
+  DECLARE status TEXT CHARSET utf8mb4;
+  CALL _trypact_complete(xid, branch_id, operation, answer, FALSE, status);
+  CALL _trypact_return(status);
+END;
+
+-- ---------------------------------------------------------------- the rules
+
+-- Sets what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.
+DROP PROCEDURE IF EXISTS _trypact_complete;
+CREATE PROCEDURE _trypact_complete(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
+  answer LONGTEXT CHARSET utf8mb4, may_cancel BOOLEAN, OUT status TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE pending, kind, spaced, head, tail, reason, stored_reason LONGTEXT CHARSET utf8mb4;
   DECLARE expiry TEXT CHARSET utf8mb4 DEFAULT '"expires_at" *: *("[^"]*"|null)';
   DECLARE inserted BOOLEAN;
   CALL _trypact_require_transaction(NOT @@autocommit);
@@ -215,11 +260,15 @@ BEGIN
   SET tail = REGEXP_SUBSTR(RIGHT(spaced, 200), CONCAT(' *(, *', expiry, ' *)?[}] *$'));
   -- The insert waits for a handler that has not committed its pending row yet.
   CALL _trypact_insert(xid, branch_id, '', '', 0, pending, '', '', inserted);
-  SELECT f.status, f.kind INTO status, kind FROM trypact_fence f
+  SELECT f.status, f.kind, f.reason INTO status, kind, stored_reason FROM trypact_fence f
     WHERE f.xid = xid AND f.branch_id = branch_id FOR UPDATE;
   IF inserted THEN
     CALL _trypact_delete(xid, branch_id);
     SET status = 'UNKNOWN';
+  ELSEIF status = 'TRY_PENDING' AND operation = 'try'
+    AND stored_reason REGEXP '^(refused|failed): '
+  THEN
+    SET status = 'REFUSED';
   ELSEIF status = pending AND head <> '' AND tail <> '' THEN
     CALL _trypact_succeed(xid, branch_id, kind, operation,
       SUBSTRING(answer, LENGTH(head) + 1, CHAR_LENGTH(answer) - LENGTH(head) - LENGTH(tail)),
@@ -232,8 +281,14 @@ BEGIN
     ELSEIF operation = 'try' THEN
       SET reason = JSON_UNQUOTE(reason);
       CALL _trypact_shorten(reason);
-      CALL _trypact_update(xid, branch_id, 'REFUSED',
-        IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed', ''), reason);
+      IF may_cancel AND stored_reason <> 'no cancel' THEN
+        CALL _trypact_update(xid, branch_id, pending, NULL,
+          CONCAT(IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed: ', 'refused: '), reason));
+        SET status = 'DECLINED';
+      ELSE
+        CALL _trypact_update(xid, branch_id, 'REFUSED',
+          IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed', ''), reason);
+      END IF;
     -- The coordinator repeats the other operations, and then their handlers must run.
     ELSEIF operation = 'deliver' THEN
       CALL _trypact_delete(xid, branch_id);
@@ -241,10 +296,8 @@ BEGIN
       CALL _trypact_update(xid, branch_id, 'TRIED', NULL, '');
     END IF;
   END IF;
-  CALL _trypact_return(NULLIF(status, pending));
+  SET status = NULLIF(status, pending);
 END;
-
--- ---------------------------------------------------------------- the rules
 
 -- Locks an existing row. The answer follows from it, and is NULL if the handler must run.
 DROP PROCEDURE IF EXISTS _trypact_stored_answer;
@@ -269,6 +322,9 @@ BEGIN
       'trypact: this branch''s handler has committed early; check its writes; use trypact_complete';
   ELSEIF used_as <> CONCAT(kind, ' ', action) COLLATE utf8mb4_bin THEN
     CALL _trypact_refusal(CONCAT('KEY_IN_USE', refused, 'exists as ', used_as), FALSE, answer);
+  ELSEIF operation = 'try' AND status = 'TRY_PENDING' AND reason REGEXP '^(refused|failed): ' THEN
+    CALL _trypact_refusal(
+      SUBSTRING(reason, LOCATE(' ', reason) + 1), reason LIKE 'failed%', answer);
   ELSEIF status = CONCAT(UPPER(operation), '_PENDING') THEN
     SET answer = '{"pending": true}';
   ELSEIF operation = 'confirm' AND status = 'TRIED'

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from trypact.call import PENDING, Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.enums import Operation
-from trypact.errors import NotPending, Refuse
+from trypact.errors import CompletionTooEarly, NotPending, Refuse
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
 from trypact.fence.protocols import Handler
@@ -53,8 +53,9 @@ class ExternalFence:
     """A fence for effects outside of a database, with its rows in the database of another fence.
 
     Handlers receive an `Effect`. An exception leaves the outcome unknown, except for Refuse, which
-    states that there was no effect. After PENDING, the handler runs again at each call until it
-    returns a result, or until `Participant.completer` completes the operation.
+    states that this attempt had no effect. After PENDING, the handler runs again at each call until
+    it returns a result, or until `Participant.completer` completes the operation. A Cancel follows
+    the refusal of a Try, unless the first attempt has refused.
 
     The timeout of a Try should be shorter than the coordinator's. The coordinator then sends
     Cancel, and an effect after that Cancel is never undone.
@@ -117,7 +118,8 @@ class ExternalFence:
             if call.operation is Operation.CANCEL and effect.state is EffectState.UNKNOWN:
                 # The row stays pending, since TRIED would mean that the Try has completed.
                 return refused
-            return self._complete(call, refused)
+            is_first = effect.state is EffectState.NOTHING or call.is_replay
+            return self._complete(call, refused, needs_no_cancel=is_first)
         return Pending() if isinstance(result, PendingType) else self._complete(call, Ok(result))
 
     def run_and_complete(
@@ -147,17 +149,23 @@ class ExternalFence:
         tried = row is not None and row.status is not Status.TRY_PENDING
         return EffectState.DONE if tried else EffectState.UNKNOWN
 
-    def _complete(self, call: FenceRequest, outcome: Ok | Refused) -> Answer:
+    def _complete(
+        self, call: FenceRequest, outcome: Ok | Refused, *, needs_no_cancel: bool = False
+    ) -> Answer:
         """Store the outcome of the handler."""
 
-        def effect(handle: Any) -> bytes:
+        def effect(handle: Any) -> bytes | Refuse:
             if isinstance(outcome, Refused):
-                raise Refuse(outcome.reason, failed=outcome.failed)
+                return Refuse(outcome.reason, failed=outcome.failed)
             return outcome.result
 
+        def attempt() -> Ok | Refused:
+            key, operation = rules.key_of(call), call.operation
+            return self.local.complete_once(key, operation, effect, needs_no_cancel=needs_no_cancel)
+
         try:
-            self.run_and_complete(call.xid, call.branch_id, call.operation, effect)
-        except NotPending:
+            self.local.run_with_retries(attempt)
+        except (CompletionTooEarly, NotPending):
             # A concurrent attempt has completed it, or the branch has been cancelled.
             answer = self.local.run(call, _return_pending)
             if isinstance(outcome, Ok) and isinstance(answer, Refused):

@@ -10,12 +10,14 @@ import random
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
 from trypact.call import Answer, FenceRequest, Ok, Refused, encode_checked
 from trypact.enums import Operation
 from trypact.errors import (
+    CompletionTooEarly,
     FenceUnavailable,
     InvalidRequest,
     NotPending,
@@ -297,10 +299,11 @@ class LocalFence:
                 from completing its Cancel.
             ok: the result of a successful operation; Reserved is allowed for the Try of a tcc
                 branch.
-            refused: the reason of a refusal. The effect must not be written then.
+            refused: the reason of a refusal. The Cancel of a refused Try undoes its writes, so
+                undo them here only if the step has no Cancel.
 
-        Raises NotPending if the operation is not pending, and CancelledBeforeCompletion for a Try
-        whose branch has been cancelled; then roll back the local transaction. Raises
+        Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
+        not pending; then roll back the local transaction. Raises
         ResultTooLarge, InvalidRequest for both `ok` and `refused` and for a connection without a
         transaction, and TypeError for another type of handle.
         """
@@ -313,8 +316,8 @@ class LocalFence:
         else:
             raise InvalidRequest("ok, refused: both are given; allowed: one of them")
         transaction, key = self.store.join(handle), (xid, branch_id)
-        self._require_pending(transaction, key, operation)
-        self._write_completion(transaction, key, operation, answer)
+        cancel_follows = rules.awaits_cancel(self._require_pending(transaction, key, operation))
+        self._write_completion(transaction, key, operation, answer, cancel_follows)
 
     def run_and_complete(
         self,
@@ -329,63 +332,81 @@ class LocalFence:
             xid: the transaction.
             branch_id: the branch.
             operation: "try", "confirm", "cancel" or "deliver".
-            effect: called with the same type of object as handlers; returns the encoded result. An
-                exception rolls back its writes. A Refuse also completes the operation, as refused.
-                Like a handler, it runs again if the database aborts the transaction.
+            effect: called with the same type of object as handlers; returns the encoded result, or
+                raises Refuse. Its writes commit with a refusal only if no Cancel follows, and any
+                other exception rolls them back. Like a handler, it runs again if the database
+                aborts the transaction.
 
-        Raises NotPending, CancelledBeforeCompletion, FenceUnavailable, and the errors of `effect`.
+        Raises CompletionTooEarly, AlreadyCompleted, CancelledBeforeCompletion, FenceUnavailable,
+        and the errors of `effect`.
         """
         operation = Operation(operation)
         try:
             return self.run_with_retries(
-                lambda: self._run_and_complete_once((xid, branch_id), operation, effect)
+                lambda: self.complete_once((xid, branch_id), operation, effect)
             )
         except _RolledBackRefusal as refusal:
             return self.run_and_complete(xid, branch_id, operation, refusal)
 
-    def _run_and_complete_once(
-        self, key: Key, operation: Operation, effect: Callable[[Any], bytes]
+    def complete_once(
+        self,
+        key: Key,
+        operation: Operation,
+        effect: Callable[[Any], bytes | Refuse],
+        *,
+        needs_no_cancel: bool = False,
     ) -> Ok | Refused:
+        """Do the same as `run_and_complete` in a single local transaction, without retries.
+
+        With `needs_no_cancel`, the pending operation is known to have had no effect.
+        """
         with self.store.begin() as transaction:
             # The fence row is locked first, as in `run_once`; another order could deadlock.
             try:
-                self._require_pending(transaction, key, operation)
-            except NotPending:
+                row = self._require_pending(transaction, key, operation)
+            except (CompletionTooEarly, NotPending):
                 # On Galera this fails, and is retried, if the node has read an outdated row.
                 transaction.commit()
                 raise
-            result = _run_handler(transaction, effect, COMPLETER, stores_refusal=True)
+            # Either the Cancel or the effect undoes a refused operation, and never both.
+            cancel_follows = rules.awaits_cancel(row) and not needs_no_cancel
+            work = effect if cancel_follows else partial(_keeping_writes, effect)
+            result = _run_handler(transaction, work, COMPLETER, stores_refusal=True)
             answer: Ok | Refused = (
                 Refused(result.reason, result.failed) if isinstance(result, Refuse) else Ok(result)
             )
-            self._write_completion(transaction, key, operation, answer)
+            self._write_completion(transaction, key, operation, answer, cancel_follows)
             transaction.commit()
             return answer
 
     def _require_pending(
         self, transaction: LocalTransaction, key: Key, operation: Operation
-    ) -> None:
-        """Lock a row. Raises NotPending unless the operation is pending."""
+    ) -> Row:
+        """Lock and return a row. Raises the errors of `rules.require_pending`."""
         transaction.lock(key, self.now())
-        rules.require_pending(key, transaction.read(key), operation)
+        return rules.require_pending(key, transaction.read(key), operation)
 
     def _write_completion(
-        self, transaction: LocalTransaction, key: Key, operation: Operation, answer: Ok | Refused
+        self,
+        transaction: LocalTransaction,
+        key: Key,
+        operation: Operation,
+        answer: Ok | Refused,
+        cancel_follows: bool,
     ) -> None:
-        """Update the row of a completed PENDING operation."""
-        now = self.now()
-        if isinstance(answer, Ok):
-            result = answer.result if operation in rules.WITH_RESULT else b""
-            transaction.write(key, rules.DONE_STATUS[operation], now, result=result)
-        elif operation is Operation.TRY:
-            status, result, reason = rules.refused_try(answer)
-            transaction.write(key, status, now, result=result, reason=reason)
-        elif operation is Operation.DELIVER:
-            # The coordinator delivers again, and then the handler must run.
+        update = rules.completed_row(operation, answer, cancel_follows=cancel_follows)
+        if update is None:
             transaction.remove(key)
         else:
-            # The coordinator sends the Confirm or Cancel again, and then the handler must run.
-            transaction.write(key, Status.TRIED, now)
+            transaction.write(key, update.status, self.now(), update.result, update.reason)
+
+
+def _keeping_writes(effect: Callable[[Any], bytes | Refuse], handle: Any) -> bytes | Refuse:
+    """Run an effect, and return its refusal instead of raising it, so that nothing is undone."""
+    try:
+        return effect(handle)
+    except Refuse as refusal:
+        return refusal
 
 
 def subject_of(call: FenceRequest) -> str:

@@ -121,11 +121,11 @@ class CompletableFence(Protocol):
     ) -> Any:
         """Run the effect in a local transaction, and complete the operation with its result.
 
-        An `AsyncFence` awaits the effect, and this method is a coroutine then. An exception rolls
-        back the effect's writes; a Refuse also completes the operation, as refused. Returns Ok or
-        Refused.
+        An `AsyncFence` awaits the effect, and this method is a coroutine then. A Refuse completes
+        the operation as refused, and rolls back the effect's writes if a Cancel follows. Any other
+        exception rolls them back. Returns Ok or Refused.
 
-        Raises NotPending, CancelledBeforeCompletion, FenceUnavailable, and the effect's errors.
+        Raises CompletionTooEarly, NotPending, FenceUnavailable, and the effect's errors.
         """
         ...
 

@@ -11,9 +11,10 @@ from typing import NamedTuple
 from trypact.call import Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import (
+    AlreadyCompleted,
     CancelledBeforeCompletion,
+    CompletionTooEarly,
     FenceUnavailable,
-    NotPending,
     Refuse,
     TryTooLate,
 )
@@ -30,7 +31,7 @@ class Status(StrEnum):
     []
     """
 
-    # The Try returned PENDING.
+    # The Try returned PENDING. If it is then declined, the row keeps this status until its Cancel.
     TRY_PENDING = "TRY_PENDING"
     TRIED = "TRIED"
     REFUSED = "REFUSED"
@@ -163,6 +164,10 @@ WITH_RESULT = frozenset({_TRY, _DELIVER})
 
 # The `result` of a REFUSED row whose reason is a technical one.
 _FAILED = b"failed"
+# The `reason` of a TRY_PENDING row is empty, or states that no Cancel will follow, or is the
+# refusal of a declined Try after a prefix. A new status would need a migration of the user's table.
+_NO_CANCEL = "no cancel"
+_DECLINED, _DECLINED_AS_FAILED = "refused: ", "failed: "
 
 
 class RowFilter(NamedTuple):
@@ -327,7 +332,8 @@ def outcome_of_handler(
     if isinstance(result, Exception):
         return CallOutcome(result, rolled_back=True)
     if isinstance(result, PendingType):
-        return CallOutcome(Pending(), RowUpdate(PENDING_STATUS[call.operation]))
+        reason = _NO_CANCEL if call.no_cancel and call.operation is Operation.TRY else ""
+        return CallOutcome(Pending(), RowUpdate(PENDING_STATUS[call.operation], b"", reason))
     kept = result if call.operation in WITH_RESULT else b""
     complete = is_done and not kept
     update = None if complete else RowUpdate(DONE_STATUS[call.operation], kept)
@@ -339,18 +345,55 @@ def refused_try(refused: Refused) -> RowUpdate:
     return RowUpdate(Status.REFUSED, _FAILED if refused.failed else b"", refused.reason)
 
 
-def require_pending(key: Key, row: Row | None, operation: Operation) -> None:
-    """Raise NotPending or CancelledBeforeCompletion unless an operation can be completed."""
-    if row and row.status is PENDING_STATUS[operation]:
-        return
+def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
+    """Return the row of an operation that can be completed.
+
+    Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion for any other row.
+    """
     xid, branch_id = key
-    if row and row.status in CANCEL_BEGUN and operation is Operation.TRY:
-        raise CancelledBeforeCompletion(xid, branch_id, completed=False)
-    status = row.status if row else "unknown to this fence"
-    raise NotPending(
-        f"the {operation} of branch {branch_id!r} of transaction {xid} is not pending; the "
-        f"branch is {status}"
+    subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
+    if row is None:
+        raise CompletionTooEarly(f"{subject} is unknown to this fence; repeat the completion later")
+    match RESOLUTIONS.get((operation, row.status)):
+        case Resolution.PENDING if not _refusal_of_declined(row):
+            return row
+        case Resolution.ALREADY_CANCELLED:
+            raise CancelledBeforeCompletion(xid, branch_id, completed=False)
+        case Resolution.PENDING | Resolution.REFUSED:
+            raise AlreadyCompleted(f"{subject} is already refused")
+        case Resolution.DONE | Resolution.ALREADY_CONFIRMED:
+            raise AlreadyCompleted(f"{subject} is already complete; the branch is {row.status}")
+    raise CompletionTooEarly(
+        f"{subject} is not pending yet; the branch is {row.status}; repeat the completion later"
     )
+
+
+def awaits_cancel(row: Row) -> bool:
+    """Return whether a Cancel undoes the writes of a pending operation if it is refused."""
+    return row.status is Status.TRY_PENDING and row.reason != _NO_CANCEL
+
+
+def completed_row(
+    operation: Operation, answer: Ok | Refused, *, cancel_follows: bool
+) -> RowUpdate | None:
+    """Return the row of a PENDING operation after its completion; None if it is to be deleted."""
+    if isinstance(answer, Ok):
+        return RowUpdate(DONE_STATUS[operation], answer.result if operation in WITH_RESULT else b"")
+    if cancel_follows:
+        prefix = _DECLINED_AS_FAILED if answer.failed else _DECLINED
+        return RowUpdate(Status.TRY_PENDING, b"", prefix + answer.reason)
+    if operation is _TRY:
+        return refused_try(answer)
+    # The coordinator repeats the other operations, and then their handlers must run.
+    return None if operation is _DELIVER else RowUpdate(Status.TRIED)
+
+
+def _refusal_of_declined(row: Row) -> Refused | None:
+    """Return the refusal of a pending Try that was declined, and whose Cancel has yet to run."""
+    for prefix, failed in ((_DECLINED, False), (_DECLINED_AS_FAILED, True)):
+        if row.status is Status.TRY_PENDING and row.reason.startswith(prefix):
+            return Refused(row.reason.removeprefix(prefix), failed)
+    return None
 
 
 def try_too_late(call: FenceRequest, now_us: int) -> TryTooLate | None:
@@ -379,7 +422,7 @@ def _stored_answer(call: FenceRequest, row: Row | None) -> Answer | None:
         case Resolution.REFUSED:
             return Refused(row.reason, row.result == _FAILED)
         case Resolution.PENDING:
-            return Pending()
+            return _refusal_of_declined(row) or Pending()
         case Resolution.ALREADY_CANCELLED:
             return _refused(call, "ALREADY_CANCELLED", "the branch is already cancelled")
         case Resolution.ALREADY_CONFIRMED:

@@ -233,6 +233,7 @@ class BoundHandler:
         strict: whether unknown fields of payloads are rejected.
         checks: of the request and the result, for a Try or Deliver in an action with statements.
         statement: the statement that the handler runs, if it is a statement handler.
+        no_cancel: whether the action has no compensation.
     """
 
     def __init__(
@@ -244,7 +245,9 @@ class BoundHandler:
         strict: bool = False,
         checks: "TryChecks | None" = None,
         statement: "Statement | None" = None,
+        no_cancel: bool = False,
     ) -> None:
+        self._no_cancel = no_cancel
         self._strict = strict
         self._request = request
         self._handler: Handler = handler if statement is None else statement.run
@@ -289,7 +292,9 @@ class BoundHandler:
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(
-            on_lock_wait=self._running.report_lock_wait, is_statement=self.statement is not None
+            on_lock_wait=self._running.report_lock_wait,
+            is_statement=self.statement is not None,
+            no_cancel=self._no_cancel or call.fenced.no_cancel,
         )
 
     def _rehearse(self, incoming: IncomingCall, connection: Any, try_result: bytes) -> NoReturn:

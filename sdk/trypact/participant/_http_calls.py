@@ -168,6 +168,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
             max(0, field("timeout_ms", int, 0)),
             is_replay=members.get("replay", "null") != "null",
             tried=field("tried", bool, default=False),
+            no_cancel=field("no_cancel", bool, default=False),
         ),
         payload=b"" if payload == "null" else payload.encode(),
         attempt=field("attempt", int, 1),

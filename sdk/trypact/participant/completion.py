@@ -29,6 +29,7 @@ from trypact.errors import (
     OutcomeUnknown,
     ParticipantError,
     Refuse,
+    UnknownTransaction,
 )
 from trypact.fence.protocols import CompletableFence
 from trypact.participant._sessions import with_session
@@ -47,6 +48,10 @@ logger = logging.getLogger("trypact.participant")
 # raises Refuse.
 Effect = Callable[[Any], Any]
 
+# These errors of a report are only logged, because the completion has committed. The transaction
+# is unknown in a run of `trypact conformance`.
+_REPORT_ERRORS = (CoordinatorUnavailable, OutcomeUnknown, UnknownTransaction)
+
 
 class CompletionResult(NamedTuple):
     """The result of completing a PENDING operation in the service's own database.
@@ -64,16 +69,21 @@ class CompletionResult(NamedTuple):
 class PendingCompleter:
     """Completes PENDING operations and reports them; see `Participant.completer`.
 
-    All methods raise NotPending if the operation is not pending, for example because it is already
-    complete, and FenceUnavailable if the database does not respond. For a Try, they raise
-    CancelledBeforeCompletion if the decision is Cancel; its `completed` is True if the effect has
-    been written. An unavailable coordinator is not an error; the result's `reported` is then None.
+    If the operation is not pending, all methods raise one of three errors:
+
+    * CompletionTooEarly: its handler has not committed yet. Repeat the completion later.
+    * AlreadyCompleted: an earlier completion has succeeded. Do not repeat it.
+    * CancelledBeforeCompletion: the decision is Cancel. Do not repeat it. The error's `completed`
+      is True if the effect has been written, so that the Cancel undoes it.
+
+    They raise FenceUnavailable if the database does not respond. An unavailable coordinator is not
+    an error; the result's `reported` is then None.
 
     >>> try:
     ...     inventory.completer(sync_client).refuse("order-17", "charge", "try", "CARD_DECLINED")
-    ... except errors.NotPending:
-    ...     print("nothing is pending")
-    nothing is pending
+    ... except errors.CompletionTooEarly:
+    ...     print("503, so that the provider repeats its webhook")
+    503, so that the provider repeats its webhook
     """
 
     def __init__(self, fence: CompletableFence, client: "SyncClient") -> None:
@@ -94,7 +104,11 @@ class PendingCompleter:
         reason: str,
         text: str | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused; `reason` and `text` are those of `Refuse`."""
+        """Complete an operation as refused; `reason` and `text` are those of `Refuse`.
+
+        The Cancel of a refused Try then undoes its writes. For a step without a Cancel, undo them
+        in an effect of `run` that raises Refuse.
+        """
         return self.run(xid, branch_id, operation, _refusing(Refuse(reason, text)))
 
     def run(
@@ -109,14 +123,16 @@ class PendingCompleter:
                 completion of a Try never completes its Cancel.
             effect: a function of the fence's open connection. Its writes are committed together
                 with the completion. It returns the result, which may be Reserved for the Try of a
-                tcc branch, or raises Refuse. Any other exception is raised here, and the operation
-                stays PENDING.
+                tcc branch, or raises Refuse. A refusal rolls these writes back if a Cancel follows,
+                and commits them otherwise: for a pivot, a step without a compensation, and any
+                operation but Try. Any other exception is raised here, and the operation stays
+                PENDING.
         """
         pending = _Pending(xid, branch_id, Operation(operation))
         outcome = self._fence.run_and_complete(*pending, pending.encoded(effect))
         try:
             return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
-        except (CoordinatorUnavailable, OutcomeUnknown) as error:
+        except _REPORT_ERRORS as error:
             return pending.unreported(error)
 
 
@@ -174,7 +190,7 @@ class AsyncPendingCompleter:
             outcome = await asyncio.to_thread(complete, *pending, pending.encoded(effect))
         try:
             reported = await self._client.report(*pending, **_report_of(outcome))
-        except (CoordinatorUnavailable, OutcomeUnknown) as error:
+        except _REPORT_ERRORS as error:
             return pending.unreported(error)
         return pending.reported(outcome, reported)
 

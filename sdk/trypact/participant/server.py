@@ -445,6 +445,7 @@ def _from_wire(
             timeout_ms,
             is_replay=call.HasField("replay"),
             tried=call.tried,
+            no_cancel=call.no_cancel,
         ),
         payload=call.payload,
         attempt=call.attempt,

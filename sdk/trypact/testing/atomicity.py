@@ -139,8 +139,8 @@ def _partial_effects(
             yield "was cancelled, although the transaction is confirmed"
     elif Operation.CANCEL not in started and (
         Operation.TRY in done
-        # A pending Try that was completed as refused has no effect.
-        or (Operation.TRY in started and branch.state is not BranchState.REFUSED)
+        # A pivot has no Cancel, so its completer undoes a pending Try that it refuses.
+        or (Operation.TRY in started and not spec.pivot)
     ):
         yield "was not cancelled after its Try, although the transaction is cancelled"
     elif Operation.CONFIRM in started:

@@ -142,6 +142,7 @@ class BranchCall(_message.Message):
     FENCE_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     SHARED_RESULTS_FIELD_NUMBER: _builtins.int
+    NO_CANCEL_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -173,6 +174,10 @@ class BranchCall(_message.Message):
     database: _builtins.str
     """The `Answer.database` of this branch; empty before that answer. An instance that lacks this
     database answers with FAILURE_DATABASE_UNAVAILABLE.
+    """
+    no_cancel: _builtins.bool
+    """For the Try of a pivot or of a step after it: no Cancel can follow. If the Try answers PENDING
+    and is refused later, that refusal must undo its writes. Any other such Try gets a Cancel.
     """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -207,10 +212,11 @@ class BranchCall(_message.Message):
         fence_id: _builtins.str = ...,
         database: _builtins.str = ...,
         shared_results: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        no_cancel: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -493,7 +493,8 @@ class Answer(_message.Message):
     @_typing.final
     class Refused(_message.Message):
         """Refused, without an effect. Refusing a Try cancels the transaction; refusing another operation
-        makes the branch stuck.
+        makes the branch stuck. If an earlier call of the Try may have answered PENDING, a Cancel
+        follows the refusal, so that the writes of that call are undone.
         """
 
         DESCRIPTOR: _descriptor.Descriptor

@@ -196,7 +196,7 @@ export class Fence<C> {
   checkCommit(occasion: Occasion, routine: (session: Session<C>) => Promise<string | null>) {
     return this.transact(occasion, async (session) => {
       const stored = await routine(session);
-      if (stored !== null) return stored;
+      if (stored !== null && stored !== "completed" && stored !== "cancel_follows") return stored;
       throw new Error(
         "trypact: run has returned without a commit. It must await the commit and throw its " +
           "error, and a handler must await each statement",

@@ -89,13 +89,30 @@ export class Expiring {
   ) {}
 }
 
-/** The operation was completed or cancelled before. Nothing was written. */
-export class NotPending extends Error {
-  /** @param status of the branch, such as TRIED or CANCELLED */
-  constructor(readonly status: string) {
-    super(`trypact: not pending, but ${status}`);
-  }
+/** The handler has not committed its PENDING yet. Repeat the completion later. */
+export class CompletionTooEarly extends Error {
+  override message = "trypact: the operation is not pending yet";
 }
+
+/** The operation has ended, so its completion must not be repeated. Nothing was written. */
+export class NotPending extends Error {}
+
+/** The operation already has its result or its refusal. */
+export class AlreadyCompleted extends NotPending {
+  override message = "trypact: the operation is already complete";
+}
+
+/** The branch was cancelled, so the result is no longer needed. */
+export class CancelledBeforeCompletion extends NotPending {
+  override message = "trypact: the branch was cancelled before its completion";
+}
+
+/** The errors for the results of `trypact_finish` that have written nothing. */
+const NOT_PENDING = new Map<string | null, new () => Error>([
+  ["too_early", CompletionTooEarly],
+  ["already_completed", AlreadyCompleted],
+  ["cancelled", CancelledBeforeCompletion],
+]);
 
 export interface ParticipantOptions {
   /**
@@ -180,8 +197,11 @@ export class Participant<C> {
 
   /**
    * Ends a pending operation with a result or a Refuse, and runs `effect` in the same local
-   * transaction. Throws NotPending. A failed report is only logged, because the coordinator's next
-   * call gets the answer too.
+   * transaction. The Cancel of a refused Try undoes its writes, so `effect` runs with a Refuse only
+   * if no Cancel follows: for a pivot, and for any operation but Try.
+   *
+   * Throws CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
+   * not pending. A failed report is only logged, because the next call gets the answer too.
    */
   async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
     const { xid, branch_id, operation } = key;
@@ -197,11 +217,14 @@ export class Participant<C> {
       answer = { ok: result.result ?? null, expires_at: result.at.toISOString() };
     }
     const finish = (session: Session<C>) =>
-      session.call("trypact_complete", xid, branch_id, operation, stringify(answer));
+      session.call("trypact_finish", xid, branch_id, operation, stringify(answer));
     await fence.transact(key, async (session) => {
-      const status = await finish(session);
-      if (status !== null) throw new NotPending(status);
-      if (effect) rejectFalse(await lend(session.transaction, effect), STAYS_PENDING);
+      const outcome = await finish(session);
+      const Failure = NOT_PENDING.get(outcome);
+      if (Failure) throw new Failure();
+      if (effect && outcome === "completed") {
+        rejectFalse(await lend(session.transaction, effect), STAYS_PENDING);
+      }
     });
     if (!fence.isPool) await fence.checkCommit(key, finish);
     await this.#client

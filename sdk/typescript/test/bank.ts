@@ -49,6 +49,8 @@ export function signed(body: string, ageS = 0, secret = variable("SECRET")) {
   return { method: "POST", headers, body };
 }
 
+type Tried = { cents: unknown } | null;
+
 /** A participant with a pool of one connection. Its handlers add rows to `effects`. */
 export class Bank {
   xid = `ts/${randomUUID()}`;
@@ -67,7 +69,7 @@ export class Bank {
     const log = (_: string, cause: unknown) => this.log.push(cause);
     this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log, client });
     const finish = async (db: Db, call: Call<{ cents: unknown }>) =>
-      this.write(db, call.operation + ((await call.tryResult()) as { cents: unknown }).cents);
+      this.write(db, call.operation + (((await call.tryResult()) as Tried)?.cents ?? ""));
     const action = {
       parse: (payload: { cents: unknown }) => (payload.cents ? payload : assert.fail("no cents")),
       try: async (db: Db, call: Call<unknown>) => {

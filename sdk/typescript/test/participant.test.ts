@@ -8,6 +8,7 @@ import callbackMysql from "mysql2";
 import type mysql from "mysql2/promise";
 import pg from "pg";
 
+import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "../src/index.js";
 import { Client, ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
 import { Locked } from "../src/lock-waits.js";
 import { Refuse, RetryLater } from "../src/index.js";
@@ -224,13 +225,35 @@ for (const dialect of DIALECTS) {
     const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
     const effect = (db: Db) => bank.write(db, "completed");
     bank.finishTry = async () => PENDING;
+    await assert.rejects(bank.participant.complete(key, 1, effect), CompletionTooEarly);
     assert.equal(await bank.call("try"), '202 {"pending":true}');
     const aborted = (db: Db) => abort(bank, db).then(() => effect(db).catch(ignore));
     await assert.rejects(bank.participant.complete(key, 1, aborted));
     await bank.participant.complete(key, 2, effect);
-    await assert.rejects(bank.participant.complete(key, 3, effect), { status: "TRIED" });
+    await assert.rejects(bank.participant.complete(key, 3, effect), AlreadyCompleted);
     assert.equal(await bank.call("try"), '200 {"ok":2}');
     assert.deepEqual(await bank.effects(), ["completed", "try"]);
+  });
+
+  test(`declined Try is undone by its Cancel, or else by the effect, on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect, new OfflineClient());
+    const decline = () => {
+      const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+      return bank.participant.complete(key, new Refuse("NO"), (db) => bank.write(db, "effect"));
+    };
+    bank.finishTry = async () => PENDING;
+    assert.equal(await bank.call("try"), '202 {"pending":true}');
+    await decline();
+    await assert.rejects(decline(), AlreadyCompleted);
+    assert.equal(await bank.call("try"), '200 {"refused":"NO"}');
+    assert.equal(await bank.call("cancel"), '200 {"ok":null}');
+    await assert.rejects(decline(), CancelledBeforeCompletion);
+    assert.deepEqual(await bank.effects(), ["cancel", "try"]);
+
+    bank.xid += "/pivot";
+    await bank.fetch(signed(bank.body("try", "pay", "saga").replace("{", '{"no_cancel": true,')));
+    await decline();
+    assert.deepEqual(await bank.effects(), ["effect", "try"]);
   });
 }
 

@@ -207,7 +207,7 @@ def test_guard_stores_refusal_after_session_has_rolled_back(runner: Runner) -> N
         raise Refuse("no")
 
     assert runner.run(refuse) == Refused("no")
-    assert (runner.shop.status, runner.shop.stock) == ("REFUSED", UNCHANGED)
+    assert (runner.shop.run("try"), runner.shop.stock) == (Refused("no"), UNCHANGED)
 
 
 # ---------------------------------------------------------------- other connections

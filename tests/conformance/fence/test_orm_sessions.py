@@ -189,6 +189,20 @@ def test_session_of_completer_writes_in_transaction_of_fence(
     assert seats(engine) == {2: "Ada"}
 
 
+def test_session_of_completer_commits_with_the_refusal_of_a_pivot(
+    hall: Participant, engine: Engine
+) -> None:
+    def decline(session: Session) -> None:
+        session.delete(session.get_one(Seat, 2))
+        raise Refuse("declined")
+
+    call = incoming("a", "2")
+    hall.answer(call._replace(fenced=call.fenced._replace(no_cancel=True)))
+    with trypact.SyncClient("127.0.0.1:1", request_timeout=0.01) as client:
+        hall.completer(client).run("a", "book", "try", decline)
+    assert seats(engine) == {}
+
+
 def test_async_session_of_handler_writes_in_transaction_of_fence(engine: Engine) -> None:
     drivers = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+psycopg"}
     driver = drivers.get(engine.dialect.name, "mysql+asyncmy")

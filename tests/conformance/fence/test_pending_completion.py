@@ -1,14 +1,16 @@
 """`run_and_complete`: completing a PENDING operation in a new local transaction."""
 
+from functools import partial
 from typing import Any
 
 import pytest
 from trypact.call import PENDING, EncodedResult, Ok, Pending, Refused, decode_result, encode_result
 from trypact.enums import Operation
 from trypact.errors import (
+    AlreadyCompleted,
     CancelledBeforeCompletion,
+    CompletionTooEarly,
     InvalidRequest,
-    NotPending,
     Refuse,
     ResultTooLarge,
 )
@@ -35,22 +37,57 @@ def test_completion_commits_effect_and_fence_row_atomically(shop: Shop) -> None:
     assert shop.fence.run_and_complete("x", "b", TRY, sell) == Ok(b'"sold"')
     assert shop.run("try") == Ok(b'"sold"')
     assert (shop.status, shop.stock) == ("TRIED", (10, 0, 1))
-    with pytest.raises(NotPending, match="TRIED"):
+    with pytest.raises(AlreadyCompleted, match="TRIED"):
         shop.fence.run_and_complete("x", "b", TRY, sell)
     assert shop.stock == (10, 0, 1)
 
 
-def test_completion_stores_refusal_and_rolls_back_effect(shop: Shop) -> None:
-    def refuse(handle: Any) -> bytes:
-        shop.store.change(handle, sold=1)
-        raise Refuse("the bank said no")
+def test_completion_is_too_early_before_its_operation_is_pending(shop: Shop) -> None:
+    with pytest.raises(CompletionTooEarly, match="unknown to this fence"):
+        shop.fence.run_and_complete("x", "b", TRY, shop.move_try)
+    shop.run("try")
+    for operation in ("confirm", "cancel", "deliver"):
+        with pytest.raises(CompletionTooEarly, match="not pending yet; the branch is TRIED"):
+            shop.fence.run_and_complete("x", "b", operation, shop.move_try)
+    assert (shop.status, shop.stock) == ("TRIED", (8, 2, 0))
 
-    shop.run("try", pending)
+
+def reserve_and_wait(shop: Shop, handle: Any) -> Any:
+    shop.move_try(handle)
+    return PENDING
+
+
+def undo_and_refuse(shop: Shop, handle: Any) -> bytes:
+    shop.move_cancel(handle)
+    raise Refuse("the bank said no")
+
+
+def test_refused_completion_leaves_the_writes_of_the_try_to_its_cancel(shop: Shop) -> None:
+    refuse = partial(undo_and_refuse, shop)
+    shop.run("try", partial(reserve_and_wait, shop))
 
     # The operation may be a string, for example from a queue message.
     assert shop.fence.run_and_complete("x", "b", "try", refuse) == Refused("the bank said no")
     assert shop.run("try") == Refused("the bank said no")
-    assert shop.stock == (10, 0, 0)
+    with pytest.raises(AlreadyCompleted, match="already refused"):
+        shop.fence.run_and_complete("x", "b", TRY, shop.move_try)
+    assert isinstance(shop.run("confirm"), Refused)
+    assert (shop.status, shop.stock) == ("TRY_PENDING", (8, 2, 0))
+
+    assert [shop.run("cancel"), shop.run("cancel")] == [Ok(), Ok()]
+    assert (shop.status, shop.stock, shop.try_results[-1]) == ("CANCELLED", (10, 0, 0), b"")
+
+
+@pytest.mark.parametrize(("operation", "status"), [("try", "REFUSED"), ("deliver", None)])
+def test_refused_completion_commits_its_writes_when_no_cancel_follows(
+    shop: Shop, operation: str, status: str | None
+) -> None:
+    shop.run(operation, partial(reserve_and_wait, shop), no_cancel=True)
+
+    answer = shop.fence.run_and_complete("x", "b", operation, partial(undo_and_refuse, shop))
+
+    assert answer == Refused("the bank said no")
+    assert (shop.status, shop.stock) == (status, (10, 0, 0))
 
 
 def test_completion_rolls_back_when_effect_fails(shop: Shop) -> None:
@@ -88,11 +125,8 @@ def test_completion_of_try_does_not_complete_its_cancel(shop: Shop) -> None:
     assert shop.status == "CANCEL_PENDING"
     assert shop.fence.run_and_complete("x", "b", CANCEL, lambda handle: b"") == Ok()
     assert shop.status == "CANCELLED"
-    with pytest.raises(
-        NotPending, match=r"the cancel of branch .* is not pending; the branch is CANCELLED"
-    ) as no:
+    with pytest.raises(AlreadyCompleted, match=r"the cancel of .* the branch is CANCELLED"):
         shop.fence.run_and_complete("x", "b", CANCEL, lambda handle: b"")
-    assert type(no.value) is NotPending
 
 
 def test_completion_stores_any_bytes_as_result(shop: Shop) -> None:

@@ -18,9 +18,10 @@ from trypact.call import Answer, FenceRequest, Ok, Refused, decode_result, encod
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.errors import (
+    AlreadyCompleted,
     CancelledBeforeCompletion,
+    CompletionTooEarly,
     FenceUnavailable,
-    NotPending,
     Refuse,
     TryTooLate,
 )
@@ -108,6 +109,7 @@ HANDLERS: dict[str, tuple[Any, tuple[Any, ...]]] = {
 STATES = [
     None,
     *((str(status), b"", "") for status in Status),
+    *(("TRY_PENDING", b"", why) for why in ("no cancel", "refused: ", 'failed: no: "ü😀"')),
     *((status, b'{"n": 1}', "") for status in ("TRIED", "CONFIRMED", "CANCELLED", "DELIVERED")),
     ("TRIED", encode_result(b"1", FUTURE_US, is_coordinator_time=True), ""),
     ("TRIED", encode_result(b"", FUTURE_US), ""),
@@ -121,6 +123,14 @@ def store(session: Session, state: tuple[Any, ...] | None, *xids: str) -> None:
         values = "%s, 'b', 'inventory.reserve', 'tcc', %s, %s, %s, 1, 1, 5"
         session.execute(f"INSERT INTO trypact_fence VALUES ({values})", xid, *(state or ()))
     session.commit()
+
+
+def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
+    """Return fence rows, without the reason in a status in which nothing reads it."""
+    return [
+        row if row[3] in ("TRY_PENDING", "REFUSED") else row[:5] + row[6:]
+        for row in session.rows(xid)
+    ]
 
 
 def as_json(answer: Answer) -> dict[str, Any]:
@@ -152,7 +162,8 @@ def through_python(fence: SqlAlchemyFence, call: FenceRequest, outcome: Any) -> 
 def through_routines(session: Session, call: FenceRequest, outcome: Any) -> tuple[Any, ...]:
     """Do the same as `through_python`."""
     not_after = instant(call.not_after_us) if call.not_after_us else None
-    text = body(call.operation, call.xid, action=call.action, kind=call.kind, not_after=not_after)
+    fields = {"action": call.action, "kind": call.kind, "no_cancel": call.no_cancel}
+    text = body(call.operation, call.xid, not_after=not_after, **fields)
     received = []
 
     def handler() -> Any:
@@ -171,6 +182,7 @@ def test_routines_answer_and_write_as_the_python_fence(
         {"not_after_us": 1_000},
         {"action": "inventory.Reserve"},
         {"kind": Kind.SAGA},
+        {"no_cancel": True},
     ]
     ran = set()
     for state, operation, variant in itertools.product(STATES, Operation, [{}, *variants]):
@@ -180,12 +192,14 @@ def test_routines_answer_and_write_as_the_python_fence(
             )
             if name == "expiry" and (operation, call.kind) != (Operation.TRY, Kind.TCC):
                 continue
+            if call.no_cancel and operation is not Operation.TRY:
+                continue
             one, other, case = next(xids), next(xids), (state, operation, variant, name)
             store(session, state, one, other)
 
             expected = through_python(fence, call._replace(xid=one), in_python)
             assert through_routines(session, call._replace(xid=other), in_sql) == expected, case
-            assert session.rows(other) == session.rows(one), case
+            assert rows_of(session, other) == rows_of(session, one), case
             if not expected[1]:
                 # The other handlers would not run either.
                 break
@@ -194,26 +208,43 @@ def test_routines_answer_and_write_as_the_python_fence(
     assert len(ran) == 4 * (len(HANDLERS) - 1) + 1
 
 
-def test_complete_writes_as_the_python_fence(session: Session, fence: SqlAlchemyFence) -> None:
-    xids = map(str, itertools.count())
+def test_finish_writes_as_the_python_fence(session: Session, fence: SqlAlchemyFence) -> None:
+    xids, outcomes = map(str, itertools.count()), set()
+    errors = {
+        CompletionTooEarly: "too_early",
+        AlreadyCompleted: "already_completed",
+        CancelledBeforeCompletion: "cancelled",
+    }
     answers: list[dict[str, Any]] = [{"ok": None}, {"ok": {"a": [1]}}, {"refused": 'no "ü😀"'}]
-    for state, operation in itertools.product(STATES[:10], Operation):
+    for state, operation in itertools.product(STATES[:13], Operation):
         for answer in answers:
             one, other, case = next(xids), next(xids), (state, operation, answer)
             store(session, state, one, other)
             try:
                 with fence.database.engine.begin() as connection:  # type: ignore[attr-defined]
                     fence.complete(connection, one, "b", operation, **answer)
-                expected = None
-            except (NotPending, CancelledBeforeCompletion):
-                expected = state[0] if state else "UNKNOWN"
+                expected = "cancel_follows" if session.status(one) == "TRY_PENDING" else "completed"
+            except tuple(errors) as error:
+                expected = errors[type(error)]
 
             text = json.dumps(answer, separators=(",", ":"))
-            assert session.call("complete", other, "b", str(operation), text) == expected, case
+            assert session.call("finish", other, "b", str(operation), text) == expected, case
             session.commit()
-            assert session.rows(other) == session.rows(one), case
-            if expected:
+            assert rows_of(session, other) == rows_of(session, one), case
+            outcomes.add(expected)
+            if expected in errors.values():
                 break
+
+    assert len(outcomes) == 5
+
+
+def test_complete_leaves_no_cancel_to_a_caller_that_undoes_the_try(session: Session) -> None:
+    session.answer(body("try"), lambda: ("pending",))
+
+    assert session.call("complete", "x", "b", "try", '{"refused": "no"}') is None
+    session.commit()
+
+    assert session.answer(body("cancel"), lambda: pytest.fail("the Try is undone twice")) == OK
 
 
 def test_script_creates_the_table_of_the_python_fence(server: Any, url: str) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from trypact.call import PENDING, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
-from trypact.errors import NotPending, ParticipantError, Refuse, RetryLater
+from trypact.errors import CompletionTooEarly, NotPending, ParticipantError, Refuse, RetryLater
 
 from tests.conformance.fence.stock import DATABASES, VARIANTS, Shop, in_all_modes, refused_by
 
@@ -129,7 +129,7 @@ def test_fence_completes_pending_try_once(shop: Shop) -> None:
 
 
 def test_fence_rejects_completion_of_unknown_branch(shop: Shop) -> None:
-    with pytest.raises(NotPending, match="unknown to this fence"):
+    with pytest.raises(CompletionTooEarly, match="unknown to this fence"):
         complete(shop, "try")
 
 
@@ -139,7 +139,7 @@ def test_fence_completes_pending_try_as_refused(shop: Shop) -> None:
     complete(shop, "try", refused="the bank said no")
     assert shop.run("try") == Refused("the bank said no")
     assert shop.run("cancel") == Ok()
-    assert shop.ran == []
+    assert shop.ran == ["cancel"]
 
 
 @pytest.mark.parametrize("operation", ["confirm", "cancel"])

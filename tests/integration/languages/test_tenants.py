@@ -278,7 +278,7 @@ async def test_spring_router_reaches_the_tenant_of_the_call_or_fails(bank: Bank)
         assert send(bank, f"{stack}/replicas", stack, {}) == {"ok": None}
 
         assert "pending" in send(bank, f"{stack}/tenants", stack, {"then": "pend"}, database="b")
-        assert "pass call.database()" in get(f"/{stack}/complete?xid={stack}")
+        assert "must have call.database()" in get(f"/{stack}/complete?xid={stack}")
         assert get(f"/{stack}/complete?xid={stack}&database=b") is None
         assert send(bank, f"{stack}/tenants", stack, {}, database="b") == {"ok": 1}
 

@@ -78,7 +78,7 @@ async def test_async_handler_pending_try_is_completed(till: Till, client: trypac
         try:
             await completer.run("17", "take", "try", take)
             break
-        except errors.NotPending:
+        except errors.CompletionTooEarly:
             await asyncio.sleep(0)
 
     assert (await executed).result("take") == {"held": 30}

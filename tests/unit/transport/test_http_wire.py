@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
+from trypact.participant._http_calls import call_of
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
@@ -44,6 +46,16 @@ def test_body_is_that_of_the_reference() -> None:
 def test_payload_that_is_not_json_is_not_sent(payload: bytes) -> None:
     with pytest.raises(NotJson):
         body_of(call_with(payload))
+
+
+def test_try_of_a_pivot_states_that_no_cancel_follows() -> None:
+    call = replace(call_with(b""), branch=BranchSpec("pay", Kind.SAGA, "bank.pay", pivot=True))
+    body, keys = body_of(call), [b"key"]
+    received = call_of(headers_of(call, body, keys, NEW_YEAR_S), body, keys, NEW_YEAR_S)
+
+    assert received.fenced.no_cancel
+    # The routines parse only the fields before the metadata.
+    assert b'"no_cancel":true' in body.partition(b'"metadata"')[0]
 
 
 def test_trace_parent_cannot_add_a_header() -> None:

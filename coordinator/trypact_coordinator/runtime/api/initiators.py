@@ -7,6 +7,7 @@ or to something that the request names.
 from collections.abc import Sequence
 from functools import cache
 
+from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
 
 from trypact_coordinator.core.errors import (
@@ -35,6 +36,7 @@ from trypact_coordinator.core.transaction import (
     NEVER,
     Branch,
     BranchSpec,
+    BranchState,
     Decision,
     Operation,
     Spec,
@@ -163,9 +165,10 @@ class Initiators:
         registered = tx.branch(branch.id)
         if registered is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch.id!r}")
-        if tx.decision is Decision.CANCEL and not (
-            tx.refused_branch_id == branch.id or registered.tried
-        ):
+        if tx.cancellation and tx.refused_branch_id == branch.id:
+            # The reply is the answer to the Try, even if a Cancel has changed the branch since.
+            return replace(registered, state=BranchState.REFUSED, reason=tx.cancellation.detail)
+        if tx.decision is Decision.CANCEL and not registered.tried:
             raise already_cancelled(tx)
         return registered
 

@@ -29,7 +29,8 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   status varchar(16) NOT NULL,
   -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
   result bytea NOT NULL,
-  -- The reason of a refused Try.
+  -- The reason of a refused Try. In TRY_PENDING: 'no cancel' if no Cancel will follow, or the
+  -- refusal of a declined Try after 'refused: ' or 'failed: '.
   reason text NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at bigint NOT NULL,
@@ -137,7 +138,7 @@ BEGIN
   RETURN answer;
 END $$;
 
--- Stores that trypact_complete will complete the operation later. Returns the answer.
+-- Stores that trypact_finish will complete the operation later. Returns the answer.
 CREATE OR REPLACE FUNCTION trypact_pending(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   c record := _trypact_call_of(_trypact_fields(body));
@@ -145,7 +146,8 @@ BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
   PERFORM _trypact_fail_rehearsal(body);
   PERFORM _trypact_check_replay(body, NULL);
-  PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL, '');
+  PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL,
+    CASE _trypact_fields(body) -> 'no_cancel' WHEN 'true' THEN 'no cancel' ELSE '' END);
   EXECUTE 'CLOSE trypact_handler';
   RETURN '{"pending": true}';
 END $$;
@@ -164,10 +166,44 @@ BEGIN
   RETURN _trypact_without_handler(_trypact_refuse(body, reason, true));
 END $$;
 
--- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns NULL if it was
--- pending, and otherwise the status of the branch, which is UNKNOWN without a row.
+-- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns one of:
+--
+--   completed          write the effect, or undo a refused operation, and commit
+--   cancel_follows     write nothing and commit, because a Cancel undoes this refused Try
+--   too_early          the handler has not committed yet; roll back, and repeat this later
+--   already_completed  roll back
+--   cancelled          roll back
+CREATE OR REPLACE FUNCTION trypact_finish(xid text, branch_id text, operation text, answer text)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  status text := _trypact_complete(xid, branch_id, operation, answer, true);
+BEGIN
+  RETURN CASE
+    WHEN status IS NULL THEN 'completed'
+    WHEN status = 'DECLINED' THEN 'cancel_follows'
+    WHEN operation IN ('try', 'confirm') AND status LIKE 'CANCEL%' THEN 'cancelled'
+    WHEN operation = 'try' AND status IN ('TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'confirm' AND status = 'CONFIRMED'
+      OR operation = 'cancel' AND status IN ('REFUSED', 'CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'deliver' AND status = 'DELIVERED' THEN 'already_completed'
+    ELSE 'too_early'
+  END;
+END $$;
+
+-- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
+-- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
 CREATE OR REPLACE FUNCTION trypact_complete(xid text, branch_id text, operation text, answer text)
 RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN _trypact_complete(xid, branch_id, operation, answer, false);
+END $$;
+
+-- ---------------------------------------------------------------- the rules
+
+-- Returns what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.
+CREATE OR REPLACE FUNCTION _trypact_complete(
+  xid text, branch_id text, operation text, answer text, may_cancel boolean
+) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   pending text := _trypact_pending_status(operation);
   -- The text around a result. The result is cut out instead of parsed, so that it keeps its bytes.
@@ -184,15 +220,22 @@ BEGIN
     RETURN 'UNKNOWN';
   END IF;
   SELECT * INTO stored FROM trypact_fence f
-    WHERE f.xid = trypact_complete.xid AND f.branch_id = trypact_complete.branch_id FOR UPDATE;
+    WHERE f.xid = _trypact_complete.xid AND f.branch_id = _trypact_complete.branch_id FOR UPDATE;
   IF stored.status IS DISTINCT FROM pending THEN
     RETURN coalesce(stored.status, 'UNKNOWN');
+  ELSIF stored.reason ~ '^(refused|failed): ' AND operation = 'try' THEN
+    RETURN 'REFUSED';
   ELSIF before IS NOT NULL AND after IS NOT NULL THEN
     PERFORM _trypact_succeed(xid, branch_id, stored.kind, operation,
       left(substr(answer, length(before) + 1), -length(after)),
       (before || 'null' || after)::json ->> 'expires_at');
   ELSIF json_typeof(answer::json -> 'refused') IS DISTINCT FROM 'string' THEN
     RAISE 'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
+  ELSIF operation = 'try' AND may_cancel AND stored.reason <> 'no cancel' THEN
+    PERFORM _trypact_update(xid, branch_id, pending, NULL,
+      CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed: ' ELSE 'refused: ' END
+        || _trypact_shorten(answer::json ->> 'refused'));
+    RETURN 'DECLINED';
   ELSIF operation = 'try' THEN
     PERFORM _trypact_update(xid, branch_id, 'REFUSED',
       CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed'::bytea ELSE '' END,
@@ -205,8 +248,6 @@ BEGIN
   END IF;
   RETURN NULL;
 END $$;
-
--- ---------------------------------------------------------------- the rules
 
 -- Locks an existing row. Returns the answer that follows from it, or NULL if the handler must run.
 CREATE OR REPLACE FUNCTION _trypact_stored_answer(
@@ -228,6 +269,9 @@ BEGIN
   RETURN CASE
     WHEN (stored.action, stored.kind) <> (action, kind) THEN _trypact_refusal(
       'KEY_IN_USE' || refused || 'exists as ' || stored.kind || ' ' || stored.action, false)
+    WHEN operation = 'try' AND stored.status = 'TRY_PENDING'
+      AND stored.reason ~ '^(refused|failed): ' THEN _trypact_refusal(
+        substr(stored.reason, strpos(stored.reason, ' ') + 1), stored.reason LIKE 'failed%')
     WHEN stored.status = _trypact_pending_status(operation) THEN '{"pending": true}'
     WHEN operation = 'confirm' AND stored.status = 'TRIED'
       OR operation = 'cancel' AND stored.status IN ('TRY_PENDING', 'TRIED') THEN NULL

@@ -52,6 +52,11 @@ public final class Call<P> {
     return fields.path("database").textValue();
   }
 
+  /** Returns the key with which {@link Participant#complete} ends this call if it is pending. */
+  public Key key() {
+    return new Key(xid(), branchId(), fields.path("operation").asText(), database());
+  }
+
   /** Returns another field of the request, such as "attempt", "metadata" or "traceparent". */
   public JsonNode field(String name) {
     return fields.path(name);

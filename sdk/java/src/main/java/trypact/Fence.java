@@ -76,7 +76,7 @@ final class Fence {
         call,
         db -> {
           String stored = Routines.call(db, routine, values);
-          if (stored == null) {
+          if (stored == null || stored.equals("completed") || stored.equals("cancel_follows")) {
             throw new IllegalStateException(
                 "Transactions has returned without a commit; commit after the work,"
                     + " and throw the exception of the commit");

@@ -188,81 +188,58 @@ public final class Participant {
    * Completes a pending operation together with its effect, and reports it to the coordinator. A
    * lost report is only logged, because the coordinator calls again and gets the same answer.
    *
-   * @param operation "try", "confirm", "cancel" or "deliver"
+   * @param key the {@link Call#key} of the pending call
    * @param effect writes in the same local transaction; after false or an exception, the operation
    *     stays pending
-   * @return null if the operation was pending; otherwise the branch's status, and nothing is
-   *     written
+   * @throws CompletionTooEarly if the handler has not committed yet; repeat the completion later
+   * @throws NotPending if the operation is already complete, or its branch was cancelled
    */
-  public String complete(
-      Client client, String xid, String branchId, String operation, Object result, Effect effect)
-      throws Exception {
-    return complete(client, null, xid, branchId, operation, result, effect);
-  }
-
-  /** Completes a pending operation in one of several databases, its {@link Call#database}. */
-  public String complete(
-      Client client,
-      String database,
-      String xid,
-      String branchId,
-      String operation,
-      Object result,
-      Effect effect)
-      throws Exception {
+  public void complete(Client client, Key key, Object result, Effect effect) throws Exception {
     JsonNode json = Json.MAPPER.readTree(payloads.write(result));
     rejectFalse(json, "call refuse instead of complete, or leave the operation pending");
-    ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", json);
-    return finish(client, database, xid, branchId, operation, answer, effect);
+    finish(client, key, Json.MAPPER.createObjectNode().set("ok", json), effect);
   }
 
-  /** Completes a pending operation as refused, and returns what {@link #complete} returns. */
-  public String refuse(Client client, String xid, String branchId, String operation, String reason)
-      throws Exception {
-    return refuse(client, null, xid, branchId, operation, reason);
+  /**
+   * Completes a pending operation as refused, with the exceptions of {@link #complete}.
+   *
+   * @param undo undoes the handler's writes. It runs only if no Cancel does that: for a pivot, and
+   *     for any operation but Try.
+   */
+  public void refuse(Client client, Key key, String reason, Effect undo) throws Exception {
+    finish(client, key, Json.MAPPER.createObjectNode().put("refused", reason), undo);
   }
 
-  /** Refuses a pending operation in one of several databases, its {@link Call#database}. */
-  public String refuse(
-      Client client, String database, String xid, String branchId, String operation, String reason)
-      throws Exception {
-    ObjectNode answer = Json.MAPPER.createObjectNode().put("refused", reason);
-    return finish(client, database, xid, branchId, operation, answer, connection -> true);
-  }
-
-  private String finish(
-      Client client,
-      String database,
-      String xid,
-      String id,
-      String operation,
-      ObjectNode answer,
-      Effect effect)
-      throws Exception {
-    var call = new Envelope(xid, id, operation, "", database, Map.of());
-    Fence fence = fenceOf(database);
+  private void finish(Client client, Key key, ObjectNode answer, Effect effect) throws Exception {
+    var call =
+        new Envelope(key.xid(), key.branchId(), key.operation(), "", key.database(), Map.of());
+    String[] arguments = {key.xid(), key.branchId(), key.operation(), answer.toString()};
+    Fence fence = fenceOf(key.database());
     fence.checkRollback(call);
-    String status =
+    String outcome =
         fence.transact(
             call,
             db -> {
-              String found = Routines.call(db, "complete", xid, id, operation, answer.toString());
-              if (found == null) {
+              String found = Routines.call(db, "finish", arguments);
+              if (found.equals("completed")) {
                 runEffect(fence, db, effect);
               }
               return found;
             });
-    if (status == null && !fence.isBuiltIn) {
-      fence.checkCommit(call, "complete", xid, id, operation, answer.toString());
+    switch (outcome) {
+      case "too_early" -> throw new CompletionTooEarly(key);
+      case "already_completed" -> throw new NotPending.AlreadyCompleted(key);
+      case "cancelled" -> throw new NotPending.Cancelled(key);
+      default -> {}
+    }
+    if (!fence.isBuiltIn) {
+      fence.checkCommit(call, "finish", arguments);
     }
     try {
-      if (status == null) {
-        client.report(xid, id, answer.put("operation", operation));
-      }
+      client.report(key.xid(), key.branchId(), answer.put("operation", key.operation()));
     } catch (TrypactException | OutcomeUnknown error) {
       LOG.log(WARNING, "the report failed, so the result waits for the next call", error);
     }
-    return status;
   }
 
   /**
@@ -284,7 +261,7 @@ public final class Participant {
   private Fence fenceOf(String name) {
     if (name == null) {
       return Objects.requireNonNull(
-          single, "there are several databases; pass call.database() after the client");
+          single, "there are several databases; the key must have call.database()");
     }
     Transactions current = databases.get(name);
     if (current == null) {

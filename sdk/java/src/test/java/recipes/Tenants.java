@@ -31,6 +31,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 import trypact.Call;
 import trypact.Client;
 import trypact.Handler;
+import trypact.Key;
 import trypact.Participant;
 import trypact.Refusal;
 import trypact.SpringTransactions;
@@ -133,8 +134,8 @@ public final class Tenants extends AbstractRoutingDataSource {
         name + "/complete",
         query -> {
           TENANT.set("a");
-          participant.complete(
-              client, query.get("database"), query.get("xid"), "b", "try", 1, c -> true);
+          var key = new Key(query.get("xid"), "b", "try", query.get("database"));
+          participant.complete(client, key, 1, c -> true);
           if (!"a".equals(TENANT.get())) {
             throw new IllegalStateException("the controller has lost its tenant");
           }

@@ -2,7 +2,6 @@ package trypact;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -265,7 +264,7 @@ class ClientTest {
           exchange.close();
         });
 
-    assertNull(bank.complete(client, xid, "debit", "try", 7, db -> Database.write(db, xid)));
+    bank.complete(client, new Key(xid, "debit", "try"), 7, db -> Database.write(db, xid));
 
     assertEquals(200, reports.take().statusCode());
     assertEquals(7, running.get().result("debit", Integer.class));

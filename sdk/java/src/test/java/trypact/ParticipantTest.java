@@ -1,7 +1,6 @@
 package trypact;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static trypact.Database.SECRET;
@@ -371,6 +370,42 @@ class ParticipantTest {
   }
 
   @Test
+  void declinedTryIsUndoneByItsCancel() throws Exception {
+    var keys = new ArrayList<Key>();
+    Handler<Void> waiting =
+        call -> {
+          keys.add(call.key());
+          return call.pending();
+        };
+    var participant =
+        new Participant(transactions, SECRET)
+            .tcc("a.b", Void.class, waiting, Database::write, Database::write);
+    Effect undo = connection -> write(connection, xid);
+    assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
+
+    participant.refuse(UNREACHABLE, keys.get(0), "NO", undo);
+
+    assertEquals("200 {'refused':'NO'}", call(participant, xid, "try", "null"));
+    assertEquals(OK, call(participant, xid, "cancel", "null"));
+    assertThrows(
+        NotPending.Cancelled.class, () -> participant.refuse(UNREACHABLE, keys.get(0), "NO", undo));
+    assertEquals("1 CANCELLED", database.state(xid));
+  }
+
+  @Test
+  void refusalOfPendingConfirmRunsItsUndo() throws Exception {
+    var participant =
+        new Participant(transactions, SECRET)
+            .tcc("a.b", Void.class, Call::ok, Call::pending, Database::write);
+    call(participant, xid, "try", "null");
+    assertEquals("202 {'pending':true}", call(participant, xid, "confirm", "null"));
+
+    participant.refuse(UNREACHABLE, new Key(xid, "b", "confirm"), "NO", db -> write(db, xid));
+
+    assertEquals("1 TRIED", database.state(xid));
+  }
+
+  @Test
   void pendingOperationIsCompletedOnceEvenIfTheReportIsLost() throws Exception {
     var participant = participant(Void.class, Call::pending);
     Effect effect = connection -> write(connection, xid);
@@ -379,20 +414,24 @@ class ParticipantTest {
           catchAbortingError(connection);
           return write(connection, xid);
         };
+    var key = new Key(xid, "b", "try");
+    assertThrows(CompletionTooEarly.class, () -> participant.complete(UNREACHABLE, key, 7, effect));
     assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
 
-    assertThrows(
-        SQLException.class, () -> participant.complete(UNREACHABLE, xid, "b", "try", 7, aborted));
+    assertThrows(SQLException.class, () -> participant.complete(UNREACHABLE, key, 7, aborted));
     assertThrows(
         IllegalArgumentException.class,
-        () -> participant.complete(UNREACHABLE, xid, "b", "try", false, effect));
+        () -> participant.complete(UNREACHABLE, key, false, effect));
     assertThrows(
         IllegalStateException.class,
-        () -> participant.complete(UNREACHABLE, xid, "b", "try", 7, db -> !write(db, xid)));
+        () -> participant.complete(UNREACHABLE, key, 7, db -> !write(db, xid)));
     assertEquals("0 TRY_PENDING", database.state(xid));
-    assertNull(participant.complete(UNREACHABLE, xid, "b", "try", 7, effect));
-    assertEquals("TRIED", participant.complete(UNREACHABLE, xid, "b", "try", 8, effect));
-    assertEquals("TRIED", participant.refuse(UNREACHABLE, xid, "b", "try", "NO"));
+    participant.complete(UNREACHABLE, key, 7, effect);
+    assertThrows(
+        NotPending.AlreadyCompleted.class, () -> participant.complete(UNREACHABLE, key, 8, effect));
+    assertThrows(
+        NotPending.AlreadyCompleted.class,
+        () -> participant.refuse(UNREACHABLE, key, "NO", effect));
 
     assertEquals("200 {'ok':7}", call(participant, xid, "try", "null"));
     assertEquals("1 TRIED", database.state(xid));
