@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 import trypact
-from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
+from trypact.call import Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.errors import Refuse, TryTooLate
@@ -26,6 +26,7 @@ class CorrectFence:
     single_writer = True
     # Whether effects are rolled back with the fence row.
     rolls_back = True
+    declined_status = "DECLINED"
 
     def __init__(self) -> None:
         self.lock: Any = threading.RLock()
@@ -63,9 +64,15 @@ class CorrectFence:
         except Refuse as refusal:
             self.rows[key] = ("REFUSED", refusal.reason.encode())
             return Refused(refusal.reason)
-        assert isinstance(result, bytes)
+        if isinstance(result, PendingType):
+            self.rows[key] = ("PENDING", b"")
+            return Pending()
         self.rows[key] = ("TRIED", result)
         return Ok(result)
+
+    def run_and_complete(self, xid: str, branch_id: str, operation: object, effect: object) -> None:
+        """Decline a pending Try."""
+        self.rows[xid, branch_id] = (self.declined_status, b"declined")
 
     def on_try(self, key: Any, handler: Handler) -> Answer:
         match self.status(key):
@@ -73,7 +80,7 @@ class CorrectFence:
                 return self.first_try(key, handler)
             case "CANCELLED":
                 return self.late_try(key, handler)
-            case "REFUSED":
+            case "REFUSED" | "DECLINED":
                 return Refused(self.rows[key][1].decode())
         return self.repeated_try(key, handler)
 
@@ -108,7 +115,7 @@ class CorrectFence:
         match self.status(key):
             case "":
                 return self.empty_cancel(key, handler)
-            case "TRIED":
+            case "TRIED" | "PENDING" | "DECLINED":
                 handler(self.ledger, b"")
                 self.rows[key] = ("CANCELLED", b"")
                 return Ok()
@@ -163,6 +170,11 @@ class CancelsWithoutEffect(CorrectFence):
 
     def on_cancel(self, key: Any, handler: Handler) -> Answer:
         return super().on_cancel(key, lambda ledger: b"")
+
+
+class KeepsDeclinedTry(CorrectFence):
+    failing_case = "declined-try"
+    declined_status = "REFUSED"
 
 
 class RefusesConfirm(CorrectFence):
@@ -477,12 +489,12 @@ BROKEN_FENCES = all_subclasses(CorrectFence)
 class Reserve:
     """Correct handlers."""
 
-    def try_(self, call: trypact.Call[Any], ledger: Counter[str]) -> dict[str, int]:
+    def try_(self, call: trypact.Call[Any], ledger: Counter[str]) -> object:
         if call.request["pieces"] > ledger["free"]:
             raise trypact.Refuse("sold_out")
         ledger["free"] -= call.request["pieces"]
         ledger["held"] += call.request["pieces"]
-        return {"left": ledger["free"]}
+        return trypact.PENDING if call.request.get("waits") else {"left": ledger["free"]}
 
     def confirm(self, call: trypact.Call[Any], ledger: Counter[str]) -> None:
         ledger["held"] -= call.request["pieces"]

@@ -17,6 +17,7 @@ from tests.testing.warehouse import Warehouse
 
 PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
+WAITING = {"pieces": 1, "waits": True}
 INPUTS = ["probe", "refused-payload", "restart"]
 
 
@@ -40,6 +41,7 @@ async def test_broken_fence_fails_its_conformance_case(
             action,
             PIECE,
             refused_payload=TOO_MANY,
+            pending_payload=WAITING if broken.failing_case == "declined-try" else None,
             probe=lambda: dict(+fence.ledger),
             request_timeout=0.2,
         )
@@ -61,6 +63,7 @@ async def test_correct_fence_passes_every_conformance_case(action: str) -> None:
         action,
         PIECE,
         refused_payload=TOO_MANY,
+        pending_payload=WAITING,
         probe=lambda: dict(+fence.ledger),
     )
 
@@ -153,7 +156,7 @@ async def test_conformance_report_names_what_skipped_cases_require(warehouse: Wa
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
     assert "skipped, requires a way to restart the participant: crash-between-calls" in text
     assert text.splitlines()[-1] == (
-        "warehouse.reserve: 18 passed, 4 skipped; not checked: probe, refused-payload, restart"
+        "warehouse.reserve: 18 passed, 5 skipped; not checked: probe, refused-payload, restart"
     )
 
 

@@ -40,6 +40,7 @@ class Sell:
         if call.request["n"] < 0:
             raise trypact.Refuse("not sold")
         connection.execute(text("UPDATE sold SET held = held + 1"))
+        return trypact.PENDING if call.request["n"] == 0 else None
 
     def confirm(self, call, connection):
         connection.execute(text("UPDATE sold SET held = held - 1, n = n + 1"))
@@ -63,6 +64,12 @@ process = subprocess.Popen(
     stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
 )
 open("pid", "w").write(str(process.pid))
+"""
+DECLINE = """
+import sys
+from kiosk import engine, fence
+with engine.begin() as connection:
+    fence.complete(connection, sys.argv[1], "b", "try", refused="declined")
 """
 STATE = """
 import sqlite3
@@ -107,7 +114,7 @@ async def test_conformance_command_exits_0_when_omitted_checks_are_waived(addres
     assert rows[1].split()[:2] == ["passed", "try-and-cancel"]
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
     assert rows[-1] == (
-        "warehouse.reserve: 18 passed, 4 skipped; not checked: probe, refused-payload, restart"
+        "warehouse.reserve: 18 passed, 5 skipped; not checked: probe, refused-payload, restart"
     )
 
 
@@ -181,7 +188,8 @@ async def test_conformance_command_names_a_failing_probe(address: str) -> None:
 async def test_conformance_command_runs_crash_cases_with_a_restart_command(
     tmp_path: Path,
 ) -> None:
-    for name, text in (("kiosk.py", KIOSK), ("restart.py", RESTART), ("state.py", STATE)):
+    programs = {"kiosk.py": KIOSK, "restart.py": RESTART, "state.py": STATE, "decline.py": DECLINE}
+    for name, text in programs.items():
         (tmp_path / name).write_text(text)
     kiosk = ServerProcess(
         # A socket file: another process could take a port during the restart.
@@ -198,6 +206,10 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
             '{"n": %n}',
             "--refused-payload",
             '{"n": -%n}',
+            "--pending-payload",
+            '{"n": 0}',
+            "--decline",
+            f"{sys.executable} decline.py %x",
             "--probe",
             f"{sys.executable} state.py",
             "--restart",
@@ -209,7 +221,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         kill((tmp_path / "pid").read_text())
 
     assert ran.code == 0, ran.out + ran.err
-    assert ran.out.endswith("kiosk.sell: 22 passed\n"), ran.out
+    assert ran.out.endswith("kiosk.sell: 23 passed\n"), ran.out
 
 
 async def test_conformance_command_names_remedy_for_a_registered_participant(

@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -66,6 +67,14 @@ def _pair(text: str) -> tuple[str, str]:
     "--refused-payload", type=_payload, metavar="TEXT", help="A payload that the action refuses."
 )
 @click.option(
+    "--pending-payload", type=_payload, metavar="TEXT", help="A payload whose Try returns PENDING."
+)
+@click.option(
+    "--decline",
+    metavar="COMMAND",
+    help="Completes the pending Try of the branch b as refused; %x becomes its xid.",
+)
+@click.option(
     "--metadata",
     type=_pair,
     multiple=True,
@@ -94,8 +103,9 @@ def _pair(text: str) -> tuple[str, str]:
     type=click.Choice(list(WAIVERS)),
     multiple=True,
     metavar="CHECK",
-    help="A check that may be omitted: probe, refused-payload or restart without that option; try, "
-    "confirm or cancel if that handler writes nothing; external-effects. Can be repeated.",
+    help="A check that may be omitted: probe, refused-payload, decline or restart without that "
+    "option; try, confirm or cancel if that handler writes nothing; external-effects. Can be "
+    "repeated.",
 )
 @click.option(
     "--request-timeout",
@@ -111,6 +121,8 @@ def conformance(
     kind: str,
     payload: str,
     refused_payload: str | None,
+    pending_payload: str | None,
+    decline: str | None,
     metadata: tuple[tuple[str, str], ...],
     shared_result: tuple[tuple[str, str], ...],
     probe: str | None,
@@ -126,13 +138,16 @@ def conformance(
     fails, or if a check could not run and is not waived.
     """
     if _is_url(address):
-        _check_url(address, payload, refused_payload or "", *dict(shared_result).values())
+        payloads = (payload, refused_payload or "", pending_payload or "")
+        _check_url(address, *payloads, *dict(shared_result).values())
     subject = ActionUnderTest(
         action,
         Kind(kind),
         _numbered(payload),
         refused_payload=None if refused_payload is None else _numbered(refused_payload),
-        probe=None if probe is None else _probe_command(probe),
+        pending_payload=None if pending_payload is None else _numbered(pending_payload),
+        decline=None if decline is None else partial(_decline, decline),
+        probe=None if probe is None else partial(_output_of, "--probe", probe),
         restart=None if restart is None else _restart_command(restart),
         request_timeout=request_timeout / 1_000,
         metadata=dict(metadata),
@@ -248,18 +263,19 @@ def _view(result: CaseResult) -> dict[str, Any]:
 # ---------------------------------------------------------------- the user's commands
 
 
-def _probe_command(command: str) -> Callable[[], Awaitable[str]]:
-    async def read() -> str:
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_shell(
-            command, stdout=pipe, stderr=asyncio.subprocess.STDOUT
-        )
-        output, _ = await process.communicate()
-        text = output.decode("utf-8", "replace").strip()
-        _require_success(process.returncode, "--probe", command, text)
-        return text
+async def _output_of(option: str, command: str) -> str:
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_shell(
+        command, stdout=pipe, stderr=asyncio.subprocess.STDOUT
+    )
+    output, _ = await process.communicate()
+    text = output.decode("utf-8", "replace").strip()
+    _require_success(process.returncode, option, command, text)
+    return text
 
-    return read
+
+async def _decline(command: str, xid: str, database: str) -> None:
+    await _output_of("--decline", command.replace("%x", xid))
 
 
 def _restart_command(command: str) -> Callable[[], Awaitable[None]]:

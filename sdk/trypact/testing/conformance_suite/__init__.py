@@ -38,6 +38,7 @@ async def conformance(
     payload: Any = None,
     *,
     refused_payload: Any = None,
+    pending_payload: Any = None,
     metadata: Mapping[str, str] | None = None,
     shared_results: Mapping[str, Any] | None = None,
     probe: Callable[[], Any] | None = None,
@@ -53,10 +54,11 @@ async def conformance(
         payload: a payload that the action can accept about sixty times in a row, or a function that
             returns such a payload for a number, which is different for each branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
+        pending_payload: the same for a payload whose Try returns PENDING, which is then declined.
         metadata: the metadata of each call, for example its tenant.
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
-        waive: the checks that may be omitted: "probe", "refused-payload", "restart",
+        waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
             "external-effects", and "try", "confirm" or "cancel" if that handler writes nothing.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
@@ -76,6 +78,8 @@ async def conformance(
         Kind.TCC,
         _payloads(payload),
         refused_payload=None if refused_payload is None else _payloads(refused_payload),
+        pending_payload=None if pending_payload is None else _payloads(pending_payload),
+        decline=None if pending_payload is None else target.decline,
         probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
         waived=waive,
@@ -83,6 +87,11 @@ async def conformance(
         metadata=metadata or {},
         shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
     )
+    return await _run_all_kinds(target, subject, kinds)
+
+
+async def _run_all_kinds(target: Target, subject: ActionUnderTest, kinds: Sequence[Kind]) -> Report:
+    """Run the cases for each kind, and close the target. Raises NotConformant."""
     try:
         with folded_log():
             reports = [await run_cases(target, replace(subject, kind=kind)) for kind in kinds]

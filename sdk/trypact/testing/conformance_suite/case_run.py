@@ -50,6 +50,10 @@ class ActionUnderTest:
     payload: Callable[[int], bytes]
     # Returns a payload that the action refuses; None if there is none.
     refused_payload: Callable[[int], bytes] | None = None
+    # Returns a payload whose Try returns PENDING; None if there is none.
+    pending_payload: Callable[[int], bytes] | None = None
+    # Completes the pending Try of the branch "b" as refused, given its xid and its database.
+    decline: Callable[[str, str], Awaitable[object]] | None = None
     # Reads the business state as any comparable value; None if it cannot be read.
     probe: Callable[[], Awaitable[Any]] | None = None
     # Kills and restarts the participant; None if that is not possible.
@@ -111,19 +115,14 @@ class CaseRun:
         # The checks that apply to the action but could not run, as keys of `WAIVERS`.
         self.unchecked: list[str] = []
         # All branches of a case use the database that the participant has chosen for the first.
-        self._database = ""
+        self.database = ""
 
-    def branch(self, branch_id: str = "b") -> Branch:
-        """Return a branch of a new transaction."""
-        return self._branch(branch_id, self.subject.payload)
-
-    def refused_branch(self) -> Branch:
-        """Return a branch whose Try must be refused."""
-        return self._branch("b", self.subject.refused_payload or self.subject.payload)
-
-    def _branch(self, branch_id: str, payload: Callable[[int], bytes]) -> Branch:
+    def branch(self, branch_id: str = "b", payload: Callable[[int], bytes] | None = None) -> Branch:
+        """Return a branch of a new transaction, by default with the accepted payload."""
         number = next(self.subject.numbers)
-        return Branch(f"conformance-{new_xid()}", branch_id, payload(number))
+        return Branch(
+            f"conformance-{new_xid()}", branch_id, (payload or self.subject.payload)(number)
+        )
 
     # ------------------------------------------------------------ calls
 
@@ -141,7 +140,7 @@ class CaseRun:
         body.rehearsal = rehearsal
         answer = await self.target.call(operation, body)
         if isinstance(answer, DatabaseChosen):
-            body.database = self._database = self._database or answer.name
+            body.database = self.database = self.database or answer.name
             answer = await self.target.call(operation, body)
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
@@ -159,7 +158,7 @@ class CaseRun:
             attempt=attempt,
             metadata=self.subject.metadata,
             shared_results=self.subject.shared_results,
-            database=self._database,
+            database=self.database,
         )
         if operation is Operation.TRY:
             deadline_us = clock.now_us() + TRY_TIMEOUT_US
@@ -175,9 +174,14 @@ class CaseRun:
             self.trace.append(line)
 
     async def call_until_final(
-        self, operation: Operation, branch: Branch, *, rehearse: bool = False
-    ) -> Ok | Refused:
-        """Repeat a call until it succeeds or is refused, like the coordinator.
+        self,
+        operation: Operation,
+        branch: Branch,
+        *,
+        rehearse: bool = False,
+        or_pending: bool = False,
+    ) -> Ok | Refused | Pending:
+        """Repeat a call until it succeeds or is refused, or with `or_pending` until it is accepted.
 
         With `rehearse`, a rehearsal precedes each attempt. Its error may have another cause, so
         only the success of the following attempt shows that it has reached the end of the handler.
@@ -196,6 +200,8 @@ class CaseRun:
             repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
             match answer:
                 case Ok() | Refused():
+                    return answer
+                case Pending() if or_pending:
                     return answer
                 case Retry(after_ms):
                     delay = min(after_ms / 1000, RETRY_DELAY_S_MAX)
@@ -266,7 +272,7 @@ class CaseRun:
     ) -> FencePage | Unknown:
         keys = tuple((branch.xid, branch.branch_id) for branch in branches)
         query = partial(FenceQuery, self.subject.action.partition(".")[0], keys, since_us, cursor)
-        page = await self.target.inspect(query(database=self._database))
+        page = await self.target.inspect(query(database=self.database))
         if isinstance(page, FencePage) and page.databases:
             # No call has chosen a database yet.
             return await self.target.inspect(query(database=page.databases[0]))
@@ -279,7 +285,7 @@ class CaseRun:
     ) -> bytes:
         """Require that a call succeeds, and return its result. `reason` is the rule's."""
         answer = await self.call_until_final(operation, branch, rehearse=rehearse)
-        if isinstance(answer, Refused):
+        if not isinstance(answer, Ok):
             raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
         return answer.result
 

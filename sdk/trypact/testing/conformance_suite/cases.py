@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
-from trypact_coordinator.core.events import Refused
+from trypact_coordinator.core.events import Ok, Pending, Refused
 from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
@@ -20,6 +20,7 @@ from trypact.testing.conformance_suite.case_run import (
     Branch,
     CaseRun,
     Failed,
+    Skipped,
 )
 from trypact.testing.probes import NEVER_CHANGED
 
@@ -52,6 +53,7 @@ LATE_TRY_MUST_NOT = "A Try after its Cancel must not succeed: its effects are ne
 WAIVERS = {
     "probe": "requires a probe",
     "refused-payload": "requires a payload that the action refuses",
+    "decline": "requires a way to decline a pending Try",
     "restart": "requires a way to restart the participant",
     "external-effects": "external effects cannot be rolled back, but retries did not repeat them",
     **{
@@ -175,7 +177,7 @@ async def try_after_confirm(case: CaseRun) -> None:
     await case.expect_ok(CONFIRM, branch, CONFIRM_MUST)
     confirmed = await case.business_state()
     again = await case.call_until_final(TRY, branch)
-    if not isinstance(again, Refused):
+    if isinstance(again, Ok):
         results = [first, again.result]
         case.expect_equal(results, "The late Try returned another result than the first.")
     await case.expect_state(confirmed, "The late Try had an effect of its own.")
@@ -318,7 +320,7 @@ async def similar_ids(case: CaseRun) -> None:
 
 async def repeated_refusal(case: CaseRun) -> None:
     """A refused Try is refused again with the same reason, and its Cancel has no effect."""
-    branch, before = case.refused_branch(), await case.business_state()
+    branch, before = case.branch(payload=case.subject.refused_payload), await case.business_state()
     reasons = []
     for _ in range(2):
         answer = await case.call_until_final(TRY, branch)
@@ -331,6 +333,27 @@ async def repeated_refusal(case: CaseRun) -> None:
         CANCEL, branch, "Cancel must succeed after a refusal: its reply may have been lost."
     )
     await case.expect_state(before, "The Cancel of a refused Try had an effect.")
+
+
+async def declined_try(case: CaseRun) -> None:
+    """A pending Try that is declined is refused, and its Cancel undoes its effects."""
+    subject, before = case.subject, await case.business_state()
+    branch = case.branch(payload=subject.pending_payload)
+    is_pending = await case.call_until_final(TRY, branch, or_pending=True) == Pending()
+    if is_pending and subject.decline:
+        await subject.decline(branch.xid, case.database)
+        case.trace.append("the Try was declined")
+        if not isinstance(await case.call_until_final(TRY, branch), Refused):
+            raise Failed("A declined Try must be refused, because its report may be lost.")
+    elif is_pending:
+        case.unchecked = ["decline"]
+    await case.expect_ok(CANCEL, branch, CANCEL_MUST)
+    if is_pending:
+        await case.expect_state(before, "Cancel did not undo the effects of the pending Try.")
+    elif subject.decline or subject.pending_payload:
+        raise Failed("Try did not return PENDING. Pass a pending payload for which it does.")
+    else:
+        raise Skipped("requires a payload whose Try returns PENDING")
 
 
 async def crash_between_calls(case: CaseRun) -> None:
@@ -495,6 +518,7 @@ CASES: tuple[Case, ...] = (
         "refused-payload",
         lambda subject: subject.refused_payload is not None,
     ),
+    Case(declined_try, _WITH_TRY),
     Case(duplicate_delivery, _DELIVERIES),
     Case(concurrent_deliveries, _DELIVERIES),
     Case(inspect_branches, frozenset(Kind)),

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import grpc
 import grpc.aio
@@ -12,9 +12,10 @@ from trypact_coordinator.ports import FencePage, FenceQuery
 from trypact_coordinator.transport import inspection, wire
 
 from trypact.enums import Decision, Operation
-from trypact.errors import TrypactError
+from trypact.errors import Refuse, TrypactError
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
+from trypact.testing.probes import read
 from trypact.v1 import participant_pb2, participant_pb2_grpc
 
 # Time limit of one call.
@@ -125,6 +126,15 @@ class LocalTarget:
                 return await self._process.call(body, operation, decision.number)
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+
+    async def decline(self, xid: str, database: str) -> None:
+        """Complete the pending Try of the branch "b" as refused, as a completer does."""
+
+        def refuse(connection: object) -> NoReturn:
+            raise Refuse("declined")
+
+        fence = self.participant.databases.fence(database)
+        await read(lambda: fence.run_and_complete(xid, "b", Operation.TRY, refuse))
 
     async def wait_ready(self, seconds: float) -> None:
         """Return at once, because a participant in this process is ready after its restart."""
