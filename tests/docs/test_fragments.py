@@ -175,9 +175,13 @@ def test_fragments_of_all_pages_are_run() -> None:
     others = ("testing/test_sync_environment.py", "conformance/fence/test_application_sessions.py")
     modules = (Path(__file__), *(Path(__file__).parents[1] / each for each in others))
     used = " ".join(word for module in modules for word in module.read_text().split())
-    # The README contains a complete program, which has its own test. The excerpts of the shop are
-    # compared with its code.
-    checked_elsewhere = {"README.md", "docs/explanation/reading-the-sample-application.md"}
+    # The README contains a complete program, which has its own test. Excerpts of programs are
+    # compared with their code.
+    checked_elsewhere = {
+        "README.md",
+        "docs/explanation/reading-the-sample-application.md",
+        "docs/how-to/pay-through-a-provider.md",
+    }
     pages = {page for page, block in shown() if is_fragment(block)} - checked_elsewhere
     missing = [
         (page, heading)
@@ -190,6 +194,50 @@ def test_fragments_of_all_pages_are_run() -> None:
 
 
 # ---------------------------------------------------------------- initiators
+
+
+@pytest.mark.parametrize(("car", "booked"), [(None, ["train"]), ({"plate": 7}, [])])
+async def test_branches_page_fragment_takes_the_second_choice(
+    rows: SqlAlchemyFence, car: object, booked: list[str]
+) -> None:
+    (choosing,) = fragments("docs/how-to/branches.md", "A second choice")
+    trip, seen = trypact.Participant("trip", fence=rows), []
+    trip.saga("rent", compensation=False)(lambda call, connection: car)
+    trip.saga("book_train", compensation=False)(lambda call, connection: seen.append("train"))
+
+    async with Environment([trip]) as env:
+        await run(choosing, {**NAMES, "client": env})
+
+        assert (await env.get("trip-17")).confirmed
+    assert seen == booked
+
+
+async def test_branches_page_fragment_sends_notice_after_compensations(
+    rows: SqlAlchemyFence,
+) -> None:
+    (listing,) = fragments("docs/how-to/branches.md", "A notice after the compensations")
+    trip, seen, names = trypact.Participant("trip", fence=rows), [], dict(NAMES)
+
+    class Step:
+        def try_(self, call: Call[Any], connection: Connection) -> None:
+            if call.branch_id == "seat":
+                raise trypact.Refuse("no_flight")
+
+        def cancel(self, call: Call[Any], connection: Connection) -> None:
+            if call.attempt < 3:
+                raise trypact.RetryLater(5.0)
+            seen.append(call.branch_id)
+
+    for verb in ("insure", "rent", "hold"):
+        trip.saga(verb)(Step)
+    trip.notice("text")(lambda call, connection: seen.append("text"))
+    await run(listing, names)
+
+    async with Environment([trip]) as env:
+        with pytest.raises(trypact.TransactionCancelled):
+            await env.execute("trip.book", names["branches"])
+        await env.run_until_idle()
+    assert seen == ["car", "insurance", "text"]
 
 
 async def test_branches_page_message_fragments_run(
