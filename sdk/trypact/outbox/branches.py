@@ -79,7 +79,7 @@ class BranchPublisher:
         except _UNKNOWN_RESULT as error:
             return Unknown(str(error))
         except ParticipantUnavailable as error:
-            # For a Try of `transaction_message`. `Unknown` would also delay all other transactions.
+            # For a Try of `transaction_message`. `Unknown` would delay all others without a tag.
             return Sent(str(error))
         except TransactionCancelled as error:
             return Failed(f"its transaction was cancelled: {error.reason}")

@@ -73,7 +73,7 @@ class Publisher(Protocol):
 
         A relay publishes a message again until it is `Delivered`. The publisher must therefore not
         deliver the same id twice, unless the consumers use an inbox. A relay calls this
-        method once for each topic of a batch, concurrently, and never has two messages of a key in
+        method with the messages of one topic, concurrently, and never has two messages of a key in
         flight. An exception counts as `Unknown` for all messages of the call. The call is cancelled
         after `RelayConfig.publish_timeout`.
         """

@@ -4,8 +4,10 @@ Each batch takes two short transactions: one claims due messages, the other writ
 The publisher runs between them. A claim expires after a crash, and the next relay publishes the
 message again. So delivery is at least once, and two relays never publish a message concurrently.
 
-The publisher is called once for each topic. A slow call continues beside later batches, and a
-topic that is slow or unavailable is left out of the claims, so that it delays no other topic.
+The messages of a topic form a queue, and so do the transactions with the same actions. The
+publisher is called once for each queue, and a slow call continues beside later batches. A queue
+that is slow or unavailable is left out of the claims, and a queue with a backlog takes turns with
+the others, so that neither delays another queue.
 """
 
 import asyncio
@@ -41,9 +43,9 @@ logger = logging.getLogger("trypact.outbox")
 BATCH_MAX = 1_000
 # The longest back-off while the database or the destination is unavailable.
 OUTAGE_DELAY_MAX_S = 2.0
-# The relay waits this long for all topics of a batch, to write their results together.
+# The relay waits this long for all queues of a batch, to write their results together.
 _BATCH_WAIT_S = 0.1
-# Of all topics together: the batches that are in flight or in back-off.
+# Of all queues together: the batches that are in flight or in back-off.
 _BATCHES_MAX = 32
 _DAY_S = 86_400.0
 # A poll begins this far before the previous one, because transactions commit in any order.
@@ -100,14 +102,15 @@ class ClaimedMessage(NamedTuple):
     """A message that this relay has claimed."""
 
     seq: int
+    queue: str
     message: Message
     attempts: int
     failures: int
 
 
 @dataclass(slots=True)
-class _Topic:
-    """The messages of a topic that are in flight, and its back-off."""
+class _Queue:
+    """The messages of a queue that are in flight, and its back-off."""
 
     in_flight: int = 0
     # Back-offs since the last result that was neither `Failed` nor `Unknown`.
@@ -117,7 +120,7 @@ class _Topic:
     bad: int = 0
 
     def load(self, now: float) -> int:
-        """Return the messages in flight or in back-off. A single one must not stop its topic."""
+        """Return the messages in flight or in back-off. A single one must not stop its queue."""
         return self.in_flight + (self.bad if now < self.resume_at else 0)
 
 
@@ -168,10 +171,14 @@ class Relay:
         self._config = config or RelayConfig()
         self._jitter = jitter
         self._outage_log, self._topic_log = OutageLog(logger), OutageLog(logger)
-        self._topics: defaultdict[str, _Topic] = defaultdict(_Topic)
+        self._queues: defaultdict[str, _Queue] = defaultdict(_Queue)
+        # The queues that have filled a claim, and that wait until the others have had their turn.
+        self._served: frozenset[str] = frozenset()
+        # When queues take turns again, after a search in which no other queue was due.
+        self._turns_at = 0.0
         # By claim: the results that are not written yet.
         self._unwritten: dict[str, list[tuple[ClaimedMessage, PublishResult]]] = {}
-        # By excluded topics, so that their backlog is not read again by every poll.
+        # By excluded queues, so that their backlog is not read again by every poll.
         self._polls: defaultdict[frozenset[str], _Poll] = defaultdict(_Poll)
         # Whether the last poll found mostly messages to block, so that more are likely.
         self._is_blocking = False
@@ -265,13 +272,18 @@ class Relay:
         """Write results, and add the calls of a batch. Return the seconds until the next step."""
         await self._write()
         now, size, started = asyncio.get_running_loop().time(), self._config.batch_size, []
-        for name, topic in list(self._topics.items()):
-            if not topic.in_flight and topic.resume_at < now - OUTAGE_DELAY_MAX_S:
-                del self._topics[name]
-        loads = {name: topic.load(now) for name, topic in self._topics.items()}
+        for name, queue in list(self._queues.items()):
+            if not queue.in_flight and queue.resume_at < now - OUTAGE_DELAY_MAX_S:
+                del self._queues[name]
+        loads = {name: queue.load(now) for name, queue in self._queues.items()}
         if sum(loads.values()) < _BATCHES_MAX * size:
             full = frozenset(name for name, load in loads.items() if load >= size)
-            started = await self._start_batch(full)
+            served = self._served
+            started = await self._start_batch(full | served)
+            if not started and served:
+                # This search may have read a whole backlog, so it is not repeated for each batch.
+                self._turns_at = now + self._config.poll_interval
+                return 0.0
             if not started and self._is_blocking:
                 return 0.0
         else:
@@ -283,11 +295,11 @@ class Relay:
                 call.add_done_callback(calls.discard)
             await asyncio.wait(started, timeout=_BATCH_WAIT_S)
             return 0.0
-        resumes = (one.resume_at - now for one in self._topics.values() if one.resume_at > now)
+        resumes = (one.resume_at - now for one in self._queues.values() if one.resume_at > now)
         return min([self._config.poll_interval, *resumes])
 
     async def _start_batch(self, excluded: frozenset[str]) -> list[asyncio.Task[Any]]:
-        """Claim messages of all other topics, and start a call of the publisher for each topic."""
+        """Claim messages of all other queues, and start a call of the publisher for each queue."""
         claim = new_xid()
         claimed: list[ClaimedMessage] = []
         try:
@@ -297,34 +309,40 @@ class Relay:
                 # The claim may have been committed, and would delay its messages until it expires.
                 self._unwritten[claim] = [(one, Unknown(driver_message(error))) for one in claimed]
             raise
-        topics: dict[str, list[ClaimedMessage]] = {}
+        queues: dict[str, list[ClaimedMessage]] = {}
         for one in claimed:
-            topics.setdefault(one.message.topic, []).append(one)
-            self._topics[one.message.topic].in_flight += 1
-        return [asyncio.create_task(self._call(claim, *each)) for each in topics.items()]
+            queues.setdefault(one.queue, []).append(one)
+            self._queues[one.queue].in_flight += 1
+        if len(claimed) < self._config.batch_size:
+            self._served = frozenset()
+        elif asyncio.get_running_loop().time() >= self._turns_at:
+            # A queue with a few messages amid the backlog of another has not had its turn.
+            share = len(claimed) / len(queues) / 2
+            self._served |= {name for name, messages in queues.items() if len(messages) > share}
+        return [asyncio.create_task(self._call(claim, *each)) for each in queues.items()]
 
     async def _call(
         self, claim: str, name: str, claimed: list[ClaimedMessage]
     ) -> list[PublishResult]:
-        """Publish the messages of one topic, and queue the results for `_write`."""
-        topic = self._topics[name]
+        """Publish the messages of one queue, and keep the results for `_write`."""
+        queue = self._queues[name]
         try:
             results = await self._publish([each.message for each in claimed])
         finally:
-            topic.in_flight -= len(claimed)
+            queue.in_flight -= len(claimed)
         bad = [result for result in results if isinstance(result, Failed | Unknown)]
         if len(bad) == len(results):
-            if (now := asyncio.get_running_loop().time()) >= topic.resume_at:
-                topic.backoffs, topic.bad = topic.backoffs + 1, 0
-                topic.resume_at = now + self._outage_delay(topic.backoffs)
-            topic.bad += len(results)
-        elif topic.in_flight:
-            topic.backoffs, topic.resume_at = 0, 0.0
+            if (now := asyncio.get_running_loop().time()) >= queue.resume_at:
+                queue.backoffs, queue.bad = queue.backoffs + 1, 0
+                queue.resume_at = now + self._outage_delay(queue.backoffs)
+            queue.bad += len(results)
+        elif queue.in_flight:
+            queue.backoffs, queue.resume_at = 0, 0.0
         else:
-            del self._topics[name]
+            del self._queues[name]
         if bad:
             result = "is rejected" if isinstance(bad[0], Failed) else "has an unknown result"
-            cause = f"a message of {name} {result}: {bad[0].reason}"
+            cause = f"a message of {claimed[0].message.topic} {result}: {bad[0].reason}"
             self._topic_log.warn("the relay backs off", cause)
         self._unwritten.setdefault(claim, []).extend(zip(claimed, results, strict=True))
         self._notified.set()
@@ -378,7 +396,9 @@ class Relay:
         claimed = []
         for row in connection.execute(sql.claimed, {"seqs": seqs, "by": claim}).all():
             try:
-                claimed.append(ClaimedMessage(row.seq, _message(row), row.attempts, row.failures))
+                claimed.append(
+                    ClaimedMessage(row.seq, row.queue, _message(row), row.attempts, row.failures)
+                )
             except TrypactError as error:
                 # The row was not written by `Outbox`, and must not fail the claim of other rows.
                 logger.error("message %s is dead, because its row is invalid: %s", row.id, error)

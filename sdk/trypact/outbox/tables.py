@@ -21,6 +21,7 @@ from sqlalchemy import (
     Table,
     Text,
     bindparam,
+    case,
     delete,
     func,
     insert,
@@ -41,6 +42,7 @@ from trypact.outbox.message import (
     OPEN_STATES,
     TAG_BYTES_MAX,
     TOPIC_BYTES_MAX,
+    TRANSACTION_TOPIC,
     State,
 )
 
@@ -129,11 +131,13 @@ class Statements:
             dialect: each.inline().execution_options(preserve_rowcount=True)
             for dialect, each in inserts.items()
         }
+        # A relay has a queue for each topic, and for each tag of transactions.
+        queue = case((columns.topic == TRANSACTION_TOPIC, columns.tag), else_=columns.topic)
         due = (
             select(columns.seq, columns.due_at, columns.message_key)
             .where(
                 columns.due_at <= bindparam("until"),
-                columns.topic.not_in(bindparam("excluded", expanding=True)),
+                queue.not_in(bindparam("excluded", expanding=True)),
             )
             .order_by(columns.due_at, columns.seq)
             .limit(bindparam("limit", type_=Integer))
@@ -159,7 +163,7 @@ class Statements:
             )
         )
         self.claimed = (
-            select(table)
+            select(table, queue.label("queue"))
             .where(columns.seq.in_(bindparam("seqs", expanding=True)))
             .where(columns.claim == bindparam("by"))
             .order_by(columns.seq)

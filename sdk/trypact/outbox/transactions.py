@@ -1,9 +1,11 @@
 """Transactions in an outbox: written with the business rows, and started after the commit.
 
 The message contains the request to execute the transaction, with its xid. So a repeated message
-starts no second transaction.
+starts no second transaction. Its tag is a digest of its actions, because the coordinator rejects
+transactions by their actions, and a relay has a queue for each tag.
 """
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
@@ -58,7 +60,9 @@ def transaction_message(
     request = initiator_pb2.ExecuteRequest(begin=begin)
     for branch in with_ids(branches):
         write_branch(branch, request.branches.add())
-    return Message(TRANSACTION_TOPIC, request.SerializeToString(), key=key, id=begin.xid)
+    actions = " ".join(sorted({branch.action or branch.topic for branch in request.branches}))
+    tag = hashlib.sha256(actions.encode()).hexdigest()[:16]
+    return Message(TRANSACTION_TOPIC, request.SerializeToString(), key=key, tag=tag, id=begin.xid)
 
 
 async def start_transaction(client: Client, message: Message) -> None:
