@@ -7,6 +7,9 @@ committed or rolled back here.
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from sqlalchemy import Connection, Dialect, Engine, Table
@@ -99,12 +102,19 @@ class LocalDatabase:
         self._is_async = engine.dialect.is_async
         self._connections = EngineConnections(engine)
         self._table = table_name(table, engine.dialect, schemas_of(engine))
+        # The loop's own pool has as few as five threads, which slow neighbours would occupy.
+        self._threads = ThreadPoolExecutor(thread_name_prefix=table.name)
 
     async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         """Run `work` in a new transaction at READ COMMITTED, and commit it."""
+        return await self.call(partial(self._run, work))
+
+    async def call(self, function: Callable[[], ResultT]) -> ResultT:
+        """Call a function that uses the engine synchronously, without blocking the event loop."""
         if self._is_async:
-            return await greenlet_spawn(self._run, work)
-        return await asyncio.to_thread(self._run, work)
+            return await greenlet_spawn(function)
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._threads, copy_context().run, function)
 
     def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         limits = time_limits()

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection
-from sqlalchemy.util import greenlet_spawn
 
 from trypact._database.errors import cancel_as_outage, driver_message, is_outage
 from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
@@ -311,13 +310,13 @@ class Consumer:
         """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
         handler: Callable[[Any], Any] = partial(self._handler, message)
-        if not self._guarded.dialect.is_async:
-            return await asyncio.to_thread(self._take_and_commit, message, source, handler, subject)
-        from trypact._database.handlers.asynchronous import in_greenlet
+        if self._guarded.dialect.is_async:
+            from trypact._database.handlers.asynchronous import in_greenlet
 
-        handler = in_greenlet(handler, subject)
+            handler = in_greenlet(handler, subject)
+        work = partial(self._take_and_commit, message, source, handler, subject)
         try:
-            return await greenlet_spawn(self._take_and_commit, message, source, handler, subject)
+            return await self._database.call(work)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
