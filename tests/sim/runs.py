@@ -4,13 +4,16 @@ import asyncio
 import os
 import random
 from collections.abc import Coroutine
+from typing import TypeVar
 
 from trypact.testing.virtual_loop import VirtualLoop
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200")) // 10
 CHUNK = 10
 
+ResultT = TypeVar("ResultT")
 
-def run_virtual(test: Coroutine[None, None, None]) -> None:
+
+def run_virtual(test: Coroutine[None, None, ResultT]) -> ResultT:
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(random.Random(1))) as runner:
-        runner.run(test)
+        return runner.run(test)

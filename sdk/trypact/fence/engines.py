@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 # A PostgreSQL connection that was idle for longer is tested before its next use.
 TESTED_AFTER_S = 1.0
-# One connection for each of a participant's workers, and as many for the service's own queries.
+# One connection for each of a participant's workers, and as many for spare workers and the service.
 _POOL = {"pool_size": 8, "max_overflow": 8}
 # With these options of libpq, the kernel closes a connection whose peer has been gone for 20 s.
 _KEEPALIVES = {

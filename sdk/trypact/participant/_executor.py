@@ -7,6 +7,10 @@ Calls of one branch run one after another. A repeated call joins the running one
 answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
 has not started in time is returned to the coordinator, which calls again after its back-off.
 
+The calls of each handler wait in a queue of their own, and a free worker goes to the queue with the
+fewest running calls. While the calls of a queue have stalled, a queue without a running call may
+use a spare worker. So a slow handler delays neither other actions nor its own Confirms.
+
 Calls that may share a local transaction wait in one queue, and a batch contains all calls that
 arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
@@ -50,6 +54,8 @@ COLLECT_INTERVAL_S = 0.005
 TIMEOUT_CHECK_INTERVAL_S = 0.5
 # A database has stalled if it has running calls, and none has succeeded for this long.
 STALL_S = 0.5
+# A queue has stalled if none of its running calls has ended for this part of that time.
+_QUEUE_STALL_SHARE = 0.2
 
 
 class Overloaded(RetryLater):
@@ -74,7 +80,7 @@ class CallHandler(Protocol):
 
     # Whether handlers are async.
     is_async: bool
-    # Maximum number of concurrent local transactions.
+    # Maximum number of concurrent local transactions, without the spare workers.
     workers: int
     # Maximum number of calls in a batch.
     batch_size: int
@@ -125,10 +131,14 @@ class _Database:
 
 
 class _Queue:
-    """The waiting calls of one database with one batch key, or those without a key."""
+    """The calls of one database with one batch key, or the individual calls of one handler."""
 
-    def __init__(self, database: _Database) -> None:
+    def __init__(self, database: _Database, *, has_batches: bool) -> None:
         self.database = database
+        self.has_batches = has_batches
+        self.running = 0
+        # The last end of a call, or else the start of the first running call.
+        self.progressed_at = 0.0
         self.calls: deque[_QueuedCall] = deque()
         # While it is set, the next batch waits for more calls, unless it is full.
         self.delay: TimerHandle | None = None
@@ -172,13 +182,14 @@ class HandlerExecutor:
         self._handler = handler
         self._loop = loop
         self._name = name
-        size = handler.databases.threads(handler.workers)
+        self._spare_workers = handler.workers // 2
+        size = handler.databases.threads(handler.workers + self._spare_workers)
         self._threads = threads or ThreadPoolExecutor(size, f"{name}-handler")
         self._tasks: set[asyncio.Task[None]] = set()
         self._databases: defaultdict[str, _Database] = defaultdict(_Database)
         self._stalled: set[_Database] = set()
-        # By database and batch key. They take turns, in this order, so that none starves another.
-        self._queues: dict[tuple[str, Hashable | None], _Queue] = {}
+        # By database, and batch key or handler. Equally busy queues take turns, in this order.
+        self._queues: dict[tuple[str, Hashable], _Queue] = {}
         # Worker threads take their next individual call themselves, so removals need this lock.
         self._removal = threading.Lock()
         # The results of worker threads, and whether the event loop is about to collect them.
@@ -259,9 +270,10 @@ class HandlerExecutor:
         _notify(queued, Overloaded())
 
     def _queue_for(self, queued: _QueuedCall, batch_key: Hashable | None) -> _Queue:
-        key = (queued.call.database, batch_key)
+        call, database = queued.call.fenced, queued.call.database
+        key = (database, (call.action, call.operation) if batch_key is None else batch_key)
         if key not in self._queues:
-            self._queues[key] = _Queue(self._databases[queued.call.database])
+            self._queues[key] = _Queue(self._databases[database], has_batches=batch_key is not None)
         return self._queues[key]
 
     def _schedule_start(self) -> None:
@@ -273,32 +285,34 @@ class HandlerExecutor:
     def _start(self) -> None:
         """Start queued calls while there are free workers."""
         self._start_scheduled = False
-        while not self._closed and self._busy_workers() < self._handler.workers:
-            for key, queue in self._queues.items():
-                if self._is_ready(queue) and self._may_start_in(queue.database):
-                    self._queues[key] = self._queues.pop(key)
-                    break
-            else:
-                return
-            queued = self._take(queue, 1 if key[1] is None else self._handler.batch_size)
+        while not self._closed and (queue := self._next_queue()):
+            queued = self._take(queue, self._handler.batch_size if queue.has_batches else 1)
             if not queued:
                 continue
             self._running += 1
-            queue.database.running += 1
-            if queue.database.running == 1:
-                queue.database.progressed_at = self._loop.time()
-            if key[1] is None:
-                self._start_one(queue, queued[0])
-            else:
+            for each in (queue, queue.database):
+                each.running += 1
+                if each.running == 1:
+                    each.progressed_at = self._loop.time()
+            if queue.has_batches:
                 self._start_batch(_Batch(queue, queued, self._loop.time()))
+            else:
+                self._start_one(queue, queued[0])
 
-    def _busy_workers(self) -> int:
-        return self._running - sum(database.running for database in self._stalled)
-
-    def _may_start_in(self, database: _Database) -> bool:
-        # A slow server with many databases must not get the workers' connections for each of them.
-        is_waiting = database.running and database in self._stalled
-        return not is_waiting or self._running < self._handler.workers
+    def _next_queue(self) -> _Queue | None:
+        """Return the queue whose turn it is, if a worker is free for it."""
+        busy = self._running - sum(database.running for database in self._stalled)
+        stalled_at = self._loop.time() - STALL_S * _QUEUE_STALL_SHARE
+        has_stall = any(q.running and q.progressed_at <= stalled_at for q in self._queues.values())
+        ready = [(key, queue) for key, queue in self._queues.items() if self._is_ready(queue)]
+        for key, queue in sorted(ready, key=lambda each: each[1].running):
+            spare = self._spare_workers if has_stall and not queue.running else 0
+            # A slow server with many databases must not get all connections for each of them.
+            is_waiting = queue.database.running and queue.database in self._stalled
+            if (self._running if is_waiting else busy) < self._handler.workers + spare:
+                self._queues[key] = self._queues.pop(key)
+                return queue
+        return None
 
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:
@@ -356,7 +370,7 @@ class HandlerExecutor:
     # ------------------------------------------------------------ on a worker thread
 
     def _run_individually(self, queue: _Queue, queued: _QueuedCall | None) -> None:
-        """Run a call, and further ones of its queue until another queue waits for a worker."""
+        """Run a call, and further ones of its queue until a less busy queue waits."""
         while queued is not None:
             result: Answer | BaseException
             try:
@@ -365,20 +379,21 @@ class HandlerExecutor:
             except BaseException as error:  # without a result the coordinator would wait
                 result = error
             self._finished.append((queued, result))
-            queued = self._next_individual(queue.calls)
+            queued = self._next_individual(queue)
             if queued is not None and not self._collects:
                 self._collects = True
                 loop = self._loop
                 loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, None)
         self._loop.call_soon_threadsafe(self._collect, queue)
 
-    def _next_individual(self, calls: deque[_QueuedCall]) -> _QueuedCall | None:
+    def _next_individual(self, queue: _Queue) -> _QueuedCall | None:
         with self._removal:
-            now = self._loop.time()
+            calls, now = queue.calls, self._loop.time()
+            queue.progressed_at = now
             if self._closed or not calls or calls[0].start_before <= now:
                 return None
-            for queue in list(self._queues.values()):
-                if queue.calls is not calls and self._is_ready(queue):
+            for other in list(self._queues.values()):
+                if other.running < queue.running and self._is_ready(other):
                     return None
             return self._limit_waits(calls.popleft(), now)
 
@@ -450,10 +465,12 @@ class HandlerExecutor:
 
         `ended` is the queue whose worker has become free, if one has.
         """
+        now = self._loop.time()
         if ended is not None:
             self._running -= 1
+            ended.running -= 1
             ended.database.running -= 1
-        now = self._loop.time()
+            ended.progressed_at = now
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
         for queued, result in results:
             if result is RUN_INDIVIDUALLY:
@@ -492,7 +509,9 @@ class HandlerExecutor:
         for waiting in self._branches.values():
             for queued in _remove_late(waiting, now):
                 _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
-        for queue in list(self._queues.values()):
+        for key, queue in list(self._queues.items()):
+            if not (queue.calls or queue.running or queue.delay):
+                del self._queues[key]
             with self._removal:
                 late = _remove_late(queue.calls, now)
             for queued in late:
