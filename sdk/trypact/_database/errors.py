@@ -36,6 +36,9 @@ _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
     | {f"SQLITE_CONSTRAINT_{name}" for name in ("UNIQUE", "PRIMARYKEY", "ROWID", "CHECK")}
 )
+# PostgreSQL: a result of another type, a parameter of another type, an internal error for a type
+# that was dropped; and a value that asyncpg cannot send as the parameter's former type.
+_OUTDATED = ("0A000", "42", "XX000", "22000")
 # MySQL, MariaDB and SQLite name the constraint only in their messages.
 _CONSTRAINT = re.compile(r"(?i).*(?:for key|constraint) (?:failed: (.+)|\\?['`]([^'`\\]+))")
 
@@ -95,6 +98,11 @@ def constraint_name(violation: Exception) -> str:
     found = _CONSTRAINT.match(str(original))
     in_message = found[1] or found[2] if found else "without a name"
     return getattr(details, "constraint_name", None) or in_message
+
+
+def may_be_outdated(error: BaseException) -> bool:
+    """Whether a migration may have changed the types for which a statement was prepared."""
+    return isinstance(error, Exception) and str(error_code(error)).startswith(_OUTDATED)
 
 
 def is_read_only(error: Exception) -> bool:

@@ -7,6 +7,7 @@ commits itself. It fails unless the call is a usual one, as defined in `statemen
 from functools import lru_cache
 
 from trypact._database.compiled import compiled
+from trypact._database.errors import may_be_outdated
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, at_most, time_limits
 from trypact.call import Answer, Ok, Refused
 from trypact.enums import Operation
@@ -58,18 +59,24 @@ def fits_one_round_trip(rows: FenceTable, one: StatementCall) -> bool:
 
 
 def run_in_one_round_trip(rows: FenceTable, one: StatementCall, now: int) -> Answer:
-    """Answer a call. Raises TryTooLate and the database's errors."""
+    """Answer a call. Raises TryTooLate, Refuse for an invalid request, and database errors."""
     call, database = one.call, rows.database
     if late := rules.try_too_late(call, now):
         raise late
     statement = compiled(one.statement, database.dialect, database.schemas)
-    sql, given = statement.bind(one.runs[0].values)
-    text, names = _combine(rows.name, sql, call.operation, len(given), isinstance(given, dict))
     values = (*rules.key_of(call), call.action, str(call.kind), now, call.not_after_us, one.refusal)
-    own = dict(zip(names, values, strict=False))
-    parameters = given | own if isinstance(given, dict) else [*given, *own.values()]
     with database.autocommit(time_limits(call.timeout_ms)) as connection:
-        return Ok() if connection.send(text, parameters).rows[0][0] else Refused(one.refusal)
+        sql, given = statement.bind(one.prepare(connection, False)[0].values)
+        text, names = _combine(rows.name, sql, call.operation, len(given), isinstance(given, dict))
+        own = dict(zip(names, values, strict=False))
+        parameters = given | own if isinstance(given, dict) else [*given, *own.values()]
+        try:
+            return Ok() if connection.send(text, parameters).rows[0][0] else Refused(one.refusal)
+        except Exception as error:
+            if may_be_outdated(error):
+                # No transaction is open, but only this makes psycopg prepare the statement again.
+                connection.send("ROLLBACK")
+            raise
 
 
 @lru_cache(maxsize=1024)

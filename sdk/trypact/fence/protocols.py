@@ -46,8 +46,8 @@ class BatchCall(NamedTuple):
 class StatementRun(NamedTuple):
     """One execution of a statement."""
 
-    # Equal for the executions that change the same row.
-    lock_order: tuple[str, ...]
+    # The table and the values of its key; equal for the executions that change the same row.
+    lock_order: tuple[Any, ...]
     # The position in the list of `each`.
     element: int
     values: Mapping[str, Any]
@@ -58,11 +58,13 @@ class StatementCall(NamedTuple):
 
     call: FenceRequest
     decoded: Call[Any]
-    # One INSERT, UPDATE or DELETE of SQLAlchemy, and its sorted executions.
+    # One INSERT, UPDATE or DELETE of SQLAlchemy.
     statement: Any
-    runs: Sequence[StatementRun]
-    # Takes the result of each execution, and returns or raises as a handler does.
-    finish: Callable[[Any], "bytes | PendingType"]
+    # Takes the open connection, and whether other calls share it. Returns the sorted executions,
+    # or raises Refuse for an invalid request.
+    prepare: Callable[[Any, bool], Sequence[StatementRun]]
+    # Takes the connection, the executions and their results; returns or raises as a handler does.
+    finish: Callable[[Any, Sequence[StatementRun], Any], "bytes | PendingType"]
     # The reason if the statement changes no row; "" with `each`, other `rows` or RETURNING.
     refusal: str
 

@@ -7,6 +7,8 @@ group runs again without it. See docs/decisions/0047-one-group-for-statement-han
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from trypact._database.compiled import compiled
@@ -14,11 +16,12 @@ from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.handlers.guard import SqlTransaction, send_together
 from trypact._database.queries import Result
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
+from trypact.call import FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import Refuse
 from trypact.fence import rules
 from trypact.fence.bulk_statements import claimed_row
-from trypact.fence.protocols import CallResult, StatementCall
+from trypact.fence.protocols import CallResult, StatementCall, StatementRun
 from trypact.fence.rows import FenceTable
 from trypact.fence.rules import CallOutcome, Key
 
@@ -26,6 +29,7 @@ from trypact.fence.rules import CallOutcome, Key
 ATTEMPTS_MAX = 3
 
 _Calls = Mapping[Key, StatementCall]
+_Runs = Mapping[Key, Sequence[StatementRun]]
 # None stands for a statement that has failed.
 _Results = list[Result | None]
 # These fail if the application has switched the driver to autocommit, in which nothing rolls back.
@@ -46,45 +50,52 @@ class StatementGroup:
         """Return the answers of the calls that were committed. Raises the database's errors."""
         for _ in range(ATTEMPTS_MAX):
             try:
-                outcomes = self._attempt(calls)
+                outcomes, is_committed = self._attempt(calls)
             except Exception as error:
                 if self._isolates_errors or self._affects_all(error):
                     raise
                 self._isolates_errors = True
                 continue
-            if len(outcomes) in (0, len(calls)):
+            if is_committed or not outcomes:
                 return {key: outcome.answer for key, outcome in outcomes.items()}
             calls = {key: calls[key] for key in outcomes}
         return {}
 
-    def _attempt(self, calls: _Calls) -> dict[Key, CallOutcome]:
-        """Return the outcomes that can be committed, and commit if every call has one."""
+    def _attempt(self, calls: _Calls) -> tuple[dict[Key, CallOutcome], bool]:
+        """Return the outcomes that can be committed, and commit if every valid call has one."""
         timeout_ms = max(one.call.timeout_ms for one in calls.values())
         limits = time_limits(timeout_ms).with_lock_wait(SHORT_LOCK_WAIT_MS)
         with self._rows.transaction(limits) as transaction:
+            runs = {}
+            for key, one in calls.items():
+                with suppress(Refuse):
+                    runs[key] = one.prepare(transaction, len(calls) > 1)
+            if not runs:
+                return {}, False
             bulk, now = self._rows.bulk, self._now()
-            first = bulk.claim([claimed_row(calls[key].call, now) for key in sorted(calls)])
+            first = bulk.claim([claimed_row(calls[key].call, now) for key in sorted(runs)])
             if self._is_postgresql:
                 first.insert(0, (limits.for_postgresql, ()))
-            results = self._send(transaction, [*_REQUIRE_TRANSACTION, *first], calls)
+            results = self._send(transaction, [*_REQUIRE_TRANSACTION, *first], calls, runs)
             # The clock is read again, because the statements may have waited for locks.
             outcomes, updated, now = {}, [], self._now()
             for key, one in calls.items():
-                if key in results and (outcome := _outcome(one, results[key], now)):
+                finish = partial(one.finish, transaction, runs.get(key, ()))
+                if key in results and (outcome := _outcome(one.call, finish, results[key], now)):
                     outcomes[key] = outcome
                     if update := outcome.update:
                         updated.append(rules.updated_row(one.call, update, now))
-            if len(outcomes) == len(calls):
+            if is_complete := len(outcomes) == len(runs):
                 if updated:
                     transaction.send(*bulk.write(sorted(updated)))
                 transaction.commit()
-            return outcomes
+            return outcomes, is_complete
 
     def _send(
-        self, transaction: SqlTransaction, claim: Sequence[Any], calls: _Calls
+        self, transaction: SqlTransaction, claim: Sequence[Any], calls: _Calls, of_calls: _Runs
     ) -> dict[Key, _Results]:
         """Run the claim and the users' statements; return the results of the claimed calls."""
-        runs = [(run, key, one.statement) for key, one in calls.items() for run in one.runs]
+        runs = [(run, key, calls[key].statement) for key in of_calls for run in of_calls[key]]
         # The sort is stable, so each row sees the calls in the same order.
         runs.sort(key=lambda each: each[0].lock_order)
         dialect, schemas = transaction.dialect, transaction.schemas
@@ -120,15 +131,20 @@ class StatementGroup:
         return is_outage(error) or self._rows.classify_error(error) is not ErrorClass.NONE
 
 
-def _outcome(one: StatementCall, results: _Results, now: int) -> CallOutcome | None:
+def _outcome(
+    call: FenceRequest,
+    finish: Callable[[_Results], bytes | PendingType],
+    results: _Results,
+    now: int,
+) -> CallOutcome | None:
     """Return the outcome of a claimed call; None if it must not be committed."""
     # Even a violated constraint may be caused by the group, whose calls share `now()`.
-    if None in results or rules.try_too_late(one.call, now):
+    if None in results or rules.try_too_late(call, now):
         return None
     try:
-        return rules.outcome_of_handler(one.call, one.finish(results), is_done=True)
+        return rules.outcome_of_handler(call, finish(results), is_done=True)
     except Exception as error:
         has_changed = any(result and result.changed for result in results)
-        if isinstance(error, Refuse) and one.call.operation is Operation.TRY and not has_changed:
-            return rules.outcome_of_handler(one.call, error, is_done=True)
+        if isinstance(error, Refuse) and call.operation is Operation.TRY and not has_changed:
+            return rules.outcome_of_handler(call, error, is_done=True)
         return None

@@ -270,25 +270,30 @@ class BoundHandler:
         run = self._rehearse_async if call.rehearsal else self._run_one_async
         return self._observed(call), partial(run, call)
 
-    def bind_statement(self, incoming: IncomingCall, dialect: str) -> StatementCall | None:
+    def bind_statement(self, incoming: IncomingCall) -> StatementCall | None:
         """Return a call for a group of statements; None if it has to run individually."""
         statement = cast("Statement", self.statement)
         try:
-            call = self._decode(incoming, b"", None)
-            runs = statement.runs(call, dialect)
+            call = self.argument(incoming)
+            if len(statement.elements(call)) > _GROUPED_ELEMENTS_MAX:
+                return None
         except Refuse:
-            # The payload is invalid, or its check has yet to read the types of the columns.
-            return None
-        if len(runs) > _GROUPED_ELEMENTS_MAX:
             return None
 
-        def finish(results: Any) -> bytes | PendingType:
+        def prepare(connection: Any, is_shared: bool) -> Any:
+            if self._checks is not None:
+                self._checks.check(call, connection)
+            return statement.runs(call, connection, is_shared=is_shared)
+
+        def finish(connection: Any, runs: Any, results: Any) -> bytes | PendingType:
             row = statement.finish(call, runs, results)
-            return b"" if row is None else self._encode(call, row, incoming, None)
+            return b"" if row is None else self._encode(call, row, incoming, connection)
 
         is_simple = statement.is_one_row and not statement.returns
         refusal = shorten(statement.refusal(call)) if is_simple else ""
-        return StatementCall(self._observed(incoming), call, statement.sql, runs, finish, refusal)
+        return StatementCall(
+            self._observed(incoming), call, statement.sql, prepare, finish, refusal
+        )
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 # The type of a column with a domain is the domain's base type.
 _POSTGRES_COLUMNS = """SELECT attname,
     format_type(COALESCE(NULLIF(typbasetype, 0), atttypid), GREATEST(typtypmod, atttypmod)),
-    EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisunique AND attnum = ANY(indkey))
+    (SELECT min(array_position(indkey, attnum) + CASE WHEN indisprimary THEN 1 ELSE 100 END)
+        FROM pg_index WHERE indrelid = attrelid AND indisunique)
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
 WHERE attrelid = to_regclass($name${table}$name$) AND attnum > 0 ORDER BY attnum"""
 _INSERTED = re.compile(r"(?is)\s*INSERT\b[^(]*?(?:\(([^()]*)\)\s*)?\b(VALUES|SELECT)\b(.*)")
@@ -30,25 +31,28 @@ _INSTANT = re.compile(r"(?:timestamp|datetime)(?:\((\d)\))?")
 _UNLIMITED = 16_383
 _EXACT = Context(prec=MAX_PREC, traps=[])
 
+# The name and the type of each column. A column of a unique key also has a positive rank, which
+# follows the order within the key, and is lowest for the primary key.
+Catalog = tuple[tuple[str, str, int | None], ...]
+
 
 class Columns:
-    """The columns of a statement's table, read without starting a snapshot on MySQL.
+    """The columns of a statement's table.
 
     Args:
-        connection: reads the catalog.
-        table: the name of the table, as SQL.
+        dialect: the name of the database.
+        found: the result of `read_catalog`.
         text: the statement, without strings, comments and the quotes of names.
         casts: parameters with the SQL types to which SQLAlchemy casts them.
     """
 
     def __init__(
-        self, connection: "SqlConnection", table: str, text: str, casts: list[tuple[str, str]]
+        self, dialect: str, found: Catalog, text: str, casts: list[tuple[str, str]]
     ) -> None:
-        self._dialect = connection.dialect.name
+        self._dialect = dialect
         self._casts = casts
-        found = _read_catalog(connection, table)
         self._types = {name.lower(): type_.lower() for name, type_, _ in found}
-        self.unique = {name.lower() for name, _, is_unique in found if is_unique}
+        self.unique = [name for _, name in sorted((at, n.lower()) for n, _, at in found if at)]
         assigned = list(_assignments(text, list(self._types)))
         # Each column with the parameters whose product it receives.
         self.terms = [(column, term) for column, value in assigned for term in _terms(value)]
@@ -125,18 +129,19 @@ def decimal_places(*factors: Any) -> float:
     return max(-exponent, 0) if isinstance(exponent, int) else math.inf
 
 
-def _read_catalog(connection: "SqlConnection", table: str) -> list[tuple[str, str, bool]]:
-    """Return the name and the type of each column, and whether it is part of a unique key."""
+def read_catalog(connection: "SqlConnection", table: str) -> Catalog:
+    """Read the columns of a table, whose name is SQL, without starting a snapshot on MySQL."""
     if connection.dialect.name == "postgresql":
-        return connection.send(_POSTGRES_COLUMNS.format(table=table)).rows
+        # With parameters, even with none, psycopg prepares the query.
+        return tuple(map(tuple, connection.send(_POSTGRES_COLUMNS.format(table=table), ()).rows))
     if connection.dialect.name == "sqlite":
         rows = connection.send(f"PRAGMA table_info({table.rpartition('.')[2]})").rows
-        return [(name, type_, bool(key)) for _, name, type_, _, _, key in rows]
+        return tuple((name, type_, key) for _, name, type_, _, _, key in rows)
     # SHOW COLUMNS and the information schema would start the handler's snapshot.
     definition = connection.send(f"SHOW CREATE TABLE {table}").rows[0][1].replace('"', "`")
     keys = "".join(re.findall(r"(?m)^ +(?:PRIMARY|UNIQUE) KEY [^(]*(.*)", definition))
     columns = re.findall(r"(?m)^ +`([^`]+)` (\S+?),?(?: |$)", definition)
-    return [(name, type_, f"`{name}`" in keys) for name, type_ in columns]
+    return tuple((name, type_, keys.find(f"`{name}`") + 1) for name, type_ in columns)
 
 
 def _assignments(text: str, columns: list[str]) -> Iterator[tuple[str, str]]:

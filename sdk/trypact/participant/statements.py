@@ -4,6 +4,7 @@ import dataclasses
 import logging
 import math
 import re
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
@@ -22,7 +23,7 @@ from trypact.call import Call, decode_result
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.protocols import StatementRun
-from trypact.participant._statement_columns import Columns, decimal_places
+from trypact.participant._statement_columns import Catalog, Columns, decimal_places, read_catalog
 from trypact.payload import decode, encode
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ _CHECK_DEFERRED = (
     " EXCEPTION WHEN SQLSTATE 'TP000' THEN END $$"
 )
 _SAVEPOINT = "SAVEPOINT trypact_statement"
+# The key of a table is read again after this time, because a migration may have changed it.
+KEY_AGE_MAX_S = 1.0
 
 Rows = int | tuple[int, int | None]
 
@@ -177,11 +180,11 @@ class Statement:
         self._operands = {left or right for left, right in _OPERAND.findall(text)}
         text = without_strings(compiled.string)
         self._table_sql = table[1] if (table := _TABLE.match(text)) else ""
-        self.table = self._table_sql.rpartition(".")[2].strip('"').lower()
+        self.table = self._table_sql.rpartition(".")[2].strip('"`').lower()
         self._text = re.sub(r"%\((\w+)\)s", r":\1", re.sub('["`]', "", text))
-        self._row_key = _row_key(self._text, self.parameters)
-        # With `each`, the first call reads the key from the database.
-        self.has_row_key = not each
+        # The parameters that select the row, and when the table's keys were last read for them.
+        self._row_key: tuple[str, ...] = ()
+        self._key_read_at = -math.inf
 
     def __call__(self, call: Call[Any], connection: Any, /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.
@@ -209,12 +212,9 @@ class Statement:
     ) -> dict[str, Any] | None:
         """Run the statement for a checked call. After a Refuse, the caller has to roll back."""
         transaction, is_try = _transaction_of(connection), call.operation is Operation.TRY
-        if not self.has_row_key:
-            self._read_key(transaction)
-        dialect = transaction.dialect.name
-        runs = self.runs(call, dialect)
+        runs = self.runs(call, transaction)
         result = self.finish(call, runs, (transaction.execute(self.sql, r.values) for r in runs))
-        if is_try and is_handler and dialect == "postgresql":
+        if is_try and is_handler and transaction.dialect.name == "postgresql":
             try:
                 transaction.send(_CHECK_DEFERRED)
             except Exception as error:
@@ -222,15 +222,19 @@ class Statement:
                 raise
         return result
 
-    def runs(self, call: Call[Any], dialect: str) -> list[StatementRun]:
+    def runs(
+        self, call: Call[Any], connection: "SqlConnection", *, is_shared: bool = False
+    ) -> list[StatementRun]:
         """Return the executions for a call, in the order in which they lock their rows.
 
-        If all instances lock rows in this order, they cannot deadlock. Without `each`, the key is a
-        guess from the text; where it is wrong, a deadlock or a lock timeout ends the group.
+        If all instances and the application lock rows in this order, they cannot deadlock.
+        `is_shared` means that the executions will be sorted together with those of other calls.
         """
-        runs = []
+        if (self.each or is_shared) and time.monotonic() - self._key_read_at >= KEY_AGE_MAX_S:
+            self._read_key(connection)
+        runs, dialect = [], connection.dialect.name
         for index, values in enumerate(self.values(call, dialect)):
-            key = [str(values[name]).casefold() for name in self._row_key]
+            key = [_sort_key(values[name], dialect) for name in self._row_key]
             runs.append(StatementRun((self.table, *key), index, values))
         return sorted(runs)
 
@@ -276,9 +280,13 @@ class Statement:
                 failed=True,
             )
 
+    def elements(self, call: Call[Any]) -> Any:
+        """Return the list of `each`, or else one None. Raises Refuse if the request has none."""
+        return (_field(call.request, self.each, "payload") or ()) if self.each else [None]
+
     def values(self, call: Call[Any], dialect: str) -> list[dict[str, Any]]:
         """Return the parameters of each execution for a call. Raises Refuse for invalid ones."""
-        elements = _field(call.request, self.each, "payload") if self.each else [None]
+        elements = self.elements(call)
         if not elements:
             raise Refuse(f"invalid payload: {self.each} is empty", failed=True)
         # The checks of a Try also read the parameters of its Confirm and Cancel.
@@ -336,21 +344,15 @@ class Statement:
         return f": {self.each}[{index}]" + (key and f" ({key})")
 
     def columns(self, connection: "SqlConnection") -> Columns:
-        """Read the columns of the statement's table."""
+        """Return the columns of the statement's table, as they are in this local transaction."""
         from trypact._database.compiled import table_name
 
         table = self._table_sql
         if self.sql.is_dml and hasattr(self.sql.table, "fullname"):
             table = table_name(self.sql.table, connection.dialect, connection.schemas)
-        # SQLAlchemy infers the type of each occurrence from the column beside it.
-        dialect = connection.dialect
-        casts = [
-            (each.key, each.type.compile(dialect))
-            for each in _bind_parameters(self.sql)
-            if dialect.bind_typing.name == "RENDER_CASTS"
-            and each.type.dialect_impl(dialect).render_bind_cast
-        ]
-        return Columns(connection, table, self._text, casts)
+        if table not in connection.catalog:
+            connection.catalog[table] = read_catalog(connection, table)
+        return _columns(self.sql, self._text, connection.dialect, connection.catalog[table])
 
     def _read_key(self, connection: "SqlConnection") -> None:
         """Order by the table's unique keys only, because other fields differ between requests."""
@@ -358,9 +360,10 @@ class Statement:
         names = _equalities(_WHERE.split(self._text, maxsplit=1)[-1], self.parameters)
         if self.verb == "INSERT":
             names |= {column: term[0] for column, term in columns.terms}
-        key = [names[column] for column in sorted(columns.unique & names.keys())]
-        self._row_key = tuple(name for name in key if name not in _OF_CALL) or self._row_key
-        self.has_row_key = True
+        key = [names[column] for column in columns.unique if column in names]
+        named = tuple(name for name in key if name not in _OF_CALL)
+        self._row_key = named or _row_key(self._text, self.parameters)
+        self._key_read_at = time.monotonic()
 
 
 class TryChecks:
@@ -372,17 +375,18 @@ class TryChecks:
     def __init__(self, statements: Mapping[Operation, Statement], dialect: str) -> None:
         self._of_result = {name: 0 for one in statements.values() for name in one.try_fields}
         self._dialect = dialect
-        self._columns: dict[Statement, Columns | None] = dict.fromkeys(statements.values())
+        self._statements = list(dict.fromkeys(statements.values()))
 
     def check(self, call: Call[Any], connection: Any) -> None:
-        """Raise Refuse for an invalid request; without a connection, also for a doubtful one."""
-        for one in self._columns:
+        """Raise Refuse for an invalid request."""
+        transaction = _transaction_of(connection)
+        for one in self._statements:
             for index, values in enumerate(one.values(call, self._dialect)):
-                if problem := self._problem(one, call, values, connection):
+                if problem := self._problem(one, call, values, transaction):
                     raise Refuse(f"invalid payload{one.element(index, {})}: {problem}", failed=True)
 
     def _problem(
-        self, one: Statement, call: Call[Any], values: dict[str, Any], connection: Any
+        self, one: Statement, call: Call[Any], values: dict[str, Any], connection: "SqlConnection"
     ) -> str:
         if self._dialect != "sqlite" and {int}.issuperset(map(type, values.values())):
             return ""
@@ -398,13 +402,7 @@ class TryChecks:
                 return f"{name} is not a number that the database can hold exactly"
         if self._dialect != "sqlite" and not any(map(decimal_places, values.values())):
             return ""
-        columns = self._columns[one]
-        problem = columns.problem(values) if columns else "the columns are unknown"
-        if problem and connection is not None:
-            # Read before each refusal, because a migration may have widened the column.
-            columns = self._columns[one] = one.columns(_transaction_of(connection))
-            return columns.problem(values)
-        return problem
+        return one.columns(connection).problem(values)
 
     def check_result(self, call: Call[Any], encoded: bytes, connection: Any) -> None:
         """Raise ParticipantError for a result without one of the fields, and check their values."""
@@ -480,6 +478,30 @@ def _require_typed(action: str, operation: Operation, one: Statement, request: A
                 f"{subject} has the list :{name}, and would succeed for a part of it; allowed: "
                 f"each={name!r}, or rows=1 if the list is the value of one row"
             )
+
+
+@lru_cache(maxsize=1024)
+def _columns(sql: Any, text: str, dialect: Any, catalog: Catalog) -> Columns:
+    # SQLAlchemy infers the type of each occurrence from the column beside it.
+    casts = [
+        (each.key, each.type.compile(dialect))
+        for each in _bind_parameters(sql)
+        if dialect.bind_typing.name == "RENDER_CASTS"
+        and each.type.dialect_impl(dialect).render_bind_cast
+    ]
+    return Columns(dialect.name, catalog, text, casts)
+
+
+def _sort_key(value: Any, dialect: str) -> tuple[bool, Any]:
+    """Return the place of a key's value in the order of locks. Any two places can be compared."""
+    value = value.value if isinstance(value, Enum) else value
+    if isinstance(value, datetime) and value.tzinfo:
+        value = value.timestamp()
+    if isinstance(value, int | float | Decimal):
+        return False, value
+    text = value.hex() if isinstance(value, bytes) else str(value)
+    # The usual collations of MySQL find the same row in any case.
+    return True, text.casefold() if dialect in ("mysql", "mariadb") else text
 
 
 def _options(type_: Any) -> list[Any]:

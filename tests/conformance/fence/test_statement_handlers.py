@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import re
 from dataclasses import dataclass, make_dataclass
 from datetime import date
@@ -19,7 +20,7 @@ from trypact.enums import Operation
 from trypact.errors import TryTooLate
 from trypact.fence import SqlAlchemyFence
 from trypact.fence.protocols import RUN_INDIVIDUALLY
-from trypact.participant import _databases
+from trypact.participant import _databases, statements
 from trypact.testing import conformance
 
 from tests.conformance.fence.inventory import TWO, Inventory, Pieces, call, on
@@ -232,10 +233,16 @@ def test_statements_of_a_group_share_one_commit(inventory: Inventory) -> None:
 
 @pytest.mark.parametrize(("calls", "round_trips"), [(1, 1), (3, 2)])
 def test_statements_and_their_fence_rows_need_few_round_trips(
-    postgres_engine: Any, tmp_path: Path, calls: int, round_trips: int
+    postgres_engine: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    calls: int,
+    round_trips: int,
 ) -> None:
     inventory = Inventory(SqlAlchemyStock(postgres_engine(pool_size=1)))
-    assert inventory.together(call("try", "first")) == [Ok()]
+    # A group reads the key of its table once in a second.
+    monkeypatch.setattr(statements, "KEY_AGE_MAX_S", math.inf)
+    assert inventory.together(call("try", "first"), call("try", "second")) == [Ok()] * 2
     with inventory.store.engine.connect() as connection:
         wire = connection.connection.driver_connection.pgconn
 

@@ -13,6 +13,8 @@ from trypact._database.loaded_types import is_loaded_type, is_orm_session
 
 def transaction_of(handle: Any) -> SqlTransaction:
     """Return the open transaction of a connection or an ORM session. Raises TypeError."""
+    if isinstance(handle, SqlTransaction):
+        return handle
     if is_orm_session(handle):
         handle.flush()
         handle = handle.connection()

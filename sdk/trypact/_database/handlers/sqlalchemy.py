@@ -16,6 +16,7 @@ from trypact._database.errors import (
     BEGIN_FIRST,
     ErrorClass,
     classify,
+    may_be_outdated,
     not_a_connection,
 )
 from trypact._database.handlers.guard import (
@@ -188,6 +189,10 @@ class SqlAlchemyTransaction(SqlTransaction):
         try:
             yield
         except BaseException as error:
+            dialect: Any = self.dialect
+            if dialect.driver == "asyncpg" and may_be_outdated(error):
+                # All connections prepare their statements again. psycopg does so at a rollback.
+                dialect._invalidate_schema_cache()  # noqa: SLF001
             # Also replaces the pool's connections after a disconnect, which no public method does.
             self.handle._handle_dbapi_exception(error, text, None, None, None)  # noqa: SLF001
 
@@ -195,7 +200,12 @@ class SqlAlchemyTransaction(SqlTransaction):
         return _classify(error)
 
     def _cursor(self) -> Any:
-        return self.handle.connection.cursor()
+        cursor = self.handle.connection.cursor()
+        dialect: Any = self.dialect
+        if dialect.driver == "asyncpg":
+            # As in SQLAlchemy's `execute`. Otherwise the cursor uses outdated prepared statements.
+            cursor._invalidate_schema_cache_asof = dialect._invalidate_schema_cache_asof  # noqa: SLF001
+        return cursor
 
     @contextmanager
     def _watched(self) -> Iterator[None]:

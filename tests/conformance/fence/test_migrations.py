@@ -1,0 +1,102 @@
+"""Statements follow a migration of the application's tables without a restart."""
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy.ext.asyncio import create_async_engine
+from trypact import Participant, statement
+from trypact.call import Ok
+from trypact.fence import AsyncSqlAlchemyFence
+from trypact.fence.protocols import RUN_INDIVIDUALLY
+
+from tests.conformance.fence.inventory import Inventory, call, on
+
+POOLED = ("postgresql", "psycopg pool", "asyncpg", "psycopg, async", "django postgresql")
+Deliver = Callable[[str, Any, int], list[Any]]
+
+
+@pytest.fixture
+def deliver(inventory: Inventory) -> Iterator[Deliver]:
+    """Answers several messages at once. Its connections stay open, with their statements."""
+    xids = map(str, itertools.count())
+    if inventory.participant.is_async:
+        engine = create_async_engine(inventory.store.async_engine.url, pool_size=1)
+        inventory.participant = Participant("inventory", fence=AsyncSqlAlchemyFence(engine))
+
+    async def answers(*calls: Any) -> list[Any]:
+        participant = inventory.participant
+        results = await participant.answer_many_async(calls)
+        return [
+            await participant.answer_async(one) if result is RUN_INDIVIDUALLY else result
+            for one, result in zip(calls, results, strict=True)
+        ]
+
+    def run(verb: str, request: Any, count: int) -> list[Any]:
+        calls = [call("deliver", next(xids), request, verb) for _ in range(count)]
+        is_async = inventory.participant.is_async
+        return loop.run(answers(*calls)) if is_async else inventory.answers(*calls)
+
+    with asyncio.Runner() as loop:
+        yield run
+        if inventory.participant.is_async:
+            loop.run(engine.dispose())
+
+
+@dataclass
+class Entry:
+    name: str
+    n: int
+
+
+@on(POOLED)
+def test_statement_is_prepared_again_when_a_column_changes_its_type(
+    inventory: Inventory, deliver: Deliver
+) -> None:
+    inventory.sql("CREATE TABLE entry (id SERIAL PRIMARY KEY, name TEXT, n SMALLINT)")
+    insert, name = "INSERT INTO entry (name, n) VALUES (:name, :n)", str(UUID(int=1))
+    inventory.participant.message("add", request=Entry)(statement(insert))
+    inventory.participant.message("get", request=Entry)(statement(f"{insert} RETURNING id"))
+    migrations = {"id TYPE BIGINT": 1, "n TYPE INT": 40_000, "name TYPE UUID USING name::uuid": 1}
+    answers = []
+
+    for migration, n in migrations.items():
+        # psycopg prepares a statement at its sixth use.
+        for verb, count in itertools.product(("add", "get"), (6, *[1] * 6)):
+            answers += deliver(verb, Entry(name, 1), count)
+        inventory.sql(f"ALTER TABLE entry ALTER {migration}")
+        for verb, count in itertools.product(("add", "get"), (1, 2)):
+            answers += deliver(verb, Entry(name, n), count)
+
+    assert [one for one in answers if not isinstance(one, Ok)] == []
+    assert inventory.sql("SELECT count(*) FROM entry") == [(len(answers),)]
+
+
+@dataclass
+class Price:
+    price: Decimal
+
+
+@on((*POOLED, "sqlite", "mariadb", "mariadb+asyncmy", "mysql"))
+def test_statement_checks_its_values_against_the_current_scale(
+    inventory: Inventory, deliver: Deliver
+) -> None:
+    add = statement("INSERT INTO price VALUES (:price)")
+    inventory.participant.message("add", request=Price)(add)
+
+    for places in (3, 2, 3):
+        inventory.sql("DROP TABLE IF EXISTS price")
+        inventory.sql(f"CREATE TABLE price (price NUMERIC(12, {places}))")
+        answers = deliver("add", {"price": "1.005"}, 1) + deliver("add", {"price": "1.005"}, 2)
+
+        stored = [Decimal(str(price)) for (price,) in inventory.sql("SELECT * FROM price")]
+        if places == 3:
+            assert (answers, stored) == ([Ok()] * 3, [Decimal("1.005")] * 3)
+        else:
+            assert all("would be rounded" in one.reason for one in answers)
+            assert stored == []
