@@ -734,6 +734,33 @@ async def test_outbox_page_inbox_fragment_applies_effects(
         assert connection.execute(sa.text("SELECT id FROM parcels")).scalars().all() == [17]
 
 
+async def test_statements_page_cancel_gives_back_the_computed_amount(postgres_url: str) -> None:
+    table, action = sections("docs/how-to/statements.md")["A computed amount: fee or discount"]
+    engine = trypact.fence.postgresql_engine(postgres_url)
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+    names = {"statement": trypact.statement, "dataclass": dataclass, "Decimal": Decimal}
+    await run(action.text, {"shop": shop, **names})
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"{table.text}; INSERT INTO account VALUES (1, 100, 19.90)")
+    shop.saga("raise_fee", compensation=False)(trypact.statement("UPDATE account SET fee = 25"))
+    shop.saga("decline", compensation=False)(trypact.statement("DELETE FROM account WHERE id = 0"))
+    # 16.915 lies between two cents.
+    charge = trypact.saga("shop.charge", {"account": 1, "rate": "0.85"})
+    raise_fee = trypact.saga("shop.raise_fee", after=["charge"])
+    decline = trypact.saga("shop.decline", after=["raise_fee"])
+
+    async with Environment([shop]) as env:
+        assert (await env.execute("pay", [charge])).result("charge") == {"amount": "16.92"}
+        with pytest.raises(trypact.TransactionCancelled, match="changed no row"):
+            await env.execute("pay", [charge, raise_fee, decline], wait_until="settled")
+
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT free FROM account").all() == [(Decimal("83.08"),)]
+    engine.dispose()
+
+
 async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: str) -> None:
     recipes = [
         ("docs/how-to/statements.md", "A counter: stock or balance"),

@@ -70,6 +70,7 @@ class AsyncSqlAlchemyFence:
         # The sync fence, which works in a greenlet only.
         self.local = SqlFence(database, table, now=now, sleep=_sleep)
         self.table = self.local.table
+        self.schemas = self.local.schemas
 
     @property
     def dialect(self) -> str:

@@ -57,6 +57,7 @@ class SqlFence(LocalFence):
         super().__init__(self._rows, now=now, sleep=sleep or threading.Event().wait)
         self.table = table
         self.database = database
+        self.schemas = database.schemas
         # Whether `run_statements` can answer calls. The first group checks the isolation level.
         self.groups_statements = self.dialect != "sqlite"
         self._has_checked_level = False

@@ -230,6 +230,7 @@ class Statement:
         If all instances and the application lock rows in this order, they cannot deadlock.
         `is_shared` means that the executions will be sorted together with those of other calls.
         """
+        self.require_translated(call.action, connection.schemas)
         if (self.each or is_shared) and time.monotonic() - self._key_read_at >= KEY_AGE_MAX_S:
             self._read_key(connection)
         runs, dialect = [], connection.dialect.name
@@ -237,6 +238,15 @@ class Statement:
             key = [_sort_key(values[name], dialect) for name in self._row_key]
             runs.append(StatementRun((self.table, *key), index, values))
         return sorted(runs)
+
+    def require_translated(self, action: str, schemas: Sequence[Any]) -> None:
+        """Raise TypeError if the statement would ignore a connection's `schema_translate_map`."""
+        if schemas and _ignores_schemas(self.sql):
+            raise TypeError(
+                f"{action}: its {self.verb} would ignore the engine's schema_translate_map, and "
+                "change the table of another schema; allowed: a statement of SQLAlchemy Core on "
+                "a `Table`, or an engine that selects the schema with its search_path instead"
+            )
 
     def finish(
         self, call: Call[Any], runs: Sequence[StatementRun], results: Iterable[Result]
@@ -582,6 +592,15 @@ def _bind_parameters(sql: Any) -> list[Any]:
     from sqlalchemy.sql.visitors import iterate
 
     return [each for each in iterate(sql) if isinstance(each, BindParameter)]
+
+
+@lru_cache(maxsize=1024)
+def _ignores_schemas(sql: Any) -> bool:
+    """Whether a statement is text, or has a `table()`. SQLAlchemy translates only a `Table`."""
+    from sqlalchemy import TableClause
+    from sqlalchemy.sql.visitors import iterate
+
+    return not sql.is_dml or any(type(each) is TableClause for each in iterate(sql))
 
 
 def _reject_defaults(sql: Any) -> None:

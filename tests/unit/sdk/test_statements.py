@@ -13,7 +13,13 @@ from trypact import Participant, statement
 from trypact.call import FenceRequest, IncomingCall, Ok
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError
-from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.fence import (
+    AsyncSqlAlchemyFence,
+    ExternalFence,
+    SqlAlchemyFence,
+    async_sqlite_engine,
+    sqlite_engine,
+)
 
 STOCK = sa.table("stock", sa.column("free"))
 TAKE = statement("UPDATE stock SET free = free - :n")
@@ -87,6 +93,48 @@ def test_participant_rejects_parameter_from_try_in_the_try(shop: Participant) ->
 def test_participant_rejects_statement_for_fence_without_sql(shop: Participant) -> None:
     with pytest.raises(TypeError, match="ExternalFence cannot run a statement"):
         Participant("post", fence=ExternalFence(shop.fence)).message("take")(TAKE)
+
+
+TABLE = sa.Table("stock", sa.MetaData(), sa.Column("free", sa.Integer))
+UNTRANSLATED = [
+    "UPDATE stock SET free = 1",
+    STOCK.update().values(free=1),
+    TABLE.update().values(free=sa.select(sa.table("rate", sa.column("n")).c.n).scalar_subquery()),
+]
+REMEDY = "would ignore the engine's schema_translate_map.*allowed: .* search_path"
+
+
+@pytest.mark.parametrize("sql", UNTRANSLATED)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_participant_rejects_statement_that_ignores_schema_translate_map(
+    tmp_path: Path, sql: Any, is_async: bool
+) -> None:
+    engine: Any = (async_sqlite_engine if is_async else sqlite_engine)(tmp_path / "shop.db")
+    fence: Any = AsyncSqlAlchemyFence if is_async else SqlAlchemyFence
+    translated = fence(engine.execution_options(schema_translate_map={None: "acme"}))
+    tenants = Participant("shop", fence={"a": fence(engine), "b": translated}, database=str)
+
+    for shop in (Participant("shop", fence=translated), tenants):
+        with pytest.raises(TypeError, match=REMEDY):
+            shop.message("take")(statement(sql))
+        shop.message("take")(statement(TABLE.update().values(free=1)))
+
+
+@pytest.mark.parametrize("in_handler", [False, True])
+def test_statement_fails_when_a_later_tenant_has_a_schema_translate_map(
+    shop: Participant, in_handler: bool
+) -> None:
+    fences, take = {"a": shop.fence}, statement(UNTRANSLATED[0])
+    tenants = Participant("shop", fence=fences, database=str)
+    tenants.message("take")(
+        (lambda call, connection: take(call, connection)) if in_handler else take
+    )
+    engine = shop.fence.database.engine
+    fences["b"] = SqlAlchemyFence(engine.execution_options(schema_translate_map={None: "main"}))
+    call = FenceRequest("x", "b", "shop.take", Kind.MESSAGE, Operation.DELIVER)
+
+    with pytest.raises(TypeError, match=REMEDY):
+        tenants.answer(IncomingCall(call, b"", 1, Decision.UNDECIDED, "", database="b"))
 
 
 MODELS = {
