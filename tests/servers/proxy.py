@@ -39,6 +39,8 @@ class Proxy:
         # Whether the server notices that the client has closed a connection.
         self.forwards_close = True
         self._abandoned: set[asyncio.StreamWriter] = set()
+        # Replaces a text in requests, by another one with the same length.
+        self.replaced = (b"", b"")
         self.host = host
         self.port = own_port
 
@@ -96,7 +98,7 @@ class Proxy:
             if self.marker in data:
                 cut, self.next_cut = self.next_cut, Cut.NOTHING
             if cut is not Cut.REQUEST:
-                server.write(data)
+                server.write(data.replace(*self.replaced))
                 await server.drain()
             if cut is not Cut.NOTHING:
                 self.cuts += 1

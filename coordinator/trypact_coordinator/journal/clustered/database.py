@@ -288,6 +288,14 @@ class Database(ABC):
             log.warning("journal connection failed", why=why)
 
 
+def reads_from_replica(host: str) -> JournalUnavailable:
+    """Return the error for a proxy that splits reads from writes, so that reads miss decisions."""
+    return JournalUnavailable(
+        f"{host} sends reads to a replica, which may lack the latest decisions. Connect to the "
+        "primary, or turn off the proxy's load balancing for the journal"
+    )
+
+
 def joined(errors: Sequence[BaseException | None]) -> JournalUnavailable:
     """Return one error for the failed attempts to connect."""
     return JournalUnavailable("; ".join(dict.fromkeys(str(each) for each in errors if each)))

@@ -16,6 +16,7 @@ from trypact_coordinator.journal.clustered.database import (
     Database,
     Server,
     joined,
+    reads_from_replica,
 )
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.mysql.connection import (
@@ -130,6 +131,11 @@ class MysqlDatabase(Database):
             f"SET NAMES utf8mb4 COLLATE {connection.collation}; SET {settings}; "
             "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED".encode()
         )
+        # A proxy routes a single SELECT as it routes reads. All nodes of Galera are current.
+        if self._writable and not connection.is_galera:
+            ((server_id,),) = await connection.run(b"SELECT @@server_id")
+            if str(server_id) != variables["server_id"]:
+                raise reads_from_replica(host)
         if self.journal_id:
             try:
                 found = await connection.run_named("read_journal_id")

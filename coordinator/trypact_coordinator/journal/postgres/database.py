@@ -24,6 +24,7 @@ from trypact_coordinator.journal.clustered.database import (
     Row,
     Server,
     joined,
+    reads_from_replica,
 )
 from trypact_coordinator.journal.schema import Migration, load_queries
 from trypact_coordinator.text import one_line
@@ -55,6 +56,8 @@ SET statement_timeout = '60s'; SET idle_in_transaction_session_timeout = '60s';
 SET default_transaction_isolation = 'read committed'; SET bytea_output = 'hex';
 DO $$ BEGIN SET client_connection_check_interval = '1s'; EXCEPTION WHEN others THEN END $$;
 """
+# A proxy sends `describe_server` to the primary, because it reads catalogs and volatile functions.
+_PLAIN_READ = b"SELECT current_setting('transaction_read_only')"
 # SQLSTATE classes of invalid records: data exception, constraint violation, program limit.
 _INVALID_RECORD_STATES = ("22", "23", "54")
 
@@ -145,6 +148,8 @@ class PostgresDatabase(Database):
         connection.prepare_threshold = 1
         async with connection.closed_on_error():
             await connection.run(_SETTINGS)
+            if self._writable and (await connection.run(_PLAIN_READ))[0][0] == "on":
+                raise reads_from_replica(connection.host)
         return connection
 
     async def _check_activity(self) -> None:
