@@ -10,6 +10,7 @@ from typing import Any
 import click
 from rich.console import Console
 from rich.progress import Progress
+from trypact.protocol.durations import write_ms
 from trypact.protocol.limits import BRANCHES_MAX, REPLAYS_MAX
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
@@ -119,7 +120,7 @@ def reconcile(
     Prints the differences by kind; `-o wide` and the other formats list each branch. Nothing
     changes without --apply, which can be repeated. It replays only the named actions, and then
     compares again. The exit code is 6 if a difference remains, if anything was not checked, or if
-    --since begins after a loss of the journal's history.
+    --since reaches beyond the journal's retention or begins after a loss of its history.
     LOST_AND_COMPLETE is no difference: the journal lacks the transaction, but its fences show that
     it has ended.
     """
@@ -144,6 +145,14 @@ def reconcile(
                 run.compare(progress, is_second=True)
             click.echo(f"Differences after the repair: {_count(run.repairable())}.", err=True)
     _require_agreement(run, unrepaired)
+    if 0 < run.retention_ms < since:
+        kept = write_ms(run.retention_ms)
+        cause = (
+            f"--since reaches beyond the journal's retention of {kept}; transactions that ended "
+            "earlier are pruned, so their operations were neither compared nor replayed"
+        )
+        fix = f"If the backup is older, check that time by hand. Otherwise use `--since {kept}`."
+        raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     if run.misses_loss():
         cause = "no transaction of the compared time is from before the loss, so the alert remains"
         fix = "Repeat the command with a longer --since."
@@ -172,6 +181,8 @@ class _Run:
         self.unchecked: dict[str, Any] = {}
         self.cleaned: Counter[str] = Counter()
         self.loss = ""
+        # 0 for a coordinator of release 0.2.0.
+        self.retention_ms = 0
         self._covers_loss = False
         # The repairs, by unit and outcome.
         self._outcomes: Counter[tuple[str, str]] = Counter()
@@ -252,7 +263,7 @@ class _Run:
             page = self._call(request, "comparison", lambda page: page.unchecked)
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
-            self.loss = page.loss
+            self.loss, self.retention_ms = page.loss, page.retention_ms
             self._covers_loss |= page.covers_loss
             yield page
             if not page.next_cursor:

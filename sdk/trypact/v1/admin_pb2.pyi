@@ -1636,6 +1636,7 @@ class CompareFencesResponse(_message.Message):
     OLDEST_AT_FIELD_NUMBER: _builtins.int
     LOSS_FIELD_NUMBER: _builtins.int
     COVERS_LOSS_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
     compared: _builtins.int
     """The number of transactions or rows in this page."""
     next_cursor: _builtins.str
@@ -1646,6 +1647,8 @@ class CompareFencesResponse(_message.Message):
     """After a loss: this page of the journal shows that `since` is before the lost history,
     because one of its transactions was last written before it, or because none is older.
     """
+    retention_ms: _builtins.int
+    """Transactions that were closed longer ago may have been pruned, so they cannot be compared."""
     @_builtins.property
     def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Difference]: ...
     @_builtins.property
@@ -1671,10 +1674,11 @@ class CompareFencesResponse(_message.Message):
         oldest_at: _timestamp_pb2.Timestamp | None = ...,
         loss: _builtins.str = ...,
         covers_loss: _builtins.bool = ...,
+        retention_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_at", b"oldest_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "covers_loss", b"covers_loss", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "unchecked", b"unchecked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "covers_loss", b"covers_loss", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "retention_ms", b"retention_ms", "unchecked", b"unchecked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,6 +64,7 @@ class Pruner:
         self._clock = clock
         self._settings = settings
         self._position = position
+        self.retention_ms = settings.retention_ms
         outcome_ms = settings.retention_ms + settings.outcome_retention_ms
         self._tables = {
             "transactions": _Table(journal.prune, settings.retention_ms),

@@ -66,6 +66,7 @@ class ReconciliationMethods:
             oldest_at=wire.timestamp(found.oldest_at),
             loss=self._coordinator.history.loss,
             covers_loss=not request.from_fence and await self._covers_loss(found, since),
+            retention_ms=self._coordinator.pruner.retention_ms,
         )
 
     async def _covers_loss(self, page: Comparison, since: int) -> bool:
