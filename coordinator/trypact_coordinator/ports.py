@@ -353,6 +353,8 @@ class KnownFence(msgspec.Struct, frozen=True, gc=False):
     id: str
     # When it replaced another fence, which has the earlier operations; 0 if it is the first.
     since: int = 0
+    # The instance or the operator that has supplied the id; "" if release 0.2.0 has stored it.
+    source: str = ""
 
     @property
     def key(self) -> str:

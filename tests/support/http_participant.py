@@ -54,7 +54,7 @@ class Service:
     """Verifies signatures with the library of Standard Webhooks. An async context manager.
 
     Attributes:
-        calls: those with a valid signature.
+        calls: those with a valid signature, except Inspect, which the service lacks.
         script: the next responses for an xid and an operation. Other calls get OK.
     """
 
@@ -101,6 +101,8 @@ class Service:
             body = Webhook(self.secret).verify(await request.read(), headers)
         except WebhookVerificationError:
             return web.Response(status=401)
+        if body["operation"] == "inspect":
+            return web.json_response({"error": "no_handler"}, status=500)
         assert request.transport is not None
         self.calls.append(Received(body, headers, request.transport.get_extra_info("peername")[1]))
         if scripted := self.script.get((body["xid"], body["operation"])):
@@ -175,9 +177,11 @@ async def deployed(
 
 
 @contextlib.asynccontextmanager
-async def served(participant: trypact.Participant, secret: str = SECRET) -> AsyncIterator[str]:
+async def served(
+    participant: trypact.Participant, secret: str = SECRET, port: int = 0
+) -> AsyncIterator[str]:
     """Serve a participant's route; yield its URL."""
-    port = free_port()
+    port = port or free_port()
     config = uvicorn.Config(participant.asgi(secret=secret), port=port, ws="none", log_config=None)
     server = uvicorn.Server(config)
     serving = asyncio.create_task(server.serve())

@@ -178,7 +178,7 @@ class Coordinator:
 
     def _create_registry_exchange(self, settings: RuntimeSettings) -> RegistryExchange:
         return RegistryExchange(
-            self._journal, self.registry, self.tokens, self.clock, settings, self._probe_urls
+            self._journal, self.registry, self.tokens, self.clock, settings, self._on_exchanged
         )
 
     def _create_driver(self, settings: RuntimeSettings, failpoints: Failpoints) -> Driver:
@@ -380,8 +380,10 @@ class Coordinator:
     def _postpone_expiry(self, outage_s: float) -> None:
         self.registry.postpone_expiry(round(outage_s * SECOND))
 
-    def _probe_urls(self) -> None:
+    def _on_exchanged(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
+        if not self._settings.any_fence:
+            self.fence_ids.learn()
 
     def _on_tokens_changed(self) -> None:
         self.registry.apply_tokens()

@@ -360,6 +360,14 @@ async def test_instance_with_another_database_runs_nothing_and_costs_no_attempt(
     stray.engine.dispose()
 
 
+async def test_reconcile_exits_6_when_since_reaches_beyond_the_retention(site: Site) -> None:
+    within = await site.cli("trypact reconcile --since 7d")
+    beyond = await site.cli("trypact reconcile --since 8d --apply --reason restored")
+
+    assert (within.code, beyond.code) == (0, 6)
+    assert "beyond the journal's retention of 7d" in beyond.err
+
+
 async def test_cancel_of_a_lost_try_is_stuck_until_it_is_replayed(site: Site) -> None:
     await asyncio.to_thread(copy, site.bank.file, site.backup)
     site.other.deferred = {"try"}
@@ -489,6 +497,8 @@ async def test_reconcile_stops_reading_a_fence_with_endless_differences(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def inspect(query: InspectQuery) -> InspectedPage:
+        if query.branches:  # the coordinator reads the fence's id after the registration
+            return InspectedPage([], now_us(), 0, "")
         cursors.append(query.cursor)
         row = InspectedRow(f"x{len(cursors)}", "b", "other.move", "tcc", "TRIED", now_us())
         return InspectedPage([row], now_us(), 0, row.xid)

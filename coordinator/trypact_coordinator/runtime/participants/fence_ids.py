@@ -1,6 +1,7 @@
 """Makes each call and each Inspect name the fence that it must reach; see docs/decisions/0042."""
 
 import asyncio
+from collections.abc import Coroutine
 from functools import partial
 
 import structlog
@@ -23,7 +24,7 @@ from trypact_coordinator.ports import (
     ObjectStore,
     Transport,
 )
-from trypact_coordinator.runtime.dispatch.dispatcher import Routes
+from trypact_coordinator.runtime.participants.registry import Registry
 
 log = structlog.get_logger(__name__)
 
@@ -32,6 +33,7 @@ _ASK = "?"
 _NOT_COMPARED = Unknown(
     "the fence's id was not compared with the journal", Failure.PARTICIPANT_ERROR
 )
+_LEARN_TIMEOUT_MS, _LEARN_DELAY_S_MAX = 5_000, 10.0
 # The endpoints that have received a call, in order.
 _Tried = tuple[Endpoint, ...]
 
@@ -42,22 +44,24 @@ class FenceIds:
     Args:
         transport: sends the requests.
         objects: has the known fences of all coordinators.
-        routes: finds the instances of a participant.
+        registry: has the instances of a participant.
         clock: the journal's time.
     """
 
     def __init__(
-        self, transport: Transport, objects: ObjectStore, routes: Routes, clock: Clock
+        self, transport: Transport, objects: ObjectStore, registry: Registry, clock: Clock
     ) -> None:
         self._transport = transport
         self._objects = objects
-        self._route = routes.route
+        self._registry = registry
         self._clock = clock
         self._known: dict[str, KnownFence] = {}
         # The last wrong id that was logged, by the name of the fence.
         self._logged: dict[str, str] = {}
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
+        # By a participant and its endpoints. A finished task stays, so that it is not repeated.
+        self._learning: dict[tuple[str, _Tried], asyncio.Task[None]] = {}
         self.check_endpoint = transport.check_endpoint
         self.disconnect = transport.disconnect
         self.ping = transport.ping
@@ -74,17 +78,21 @@ class FenceIds:
         self, tried: _Tried, done: AnswerCallback, call: Call, answer: Answer | LateAnswer
     ) -> None:
         if type(answer) is Unknown and answer.fence_id:
-            task = asyncio.create_task(self._send_again(call, tried, done, answer.fence_id))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._start(self._send_again(call, tried, done, answer.fence_id))
         else:
             done(call, answer)
+
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _send_again(
         self, call: Call, tried: _Tried, done: AnswerCallback, found: str
     ) -> None:
         error = await self._check(call.branch.participant, call.database, tried[-1], found)
-        route = self._route(call.branch.participant)
+        route = self._registry.route(call.branch.participant)
         live = route.live(self._clock.now(), call.branch) if route else ()
         if error is None:
             self._transport.send(replace(call, fence_id=found), tried[-1], done)
@@ -107,6 +115,37 @@ class FenceIds:
             return replace(page, cleaned_until=max(page.cleaned_until, self._known[name].since))
         return page
 
+    def learn(self) -> None:
+        """Begin to read the unknown ids of the participants whose instances have changed."""
+        earlier, self._learning = self._learning, {}
+        for name, endpoints in self._registry.ready_endpoints().items():
+            key = name, tuple(endpoints)
+            self._learning[key] = (
+                earlier.pop(key) if key in earlier else self._start(self._learn(*key))
+            )
+        for task in earlier.values():
+            task.cancel()
+
+    async def _learn(self, participant: str, endpoints: _Tried) -> None:
+        """Read the ids from the oldest instance that answers. A URL may be served much later."""
+        delay_s = 0.25
+        while endpoints:
+            for endpoint in endpoints:
+                if await self._identify(participant, endpoint):
+                    return
+            await asyncio.sleep(delay_s := min(2 * delay_s, _LEARN_DELAY_S_MAX))
+
+    async def _identify(self, participant: str, endpoint: Endpoint, database: str = "") -> bool:
+        """Inspect the unknown fences of an instance; return whether it has answered for each."""
+        if fence_of(participant, database) in self._known:
+            return True
+        query = FenceQuery(participant, (("ping", "ping"),), database=database)
+        page = await self.inspect(query, endpoint, _LEARN_TIMEOUT_MS)
+        if isinstance(page, Unknown):
+            return bool(page.fence_id) or page.failure is Failure.NO_HANDLER
+        names = () if database else page.databases or ()
+        return all([await self._identify(participant, endpoint, name) for name in names if name])
+
     def _id_of(self, name: str) -> str:
         known = self._known.get(name)
         return known.id if known else _ASK
@@ -121,6 +160,7 @@ class FenceIds:
     ) -> Unknown | None:
         """Return an error unless a fence is the database's known one, or its first."""
         name, twin = fence_of(participant, database), None
+        instance = f"the instance {self._registry.instance_at(participant, endpoint.address)}"
         try:
             async with self._turn:
                 if self._id_of(name) != found:
@@ -129,18 +169,21 @@ class FenceIds:
                     # A router that falls back to its default would write to another tenant.
                     twin = self._database_with(participant, found) if database else None
                     if twin is None:
-                        await self._objects.compare_and_set(None, KnownFence(name, found))
+                        first = KnownFence(name, found, source=instance)
+                        await self._objects.compare_and_set(None, first)
                         await self._load(name)
         except JournalError:
             return _NOT_COMPARED
         if self._id_of(name) == found:
             return None
-        if not database and (route := self._route(participant)):
+        if not database and (route := self._registry.route(participant)):
             route.on_unreachable(endpoint)
         how = f"which is that of {twin.key}" if twin else f"and not {self._id_of(name)}"
+        if (known := twin or self._known.get(name)) and known.source:
+            how += f", as supplied by {known.source}"
         error = (
-            f"an instance of {name} has the fence {found}, {how}; connect it to the right "
-            f"database, or if the fence is {'renamed' if twin else 'new'} on purpose, run "
+            f"{instance} of {name} has the fence {found}, {how}; connect the wrong instance to the "
+            f"right database, and if {found} is {'renamed' if twin else 'the right fence'}, run "
             f"`trypact participant accept-fence {name} {found} --reason TEXT`"
         )
         error += "; a copy needs an id of its own, see docs/how-to/tenants.md" if twin else ""
@@ -174,7 +217,9 @@ class FenceIds:
             if old is None:
                 raise UnknownParticipant(f"no fence of a participant {name!r} is known")
             since = old.since if old.id == fence_id else audit.at
-            new = KnownFence(name, fence_id, 0 if is_restored else since)
+            new = KnownFence(
+                name, fence_id, 0 if is_restored else since, f"the operator {audit.actor}"
+            )
             detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
             await self._objects.save(new, replace(audit, detail=detail))
             self._known[name] = new

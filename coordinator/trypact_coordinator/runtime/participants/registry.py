@@ -358,6 +358,7 @@ class Registry:
                 now = self._clock.now()
                 row = replace(row, renewed_at=now, registered_at=now)
                 if await self._objects.compare_and_set(stored, row, audit):
+                    self._request_exchange()
                     return "" if known else secret, await self._on_registered(row)
 
     async def rotate_secret(
@@ -729,6 +730,24 @@ class Registry:
         known, now = self._participants.get(participant), self._clock.now()
         live = [i for i in known.instances.values() if known.is_live(i, now)] if known else []
         return {instance.credential.name or participant for instance in live}
+
+    def ready_endpoints(self) -> dict[str, list[Endpoint]]:
+        """Return the live endpoints of each participant, in the order of their registration.
+
+        It omits processes before their first heartbeat, which may still lack their call key.
+        """
+        now, ready = self._clock.now(), {}
+        for name, known in self._participants.items():
+            rows = known.instances.values()
+            addresses = {i.endpoint for i in rows if i.is_http or i.renewed_at > i.registered_at}
+            ready[name] = [each for each in known.live(now) if each.address in addresses]
+        return ready
+
+    def instance_at(self, participant: str, address: str) -> str:
+        """Return the name and the address of an instance, for operators."""
+        known = self._participants.get(participant)
+        names = [i.instance for i in (known.valid() if known else ()) if i.endpoint == address]
+        return address if names in ([], [address]) else f"{' or '.join(names)} at {address}"
 
     def urls(self) -> dict[str, Endpoint]:
         """Return the URL of each participant that has one and is not revoked."""
