@@ -20,9 +20,14 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 SETTINGS = RuntimeSettings(participant_concurrency=8, heartbeat_timeout_ms=10**9)
-ACTIONS = (("book", (Kind.TCC,)), ("note", (Kind.MESSAGE, Kind.NOTICE)))
+ACTIONS = (
+    ("book", (Kind.TCC,)),
+    ("note", (Kind.MESSAGE, Kind.NOTICE)),
+    *((verb, (Kind.SAGA,)) for verb in ("pay", "ship", "score")),
+)
 BOOK = BranchSpec("book", Kind.TCC, "bank.book")
 NOTE = BranchSpec("note", Kind.MESSAGE, "bank.note")
+PAY = BranchSpec("pay", Kind.SAGA, "bank.pay")
 
 
 def run(

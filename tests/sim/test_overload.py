@@ -21,23 +21,17 @@ from trypact_coordinator.core.events import (
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Spec
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 from tests.sim.one_coordinator import BOOK, NOTE, hangs, run
+from tests.sim.open_load import SETTINGS, now
 from tests.sim.slow_participants import SlowInstance
 
 pytestmark = pytest.mark.usefixtures("silent_log")
 
-# The memory journal reads all transactions in each sweep.
-SETTINGS = RuntimeSettings(heartbeat_timeout_ms=10**9, sweep_every_ms=1_000)
 # The request timeout of the SDK's clients.
 PATIENCE_S = 20
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 class Ended(NamedTuple):

@@ -454,7 +454,8 @@ def test_new_instance_gets_the_calls_that_wait_for_a_hung_one() -> None:
 
 def test_dispatcher_forgets_invented_databases_but_not_busy_ones() -> None:
     bench = Bench()
-    bench.submit(replace(call(branch_id="in flight"), database="busy"))
+    for number in range(2):
+        bench.submit(replace(call(branch_id=f"in flight {number}"), database="busy"))
     for number in range(NEW_QUEUES_MAX + 10):
         bench.submit(replace(call(), database=str(number)))
         bench.transport.answer(Ok(), -1)

@@ -7,10 +7,10 @@ from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFl
 
 def test_failures_of_one_round_halve_the_limit_once() -> None:
     limit = InFlightLimit(256)
-    for sent_at in range(256):
+    for sent_at in range(1, 257):
         limit.on_failure(sent_at, sent_at + 5 * SECOND, 256, is_overload=False)
     assert limit.calls == 128
-    limit.on_failure(5 * SECOND, 10 * SECOND, 256, is_overload=False)
+    limit.on_failure(6 * SECOND, 11 * SECOND, 256, is_overload=False)
     assert limit.calls == 64
 
 
@@ -24,6 +24,6 @@ def test_limit_returns_from_its_minimum_at_once_only_after_quick_responses(
     assert limit.calls == CALLS_MIN
 
     for _ in range(600):
-        limit.on_response(SECOND, round((1 + response_s) * SECOND), 5 * SECOND)
+        limit.on_response(SECOND, round((1 + response_s) * SECOND), 4, 5 * SECOND)
 
     assert int(limit.calls) in calls

@@ -91,7 +91,8 @@ class AdmissionController:
         if spec.interactive:
             # Its later branches are unknown, but are probably those of its namesakes.
             actions += self._dispatcher.actions_awaited_by(spec.name)
-        if action := self._dispatcher.overloaded_action(actions, WAIT_MS_MAX * MILLISECOND):
+        wait_us = WAIT_MS_MAX * MILLISECOND
+        if action := self._dispatcher.overloaded_action(actions, spec.metadata, wait_us):
             reason = f"Calls wait over {WAIT_MS_MAX} ms for {action}, which is overloaded or down"
             raise self._rejection(reason, WAIT_MS_MAX // 2)
 

@@ -7,33 +7,35 @@ crowd of retrying initiators meanwhile fills the queue for a minute; see docs/de
 from trypact_coordinator.core.policy import SECOND
 
 # The rate of responses is that of the last one to two windows.
-WINDOW_US = 2 * SECOND
+_WINDOW_US = 2 * SECOND
 # A shorter backlog is a burst or a pause, and shows no rate yet.
 _DURATION_US_MIN = SECOND
 
 
 class Backlog:
-    """Measures the rate at which an action responds while calls wait for it."""
+    """Measures the rate of responses while calls wait in a queue."""
 
     __slots__ = ("_queued_at", "_since", "responses")
 
     def __init__(self) -> None:
         # The last time at which calls were queued.
-        self._queued_at = -WINDOW_US
+        self._queued_at = -_WINDOW_US
         self._since = 0
         # Their number since then.
         self.responses = 0.0
 
     def on_queued(self, now: int, *, is_first: bool) -> None:
         """Note that calls are queued. The first one after a pause begins a new measurement."""
-        if is_first and now - self._queued_at >= WINDOW_US:
+        if is_first and now - self._queued_at >= _WINDOW_US:
             self._since, self.responses = now, 0.0
         self._queued_at = now
 
-    def exceeds(self, wait_us: int, calls: int, now: int) -> bool:
-        """Whether the action needs more than this time for so many calls."""
-        if now - self._since >= 2 * WINDOW_US:
-            self.responses *= WINDOW_US / (now - self._since)
-            self._since = now - WINDOW_US
+    def excess(self, wait_us: int, calls: int, now: int) -> float:
+        """Return how many of so many calls would wait longer; negative if more calls would fit."""
+        if now - self._since >= 2 * _WINDOW_US:
+            self.responses *= _WINDOW_US / (now - self._since)
+            self._since = now - _WINDOW_US
         duration_us = now - self._since
-        return duration_us >= _DURATION_US_MIN and calls * duration_us > wait_us * self.responses
+        if duration_us < _DURATION_US_MIN:
+            return 0
+        return calls - wait_us * self.responses / duration_us

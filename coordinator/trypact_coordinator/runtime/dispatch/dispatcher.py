@@ -1,8 +1,9 @@
 """Sends calls to participants, and queues those for which an instance has no capacity.
 
 The calls in flight to each participant are limited, so that one that hangs does not delay others.
-Its actions take turns. Within an action, calls after a decision precede new Tries. Retries precede
-both but get at most half of the capacity, so that calls that keep failing do not stop the others.
+Its actions and databases take turns, and each leaves some capacity free. Within an action, calls
+after a decision precede new Tries. Retries precede both but get at most half of the capacity, so
+that calls that keep failing do not stop the others.
 
 A call's timeout starts when it is sent. While an instance fails, `InFlightLimit` lets a few calls
 probe it and the others stay queued, so that all continue with its first response.
@@ -12,7 +13,7 @@ but neither that of deliveries nor that of retries, so a backlog of these waits 
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import NamedTuple, Protocol
@@ -43,8 +44,12 @@ from trypact_coordinator.core.transaction import (
     participant_of,
 )
 from trypact_coordinator.ports import Clock, Endpoint, LateAnswer, Transport
-from trypact_coordinator.runtime.dispatch.backlog import WINDOW_US, Backlog
-from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
+from trypact_coordinator.runtime.dispatch.backlog import Backlog
+from trypact_coordinator.runtime.dispatch.in_flight_limit import (
+    CALLS_MIN,
+    FAILURES_MIN,
+    InFlightLimit,
+)
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import (
@@ -93,6 +98,13 @@ NEW_QUEUES_MAX = 4_096
 # After a timeout or an overload, an instance gets one call in this time while others have capacity.
 AVOID_MS = 5_000
 
+# The calls in flight of an action, and of one database's action, are at most these multiples of
+# their participant's free capacity. So some is free even if many queues hang (Choudhury and Hahne,
+# "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+ACTION_FACTOR = 7
+DATABASE_FACTOR = 1
+# The lowest in-flight limit of a database. Many of them may share the workers of an instance.
+DATABASE_CALLS_MIN = 2
 # The share of the calls in flight, to a participant and to each instance, that retries can use.
 RETRY_SHARE = 0.5
 
@@ -105,7 +117,8 @@ BACKLOG_MEMORY_SHARE = 0.25
 # decision, so that a large backlog is not loaded again and again.
 BACKLOG_DEFERRAL_MS = 10_000
 BACKLOG_DEFERRAL_MS_MAX = 60_000
-_QUICK_US = SECOND // 2
+_QUICK_US = SECOND
+_REMEMBERED_US = 60 * SECOND
 # So many queued Tries show which interactive transactions call an action.
 _NAMES_SAMPLED = 32
 
@@ -117,6 +130,7 @@ _REMOVED = Unknown("the instance was removed during the call", Failure.UNREACHAB
 
 # Receives the xid and the answer of each call.
 AnswerHandler = Callable[[str, Answered], None]
+Metadata = tuple[tuple[str, str], ...]
 
 
 class QueueStatus(msgspec.Struct, frozen=True, gc=False):
@@ -160,14 +174,15 @@ class ParticipantQueue:
 class ActionQueue:
     """The queued calls of one action in one database."""
 
-    def __init__(
-        self, participant: ParticipantQueue, action: str, database: str, backlog: Backlog
-    ) -> None:
+    def __init__(self, participant: ParticipantQueue, action: str, database: str) -> None:
         self.action = action
         self.participant = participant
         self.database = database
-        # Shared by all databases of the action.
-        self.backlog = backlog
+        # The metadata that all calls of a database have had, such as the name of its tenant.
+        self.metadata: frozenset[tuple[str, str]] = frozenset()
+        self.backlog = Backlog()
+        self.in_flight = 0
+        self.retries_in_flight = 0
         self.instances: dict[Endpoint, InstanceCalls] = {}
         # In the order of their priority.
         self.retries: deque[Call] = deque()
@@ -175,8 +190,9 @@ class ActionQueue:
         self.new: deque[Call] = deque()
         # Whether only the end of one of its own calls, or a new call, can let it continue.
         self.is_blocked = False
-        # When a call last had a response within `_QUICK_US`.
-        self.quick_at = 0
+        # Until when admission considers that the last response was quick, or that of an overload.
+        self.quick_until = 0
+        self.overloaded_until = 0
         # The number of consecutive calls without a response, and the last one's error.
         self.failures = 0
         self.last_error = Unknown("")
@@ -186,13 +202,12 @@ class ActionQueue:
         """The number of queued calls."""
         return len(self.retries) + len(self.decided) + len(self.new)
 
-    @property
-    def ahead(self) -> int:
-        """The number of queued calls that would delay a new transaction."""
+    def ahead(self, is_certain: bool) -> int:
+        """Return the queued calls that delay a transaction, which may or will use this queue."""
         if not self.database:
             return self.length - len(self.retries)
         # The retries of many databases fill the workers that they share, unless they are down.
-        return 0 if self.failures else self.length
+        return self.length if is_certain or not self.failures else 0
 
     @property
     def is_unresponsive(self) -> bool:
@@ -208,7 +223,7 @@ class InstanceCalls:
         self.queue = queue
         self.in_flight = 0
         self.retries_in_flight = 0
-        self.limit = InFlightLimit(concurrency)
+        self.limit = InFlightLimit(concurrency, DATABASE_CALLS_MIN if queue.database else CALLS_MIN)
         # When a handler last returned a result.
         self.worked_at = 0
         # 0 unless a call has ended with a timeout or an overload since then.
@@ -293,6 +308,9 @@ class Dispatcher:
                 queue = self._queues[call.branch.action][call.database]
             except KeyError:
                 queue = self._add_queue(call.branch.action, call.database)
+                queue.metadata = frozenset(call.metadata if call.database else ())
+            if queue.metadata:
+                queue.metadata = queue.metadata.intersection(call.metadata)
             if not (may_send and not queue.participant.waiting and self._send(queue, call, now)):
                 self._enqueue(queue, call, now)
 
@@ -304,7 +322,7 @@ class Dispatcher:
         )
         if (
             (is_unlimited or queue.is_unresponsive)
-            and len(lane) >= self._concurrency
+            and len(lane) * len(queue.participant.waiting) >= self._concurrency
             and self._load.memory_use(self._settings) >= BACKLOG_MEMORY_SHARE
         ):
             why, failure = "the participant's queue is full", Failure.QUEUE_FULL
@@ -336,18 +354,14 @@ class Dispatcher:
                     queue.is_blocked = False
                 self._send_queued(participant)
 
-    def overloaded_action(self, actions: Iterable[str], wait_us: int) -> str:
+    def overloaded_action(self, actions: Iterable[str], metadata: Metadata, wait_us: int) -> str:
         """Return one of the actions for which a new Try would wait longer than this; or ""."""
         for action in actions:
             queues = self._queues.get(action, {}).values()
             first = next(iter(queues), None)
             if first is None or not first.participant.waiting or self._is_paused:
                 continue
-            now = self._clock.now()
-            # One slow database must not cause rejections for the others.
-            if any(q.database and not q.length and now < q.quick_at + WINDOW_US for q in queues):
-                continue
-            if first.backlog.exceeds(wait_us, sum(queue.ahead for queue in queues), now):
+            if _is_overloaded(queues, metadata, wait_us, self._clock.now()):
                 return action
         return ""
 
@@ -357,6 +371,8 @@ class Dispatcher:
             queue.action
             for participant in self._participants.values()
             for queue in participant.waiting
+            # The others may not need an action that is down, so only a long queue rejects them.
+            if queue.failures < FAILURES_MIN or queue.length >= self._concurrency
             if any(
                 call.transaction_name == transaction_name and not call.branch.is_delivery
                 for call in islice(queue.new or queue.decided, _NAMES_SAMPLED)
@@ -407,10 +423,9 @@ class Dispatcher:
     def _add_queue(self, action: str, database: str) -> ActionQueue:
         participant = self._participant(participant_of(action))
         queues = self._queues.setdefault(action, {})
-        backlog = next((each.backlog for each in queues.values()), Backlog())
         if len(participant.queues) >= participant.queues_max:
             self._remove_idle_databases(participant)
-        queues[database] = ActionQueue(participant, action, database, backlog)
+        queues[database] = ActionQueue(participant, action, database)
         participant.queues.append(queues[database])
         return queues[database]
 
@@ -463,9 +478,12 @@ class Dispatcher:
         # Many databases of one server hang together, and must leave capacity for the others.
         is_retry = call.attempt > 1 or bool(queue.database and queue.failures)
         calls_max = self._concurrency * participant.instances
-        if participant.in_flight >= calls_max:
+        factor = DATABASE_FACTOR if queue.database else ACTION_FACTOR
+        if queue.in_flight >= factor * (calls_max - participant.in_flight):
             return False
-        if is_retry and participant.retries_in_flight >= calls_max * RETRY_SHARE:
+        # A few retries of a working queue do not wait for those of the others.
+        is_rare = queue.retries_in_flight < CALLS_MIN and queue.failures < FAILURES_MIN
+        if is_retry and not is_rare and participant.retries_in_flight >= calls_max * RETRY_SHARE:
             return False
         instance = self._next_instance(queue, call.branch, is_retry, now)
         if instance is None:
@@ -477,7 +495,7 @@ class Dispatcher:
             return True
         if not instance.has_capacity(is_retry):
             return False
-        for counts in (participant, instance):
+        for counts in (participant, queue, instance):
             counts.in_flight += 1
             counts.retries_in_flight += is_retry
         queue.is_blocked = participant.instances == 1 and instance.in_flight >= instance.limit.calls
@@ -514,12 +532,8 @@ class Dispatcher:
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
         if len(queue.instances) >= INSTANCES_MAX:
             queue.instances = {k: each for k, each in queue.instances.items() if each.in_flight}
-        # A database or an action that hangs must leave capacity for the others.
-        calls = self._concurrency
-        concurrency = (calls // 4 or 1) if queue.database else calls - calls // 8
-        instance = InstanceCalls(endpoint, queue, concurrency)
-        queue.instances[endpoint] = instance
-        return instance
+        queue.instances[endpoint] = InstanceCalls(endpoint, queue, self._concurrency)
+        return queue.instances[endpoint]
 
     def _on_sent_answer(
         self,
@@ -537,8 +551,9 @@ class Dispatcher:
                 late = Answered(call.branch.id, call.operation, call.attempt, answer.answer)
                 self._on_answer(call.xid, late)
             return
-        participant.in_flight -= 1
-        participant.retries_in_flight -= is_retry
+        for counts in (participant, instance.queue):
+            counts.in_flight -= 1
+            counts.retries_in_flight -= is_retry
         now, kind, pause_us = self._clock.now(), type(answer), 0
         if instance.is_removed:
             answer, kind = _REMOVED, Unknown
@@ -574,7 +589,8 @@ class Dispatcher:
         # An error of a handler is a response too, and proves that the participant works.
         if type(answer) is Unknown and not answer.responded:
             participant.failures += 1
-            queue.failures += 1
+            # A result since the call was sent shows that only some calls fail.
+            queue.failures += sent_at >= instance.worked_at
             queue.last_error = answer
             serves_others = queue.database and answer.failure is Failure.DATABASE_UNAVAILABLE
             if answer.unavailable and not serves_others and participant.route is not None:
@@ -583,10 +599,14 @@ class Dispatcher:
             return False
         participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
+            queue.quick_until, queue.overloaded_until = 0, now + _REMEMBERED_US
             instance.on_failure(sent_at, now, is_overload=True)
             return False
-        instance.limit.on_response(sent_at, now, call.timeout_ms * MILLISECOND)
+        # An instance that has stalled also answers RETRY, while an earlier attempt still runs.
         if type(answer) is not Retry:
+            instance.limit.on_response(
+                sent_at, now, instance.in_flight, call.timeout_ms * MILLISECOND
+            )
             instance.worked_at, instance.avoided_until = now, 0
         if queue.failures and queue.is_unresponsive:
             # An action that is rarely called would otherwise keep the alert active.
@@ -595,8 +615,7 @@ class Dispatcher:
                     other.failures = 0
             self._on_reconnect(participant.name)
         queue.failures = 0
-        if now < sent_at + _QUICK_US:
-            queue.quick_at = now
+        queue.quick_until = now + _REMEMBERED_US if now < sent_at + _QUICK_US else 0
         queue.backlog.responses += type(answer) is not DatabaseChosen
         return True
 
@@ -618,6 +637,23 @@ def without_endpoint(route: Route | None, branch: BranchSpec, now: int) -> Retry
 def not_served(branch: BranchSpec) -> str:
     """Describe a branch whose participant has only live instances with other actions or kinds."""
     return f"no live instance serves {branch.action} ({branch.kind.name.lower()})"
+
+
+def _is_overloaded(
+    queues: Collection[ActionQueue], metadata: Metadata, wait_us: int, now: int
+) -> bool:
+    """Whether a new transaction would wait longer than this in the queues of one action.
+
+    Its database is not chosen yet, so it is judged by those whose calls have the same metadata.
+    """
+    possible = [queue for queue in queues if queue.metadata.issubset(metadata)]
+    databases = [queue for queue in possible if queue.database]
+    if any(not queue.length and now < queue.quick_until for queue in databases):
+        return False
+    own = databases[0] if len(databases) == 1 and databases[0].metadata else None
+    # A database that finds no free worker also waits for the calls of the others.
+    shared = queues if own and now < own.overloaded_until else possible
+    return sum(q.backlog.excess(wait_us, q.ahead(q is own), now) for q in shared if q.length) > 0
 
 
 def _is_outstanding(tx: Transaction, call: Call) -> bool:

@@ -6,7 +6,8 @@ calls before they expire would be idle while all of them are in back-off. Instea
 coordinator, which sends one for each response. An answer to an earlier attempt removes them.
 
 The limit follows AIMD with a slow start, as the congestion window of TCP does (Jacobson,
-"Congestion Avoidance and Control", 1988). Pure: times are arguments, in microseconds.
+"Congestion Avoidance and Control", 1988). Unlike a lost packet, a single timeout is no sign of
+overload, because a queue delays all calls. Pure: times are arguments, in microseconds.
 """
 
 from trypact_coordinator.core.policy import SECOND
@@ -17,37 +18,55 @@ CALLS_MIN = 4
 QUICK_SHARE = 0.25
 # The weight of the latest response in that average.
 _WEIGHT = 0.1
-# Fewer consecutive errors, such as the 502s of a proxy, are no sign of an outage.
-_ERRORS_MIN = 3
+# Fewer consecutive failures, such as slow calls or the 502s of a proxy, are no sign of an outage.
+FAILURES_MIN = 3
+# The share of failures is that of about so many calls.
+_CALLS_SAMPLED = 64
+# A limit has proven itself after so many timeouts without a reduction.
+_CALM_TIMEOUTS = 2
 
 
 class InFlightLimit:
     """The limit for one action at one instance."""
 
-    def __init__(self, calls_max: int) -> None:
+    def __init__(self, calls_max: int, calls_min: int = CALLS_MIN) -> None:
         self._calls_max = calls_max
-        self._errors = 0
+        self._calls_min = calls_min
+        # Consecutive failures of calls that no later call has overtaken.
+        self._failures = 0
+        self._failed_share = 0.0
         self._reduced_at = 0
         # Whether errors have caused the last reduction, and not the load.
         self._was_down = False
         # When the newest call with a response was sent.
         self._answered_until = 0
         self._timeout_share = 0.0
-        # The maximum number of calls in flight.
+        # The maximum number of calls in flight, now and after an outage.
         self.calls: float = calls_max
+        self._proven_calls = self.calls
 
-    def on_response(self, sent_at: int, now: int, timeout_us: int) -> None:
-        """Raise the limit in each round of responses: by one call, or by half if all is well."""
+    def on_response(self, sent_at: int, now: int, in_flight: int, timeout_us: int) -> None:
+        """Restore the limit after an outage, or raise it in each round: by one call, or by half."""
         self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
+        self._failed_share -= self._failed_share / _CALLS_SAMPLED
+        # A busy instance also leaves the calls of one round unanswered.
+        has_stalled = sent_at - self._answered_until > now - sent_at + timeout_us / 2
         self._answered_until = max(self._answered_until, sent_at)
-        self._errors = 0
-        if self.calls < self._calls_max:
-            has_room = self._was_down or self._timeout_share < QUICK_SHARE
-            is_well = has_room and now > self._reduced_at + SECOND
+        self._failures = 0
+        is_back = has_stalled or (self._was_down and sent_at >= self._reduced_at)
+        if is_back and self.calls < self._proven_calls:
+            self.calls, self._reduced_at, self._failed_share = self._proven_calls, now, 0.0
+            # A severe overload looks like a stall, but follows slow responses and would return.
+            self._proven_calls = self.calls / 2 if self._timeout_share < 1 / 2 else 0
+        elif self.calls < self._calls_max:
+            is_well = self._timeout_share < QUICK_SHARE and now > self._reduced_at + SECOND
             self.calls = min(self.calls + (0.5 if is_well else 1 / self.calls), self._calls_max)
+        if sent_at > self._reduced_at + _CALM_TIMEOUTS * timeout_us:
+            # A limit that holds calls back grows until it fails, so only its half is safe.
+            self._proven_calls = self.calls if in_flight < self.calls else self.calls / 2
 
     def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
-        """Halve the limit, once for all calls that were sent before the last reduction.
+        """Halve the limit if failures are the rule, once for each round of calls.
 
         Args:
             sent_at: when the call was sent.
@@ -55,15 +74,14 @@ class InFlightLimit:
             in_flight: the number of calls in flight.
             is_overload: whether the instance has answered so.
         """
-        is_error = not is_overload and now <= sent_at + SECOND
-        self._errors += is_error
-        if is_error and self._errors < _ERRORS_MIN:
+        self._failures += sent_at > self._answered_until
+        self._failed_share += (1 - self._failed_share) / _CALLS_SAMPLED
+        is_rule = is_overload or self._failures >= FAILURES_MIN or self._failed_share > 1 / 2
+        if not is_rule or sent_at < self._reduced_at:
             return
-        was_overtaken = self._answered_until > sent_at + SECOND and not is_overload
-        # Only this call was slow, perhaps because it has waited for a lock.
-        if sent_at < self._reduced_at or (was_overtaken and self._timeout_share < QUICK_SHARE):
-            return
-        # A slow instance is overloaded long before its calls reach the limit.
-        was_queued = now > sent_at + SECOND and not was_overtaken
-        self.calls = max(min(self.calls, in_flight if was_queued else self.calls) / 2, CALLS_MIN)
-        self._reduced_at, self._was_down = now, is_error
+        # A slow instance is overloaded long before its calls reach the limit. But a few calls can
+        # time out together by chance, so the limit does not fall to its minimum at once.
+        was_queued = now > sent_at + SECOND
+        used = min(self.calls, max(in_flight, self.calls / 8)) if was_queued else self.calls
+        self.calls = max(used / 2, self._calls_min)
+        self._reduced_at, self._was_down = now, not (was_queued or is_overload)

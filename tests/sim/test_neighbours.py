@@ -1,0 +1,151 @@
+"""A healthy participant, action or tenant shares the coordinator with one that is not."""
+
+import asyncio
+import random
+
+import pytest
+from msgspec.structs import replace
+from trypact_coordinator.core.errors import Overloaded
+from trypact_coordinator.core.events import Answer, DatabaseChosen, Ok, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Spec
+from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
+from trypact_coordinator.transport.loopback import EndpointHandler
+
+from tests.sim.one_coordinator import NOTE, PAY, hangs, run
+from tests.sim.open_load import SETTINGS, Arrivals, now, offer
+from tests.sim.slow_participants import SlowInstance
+
+pytestmark = pytest.mark.usefixtures("silent_log")
+
+# An eighth of the default concurrency, so that few transactions reach each limit.
+SMALL = replace(SETTINGS, participant_concurrency=32, max_active_transactions=400)
+HEALTHY_S = 0.6
+FAULT_AT = 3
+SECONDS = 25
+
+
+def step(action: str) -> BranchSpec:
+    return BranchSpec("step", Kind.SAGA, action)
+
+
+def tenant(name: str, rate: float, *, is_named: bool = True) -> Arrivals:
+    return Arrivals(name, PAY, rate, metadata=(("tenant", name),) if is_named else ())
+
+
+def callers(neighbour: str, rate: float) -> list[Arrivals]:
+    """Return the healthy caller, and then its neighbours."""
+    healthy = Arrivals("healthy", PAY, rate)
+    return {
+        "participant": [healthy, Arrivals("a", step("other.pay"), 12)],
+        "action": [healthy, Arrivals("a", step("bank.ship"), 12)],
+        "actions": [healthy, *(Arrivals(v, step(f"bank.{v}"), 8) for v in ("ship", "score"))],
+        "tenant": [tenant("healthy", rate), tenant("a", 12)],
+        "tenants": [tenant("healthy", rate), *(tenant(name, 3) for name in "abcde")],
+        "unnamed tenant": [healthy, tenant("a", 12, is_named=False)],
+    }[neighbour]
+
+
+def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
+    draw, workers = random.Random(1), SlowInstance(2, returns_queued=True)
+    workers.seconds = 1
+
+    async def answer(call: Call) -> Answer:
+        name = call.xid.partition("/")[0]
+        if has_tenants and not call.database:
+            return DatabaseChosen(name)
+        if name == "healthy" or now() < FAULT_AT:
+            # A healthy service needs a retry now and then.
+            if call.attempt == 1 and call.xid.endswith("/4"):
+                return Unknown("connection reset", Failure.DATABASE_UNAVAILABLE)
+            await asyncio.sleep(HEALTHY_S)
+            return Ok()
+        if fault == "down":
+            return Unknown("connection refused", Failure.DATABASE_UNAVAILABLE)
+        if fault == "slow":
+            await asyncio.sleep(draw.uniform(3, 5.2))
+            return Ok()
+        return await hangs() if fault == "hangs" else await workers(call)
+
+    return answer
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rate", [0.3, 5], ids=["nearly idle", "busy"])
+@pytest.mark.parametrize("fault", ["down", "hangs", "slow", "overloaded"])
+@pytest.mark.parametrize(
+    "neighbour", ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant"]
+)
+def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
+    neighbour: str, fault: str, rate: float
+) -> None:
+    healthy, *others = callers(neighbour, rate)
+
+    offer(participant(fault, has_tenants="tenant" in neighbour), [healthy, *others], SECONDS, SMALL)
+
+    assert {each.outcome for each in healthy.ended} == {"CONFIRM"}
+    assert max(each.seconds for each in healthy.ended) < HEALTHY_S + 1
+
+
+@pytest.mark.parametrize("fault", ["down", "hangs", "overloaded"])
+def test_admission_rejects_the_tenant_that_cannot_keep_up(fault: str) -> None:
+    healthy, other = callers("tenant", 5)
+
+    offer(participant(fault, has_tenants=True), [healthy, other], SECONDS)
+
+    outcomes = [each.outcome for each in other.since(15)]
+    assert outcomes.count("REJECTED") > 0.7 * len(outcomes)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_admitted_transactions_are_confirmed_when_many_tenants_overload_their_workers(
+    is_named: bool,
+) -> None:
+    workers = SlowInstance(8, returns_queued=True)
+    workers.seconds = 2
+    tenants = [tenant(str(number), 12 / 50, is_named=is_named) for number in range(50)]
+
+    async def answer(call: Call) -> Answer:
+        return await workers(call) if call.database else DatabaseChosen(call.xid.partition("/")[0])
+
+    offer(answer, tenants, 90)
+
+    outcomes = [ended.outcome for each in tenants for ended in each.ended]
+    assert outcomes.count("CANCEL") < 0.01 * outcomes.count("CONFIRM")
+    assert sum(each.rate(0, 90) for each in tenants) > 0.9 * 4
+
+
+def test_messages_to_many_tenants_that_are_down_leave_memory_for_new_transactions() -> None:
+    async def scenario(coordinator: Coordinator) -> None:
+        await asyncio.sleep(FAULT_AT)
+        for number in range(600):
+            spec = Spec(f"{number % 20}/{number}", "order", 60_000, b"content")
+            await coordinator.initiators.execute(spec, (NOTE,), WaitUntil.DECIDED)
+            await asyncio.sleep(0.03)
+
+    run(scenario, participant("down", has_tenants=True), SMALL)
+
+
+@pytest.mark.parametrize(("waiting", "is_admitted"), [(20, True), (60, False)])
+def test_interactive_transaction_is_admitted_while_few_namesakes_wait_for_an_outage(
+    waiting: int, is_admitted: bool
+) -> None:
+    async def begins(coordinator: Coordinator, xid: str, branch: BranchSpec) -> bool:
+        spec = Spec(xid, "order", 60_000, b"content", interactive=True)
+        try:
+            return (await coordinator.initiators.try_branch(xid, spec, branch)).tried
+        except Overloaded:
+            return False
+
+    async def scenario(coordinator: Coordinator) -> None:
+        await asyncio.sleep(FAULT_AT)
+        others = [begins(coordinator, f"a/{n}", step("other.pay")) for n in range(waiting)]
+        tasks = [asyncio.create_task(each) for each in others]
+        await asyncio.sleep(5)
+
+        assert await begins(coordinator, "healthy/1", PAY) is is_admitted
+        for task in tasks:
+            task.cancel()
+
+    run(scenario, participant("down", has_tenants=False), SMALL)
