@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from trypact_coordinator.core import answers, dependencies, draft, step
 from trypact_coordinator.core import state_machine as machine
 from trypact_coordinator.core.draft import Draft
-from trypact_coordinator.core.events import Answer, Ok, TimerFired
+from trypact_coordinator.core.events import Answer, Ok, Refused, TimerFired
 from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger, settles_without_call
 from trypact_coordinator.core.transaction import (
     NEVER,
@@ -264,9 +264,11 @@ def test_model_detects_declined_try_without_a_cancel(monkeypatch: pytest.MonkeyP
 
 
 def test_model_detects_refusal_treated_as_ok(monkeypatch: pytest.MonkeyPatch):
-    pair = (BranchState.TRYING, BranchTrigger.REFUSED)
-    monkeypatch.setitem(BRANCH, pair, BranchState.TRIED)
-    assert_detected(Model(PARALLEL), "Cancel was decided without a cause")
+    def accepts(one: Draft, index: int, branch: Branch, operation: Operation, _: Answer) -> None:
+        answers._ok(one, index, branch, operation, Ok())
+
+    monkeypatch.setitem(answers._ANSWERS, Refused, accepts)
+    assert_detected(Model(PARALLEL), "I4: Confirm met REFUSED")
 
 
 def test_model_detects_delivery_lost_by_a_crash(monkeypatch: pytest.MonkeyPatch):

@@ -101,8 +101,7 @@ async def run(kind: str, bank: Bank, env: Environment, call: IncomingCall) -> No
         assert await consumer.handle(Delivery(Message("pay", id=xid)))
     elif kind.endswith("completer"):
         bank.participant(pend).answer(delivery(xid))
-        with pytest.raises(trypact.errors.UnknownTransaction):
-            await participant.completer(env).run(xid, "pay", "deliver", lambda c: handler(None, c))
+        await participant.completer(env).run(xid, "pay", "deliver", lambda c: handler(None, c))
     elif is_async:
         await participant.answer_async(call)
     else:
