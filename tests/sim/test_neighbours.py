@@ -57,12 +57,15 @@ def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
             return DatabaseChosen(name)
         if name == "healthy" or now() < FAULT_AT:
             # A healthy service needs a retry now and then.
-            if call.attempt == 1 and call.xid.endswith("/4"):
+            if call.attempt == 1 and call.xid.endswith(("3", "7")):
                 return Unknown("connection reset", Failure.DATABASE_UNAVAILABLE)
             await asyncio.sleep(HEALTHY_S)
             return Ok()
         if fault == "down":
             return Unknown("connection refused", Failure.DATABASE_UNAVAILABLE)
+        if fault == "raises":
+            await asyncio.sleep(4)
+            return Unknown("the provider has not answered", Failure.HANDLER_FAILED)
         if fault == "slow":
             await asyncio.sleep(draw.uniform(3, 5.2))
             return Ok()
@@ -73,7 +76,7 @@ def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
 
 @pytest.mark.long
 @pytest.mark.parametrize("rate", [0.3, 5], ids=["nearly idle", "busy"])
-@pytest.mark.parametrize("fault", ["down", "hangs", "slow", "overloaded"])
+@pytest.mark.parametrize("fault", ["down", "hangs", "raises", "slow", "overloaded"])
 @pytest.mark.parametrize(
     "neighbour", ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant"]
 )
@@ -140,9 +143,11 @@ def test_interactive_transaction_is_admitted_while_few_namesakes_wait_for_an_out
 
     async def scenario(coordinator: Coordinator) -> None:
         await asyncio.sleep(FAULT_AT)
-        others = [begins(coordinator, f"a/{n}", step("other.pay")) for n in range(waiting)]
-        tasks = [asyncio.create_task(each) for each in others]
-        await asyncio.sleep(5)
+        tasks = []
+        for number in range(waiting):
+            tasks.append(asyncio.create_task(begins(coordinator, f"a/{number}", step("other.pay"))))
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(2)
 
         assert await begins(coordinator, "healthy/1", PAY) is is_admitted
         for task in tasks:

@@ -43,7 +43,7 @@ class InFlightLimit:
         self._timeout_share = 0.0
         # The maximum number of calls in flight, now and after an outage.
         self.calls: float = calls_max
-        self._proven_calls = self.calls
+        self._proven_calls: float = calls_max
 
     def on_response(self, sent_at: int, now: int, in_flight: int, timeout_us: int) -> None:
         """Restore the limit after an outage, or raise it in each round: by one call, or by half."""
