@@ -735,13 +735,14 @@ async def test_outbox_page_inbox_fragment_applies_effects(
 
 
 async def test_statements_page_cancel_gives_back_the_computed_amount(postgres_url: str) -> None:
-    table, action = sections("docs/how-to/statements.md")["A computed amount: fee or discount"]
+    (action,) = fragments("docs/how-to/statements.md", "A computed amount: fee or discount")
+    table, _ = sections("docs/how-to/statements.md")["A computed amount: fee or discount"]
     engine = trypact.fence.postgresql_engine(postgres_url)
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
     shop = trypact.Participant("shop", fence=fence)
     names = {"statement": trypact.statement, "dataclass": dataclass, "Decimal": Decimal}
-    await run(action.text, {"shop": shop, **names})
+    await run(action, {"shop": shop, **names})
     with engine.begin() as connection:
         connection.exec_driver_sql(f"{table.text}; INSERT INTO account VALUES (1, 100, 19.90)")
     shop.saga("raise_fee", compensation=False)(trypact.statement("UPDATE account SET fee = 25"))

@@ -138,8 +138,7 @@ def test_fence_completes_pending_try_as_refused(shop: Shop) -> None:
 
     complete(shop, "try", refused="the bank said no")
     assert shop.run("try") == Refused("the bank said no")
-    assert shop.run("cancel") == Ok()
-    assert shop.ran == ["cancel"]
+    assert shop.status == "TRY_PENDING"
 
 
 @pytest.mark.parametrize("operation", ["confirm", "cancel"])

@@ -53,6 +53,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "cleanup",
         "expired_until_us",
         "tried",
+        "no_cancel",
         "fence_id",
         "replay",
         "database",
