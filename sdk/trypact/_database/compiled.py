@@ -6,7 +6,7 @@ Django too.
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from functools import cache, lru_cache
 from importlib import import_module
@@ -144,15 +144,19 @@ def dialect_named(name: str, driver: str) -> Dialect:
 
 def _cast(value: Any) -> str:
     if isinstance(value, int):
-        return "::bigint" if value.bit_length() > 31 else ""
-    return "::numeric" if isinstance(value, Decimal) else ""
+        bits = value.bit_length()
+        return "::bigint" if bits > 31 else "::integer" if bits > 15 else ""
+    if isinstance(value, datetime):
+        return "::timestamptz" if value.tzinfo else "::timestamp"
+    return {Decimal: "::numeric", float: "::float8"}.get(type(value), "")
 
 
 @lru_cache(maxsize=1024)
 def _with_casts(text: str, casts: tuple[str, ...]) -> str:
-    """Give types to the numbers among the parameters of asyncpg, as psycopg does itself.
+    """Give types to numbers and instants among the parameters of asyncpg, as psycopg does itself.
 
-    Otherwise PostgreSQL infers an integer from `$1 > 0`, and asyncpg truncates 1.50 to 1.
+    Otherwise PostgreSQL infers an integer from `$1 > 0`, and asyncpg truncates 1.50 to 1. It also
+    truncates a value to the type that its column had before a migration, such as a date.
     """
     marks = {f"${number}": cast for number, cast in enumerate(casts, 1)}
     return re.sub(r"--.*|'[^']*'|\$\d+\b(?!::)", lambda it: it[0] + marks.get(it[0], ""), text)

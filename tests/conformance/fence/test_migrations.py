@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -75,6 +76,35 @@ def test_statement_is_prepared_again_when_a_column_changes_its_type(
 
     assert [one for one in answers if not isinstance(one, Ok)] == []
     assert inventory.sql("SELECT count(*) FROM entry") == [(len(answers),)]
+
+
+@dataclass
+class Reading:
+    at: datetime
+    n: int
+
+
+@on(POOLED)
+def test_statement_keeps_its_values_when_a_column_is_widened(
+    inventory: Inventory, deliver: Deliver
+) -> None:
+    inventory.sql("CREATE TABLE reading (at DATE, n REAL)")
+    add = statement("INSERT INTO reading VALUES (:at, :n)")
+    inventory.participant.message("add", request=Reading)(add)
+    for count in (2, 1):
+        deliver("add", {"at": "2026-01-01T00:00:00", "n": 1}, count)
+    inventory.sql(
+        "TRUNCATE reading; ALTER TABLE reading ALTER at TYPE TIMESTAMP, ALTER n TYPE FLOAT8"
+    )
+
+    for count in (2, 1):
+        assert (
+            deliver("add", {"at": "2026-01-02T15:30:00", "n": 2**24 + 1}, count) == [Ok()] * count
+        )
+
+    assert inventory.sql("SELECT DISTINCT at::text, n FROM reading") == [
+        ("2026-01-02 15:30:00", 2**24 + 1)
+    ]
 
 
 @dataclass
