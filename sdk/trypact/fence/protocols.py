@@ -67,6 +67,8 @@ class StatementCall(NamedTuple):
     finish: Callable[[Any, Sequence[StatementRun], Any], "bytes | PendingType"]
     # The reason if the statement changes no row; "" with `each`, other `rows` or RETURNING.
     refusal: str
+    # Whether a refusal may be caused by the group, so that the call must then run alone.
+    is_refused_alone: bool = False
 
 
 # Takes calls and the open connection; returns one result for each call, in the same order.

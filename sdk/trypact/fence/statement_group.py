@@ -16,7 +16,7 @@ from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.handlers.guard import SqlTransaction, send_together
 from trypact._database.queries import Result
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
-from trypact.call import FenceRequest, PendingType
+from trypact.call import PendingType
 from trypact.enums import Operation
 from trypact.errors import Refuse
 from trypact.fence import rules
@@ -81,7 +81,7 @@ class StatementGroup:
             outcomes, updated, now = {}, [], self._now()
             for key, one in calls.items():
                 finish = partial(one.finish, transaction, runs.get(key, ()))
-                if key in results and (outcome := _outcome(one.call, finish, results[key], now)):
+                if key in results and (outcome := _outcome(one, finish, results[key], now)):
                     outcomes[key] = outcome
                     if update := outcome.update:
                         updated.append(rules.updated_row(one.call, update, now))
@@ -132,12 +132,13 @@ class StatementGroup:
 
 
 def _outcome(
-    call: FenceRequest,
+    one: StatementCall,
     finish: Callable[[_Results], bytes | PendingType],
     results: _Results,
     now: int,
 ) -> CallOutcome | None:
     """Return the outcome of a claimed call; None if it must not be committed."""
+    call = one.call
     # Even a violated constraint may be caused by the group, whose calls share `now()`.
     if None in results or rules.try_too_late(call, now):
         return None
@@ -145,6 +146,7 @@ def _outcome(
         return rules.outcome_of_handler(call, finish(results), is_done=True)
     except Exception as error:
         has_changed = any(result and result.changed for result in results)
-        if isinstance(error, Refuse) and call.operation is Operation.TRY and not has_changed:
+        is_final = call.operation is Operation.TRY and not has_changed and not one.is_refused_alone
+        if isinstance(error, Refuse) and is_final:
             return rules.outcome_of_handler(call, error, is_done=True)
         return None

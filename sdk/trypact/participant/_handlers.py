@@ -291,9 +291,8 @@ class BoundHandler:
 
         is_simple = statement.is_one_row and not statement.returns
         refusal = shorten(statement.refusal(call)) if is_simple else ""
-        return StatementCall(
-            self._observed(incoming), call, statement.sql, prepare, finish, refusal
-        )
+        fenced, alone = self._observed(incoming), statement.is_refused_alone
+        return StatementCall(fenced, call, statement.sql, prepare, finish, refusal, alone)
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(

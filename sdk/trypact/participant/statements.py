@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from types import GenericAlias, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -48,6 +48,10 @@ _SEVERAL_ROWS = re.compile(r"\bFROM\b|\bUNION\b|\)\s*,\s*\(", re.IGNORECASE)
 _OPERAND = re.compile(r"[-+*][\s(]*:(\w+)|:(\w+)(?=\s*[-+*])")
 _RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
 _ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
+# The words with which a statement can change no row only because a group's calls share `now()`.
+_SHARED_CLOCK = re.compile(
+    r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
+)
 _WHERE = re.compile(r"\bWHERE\b", re.IGNORECASE)
 # "column = :parameter", in both orders.
 _PARAMETER = r":(?P<name>\w+)"
@@ -185,6 +189,11 @@ class Statement:
         # The parameters that select the row, and when the table's keys were last read for them.
         self._row_key: tuple[str, ...] = ()
         self._key_read_at = -math.inf
+
+    @cached_property
+    def is_refused_alone(self) -> bool:
+        """Whether a group can cause its refusal, so that only a run of its own can refuse it."""
+        return _SHARED_CLOCK.search(self._text) is not None
 
     def __call__(self, call: Call[Any], connection: Any, /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.

@@ -44,6 +44,21 @@ def test_call_runs_alone_when_it_violates_a_constraint_in_its_group(
     assert caplog.messages == []
 
 
+@on([name for name in DRIVERS if name in POSTGRES])
+def test_call_runs_alone_when_the_time_of_its_group_leaves_its_row_unchanged(
+    inventory: Inventory,
+) -> None:
+    inventory.sql("CREATE TABLE log (sku text, at timestamptz DEFAULT now(), UNIQUE (sku, at))")
+    add = statement("INSERT INTO log VALUES (:sku) ON CONFLICT DO NOTHING", refuse="taken")
+    inventory.participant.tcc("log", request=Pieces)(
+        SimpleNamespace(try_=add, confirm=Reserve.confirm, cancel=Reserve.cancel)
+    )
+
+    calls = [call("try", xid, Pieces("a", 1), "log") for xid in "xyz"]
+
+    assert inventory.answers(*calls) == [Ok()] * 3
+
+
 @on(("postgresql", "psycopg"))
 @pytest.mark.parametrize("writes", ["with a statement", "behind a savepoint"])
 def test_call_runs_alone_when_its_batch_handler_refuses_it_for_a_violation(
