@@ -53,7 +53,7 @@ LATE_TRY_MUST_NOT = "A Try after its Cancel must not succeed: its effects are ne
 WAIVERS = {
     "probe": "requires a probe",
     "refused-payload": "requires a payload that the action refuses",
-    "decline": "requires a way to decline a pending Try",
+    "decline": "requires a pending Try that changes the probe, and a way to decline it",
     "restart": "requires a way to restart the participant",
     "external-effects": "external effects cannot be rolled back, but retries did not repeat them",
     **{
@@ -113,10 +113,9 @@ async def atomicity(case: CaseRun) -> None:
             await case.rehearse(TRY, interrupted)
             await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
             await case.expect_state(state, "Cancel did not undo an interrupted Try.")
-        case.unchecked = ["external-effects"]
-        return
+        case.unchecked.append("external-effects")
     # A handler whose writes are lost looks like an empty one, which is permitted.
-    case.unchecked = [each.value for each, _, _ in steps if each not in effective]
+    case.unchecked += [each.value for each, _, _ in steps if each not in effective]
 
 
 # ---------------------------------------------------------------- the usual order
@@ -340,13 +339,13 @@ async def declined_try(case: CaseRun) -> None:
     subject, before = case.subject, await case.business_state()
     branch = case.branch(payload=subject.pending_payload)
     is_pending = await case.call_until_final(TRY, branch, or_pending=True) == Pending()
+    if is_pending and (not subject.decline or await case.business_state() == before):
+        case.unchecked = ["decline"]
     if is_pending and subject.decline:
         await subject.decline(branch.xid, case.database)
         case.trace.append("the Try was declined")
         if not isinstance(await case.call_until_final(TRY, branch), Refused):
             raise Failed("A declined Try must be refused, because its report may be lost.")
-    elif is_pending:
-        case.unchecked = ["decline"]
     await case.expect_ok(CANCEL, branch, CANCEL_MUST)
     if is_pending:
         await case.expect_state(before, "Cancel did not undo the effects of the pending Try.")
