@@ -32,6 +32,7 @@ class Payment(BaseModel):
 
 
 app = FastAPI()
+shop = httpx.AsyncClient(timeout=30.0)
 payments: dict[str, Payment] = {}
 
 
@@ -78,9 +79,8 @@ async def settle(key: str) -> Payment:
 
 async def notify(key: str) -> None:
     """Send a webhook until the shop acknowledges it."""
-    async with httpx.AsyncClient(timeout=30.0) as shop:
-        for attempt in range(WEBHOOK_ATTEMPTS):
-            with suppress(httpx.HTTPError):
-                (await shop.post(WEBHOOK, json={"key": key})).raise_for_status()
-                return
-            await asyncio.sleep(2**attempt)
+    for attempt in range(WEBHOOK_ATTEMPTS):
+        with suppress(httpx.HTTPError):
+            (await shop.post(WEBHOOK, json={"key": key})).raise_for_status()
+            return
+        await asyncio.sleep(2**attempt)

@@ -4,6 +4,7 @@ docs/how-to/pay-through-a-provider.md explains the program, and shows how to run
 """
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,10 +12,12 @@ from typing import Any
 
 import httpx
 import trypact
-from fastapi import Body, FastAPI, HTTPException
+from fastapi import Body, FastAPI, HTTPException, Query, Request
+from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 from sqlalchemy import Connection, text
 from trypact import Call, errors, saga, tcc
+from trypact.contrib.http import status_of
 from trypact.fence import Effect, ExternalFence, SqlAlchemyFence, sqlite_engine
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
@@ -104,7 +107,7 @@ client = trypact.SyncClient(COORDINATOR)
 
 
 @app.put("/orders/{number}", status_code=202)
-def place(number: int, order: Order, pay_within: float = 900.0) -> None:
+def place(number: int, order: Order, pay_within: float = Query(900.0, ge=1, le=3600)) -> None:
     branches = [tcc("orders.place", order), saga("payments.charge", order, after=["place"])]
     client.execute("order", branches, xid=f"order-{number}", timeout=pay_within, wait_until="begun")
 
@@ -117,9 +120,12 @@ def list_orders() -> dict[str, str]:
 
 
 @app.post("/webhook")
-def webhook(key: str = Body(embed=True)) -> None:
+def webhook(key: str = Body(embed=True, pattern=r"^order-\d+/charge$")) -> None:
     # Anyone can call this route, so only the provider's own answer counts.
-    payment = provider.get(f"/payments/{key}").raise_for_status().json()
+    answer = provider.get(f"/payments/{key}")
+    if answer.status_code == 404:
+        raise HTTPException(404, "the provider has no such payment")
+    payment = answer.raise_for_status().json()
     if payment["status"] == "processing":
         return
     xid = payment["metadata"]["xid"]
@@ -131,3 +137,11 @@ def webhook(key: str = Body(embed=True)) -> None:
         pass
     except errors.CancelledBeforeCompletion:
         refund(key)
+
+
+@app.exception_handler(trypact.TrypactError)
+def on_trypact_error(request: Request, error: trypact.TrypactError) -> JSONResponse:
+    answer = status_of(error)
+    if answer.status == 500:
+        logging.getLogger(__name__).error("%s failed", request.url.path, exc_info=error)
+    return JSONResponse({"detail": answer.detail}, answer.status, answer.headers)

@@ -196,16 +196,17 @@ def test_fragments_of_all_pages_are_run() -> None:
 # ---------------------------------------------------------------- initiators
 
 
-@pytest.mark.parametrize(("car", "booked"), [(None, ["train"]), ({"plate": 7}, [])])
+@pytest.mark.parametrize(("car", "booked"), [("none", ["train"]), ({"plate": 7}, [])])
 async def test_branches_page_fragment_takes_the_second_choice(
     rows: SqlAlchemyFence, car: object, booked: list[str]
 ) -> None:
     (choosing,) = fragments("docs/how-to/branches.md", "A second choice")
-    trip, seen = trypact.Participant("trip", fence=rows), []
-    trip.saga("rent", compensation=False)(lambda call, connection: car)
-    trip.saga("book_train", compensation=False)(lambda call, connection: seen.append("train"))
+    cars, trains = (trypact.Participant(name, fence=rows) for name in ("cars", "trains"))
+    seen: list[str] = []
+    cars.saga("rent", compensation=False)(lambda call, connection: car)
+    trains.saga("book", compensation=False)(lambda call, connection: seen.append("train"))
 
-    async with Environment([trip]) as env:
+    async with Environment([cars, trains]) as env:
         await run(choosing, {**NAMES, "client": env})
 
         assert (await env.get("trip-17")).confirmed
@@ -228,8 +229,9 @@ async def test_branches_page_fragment_sends_notice_after_compensations(
                 raise trypact.RetryLater(5.0)
             seen.append(call.branch_id)
 
-    for verb in ("insure", "rent", "hold"):
-        trip.saga(verb)(Step)
+    trip.saga("insure")(Step)
+    trip.saga("rent")(Step)
+    trip.tcc("hold")(SimpleNamespace(try_=Step().try_, confirm=Step().try_, cancel=Step().cancel))
     trip.notice("text")(lambda call, connection: seen.append("text"))
     await run(listing, names)
 

@@ -67,6 +67,9 @@ def test_payment_page_cases_end_with_the_shown_rows(sandbox: Sandbox) -> None:
             card: (order, payment) for card, order, payment in table
         }
         assert client.get(xids["declined"]).reason == "card_declined"
+        number = xids["declined"].removeprefix("order-")
+        again = http.put(f"{shop}/orders/{number}", json={"cents": 1200, "card": "declined"})
+        assert (again.status_code, again.json()) == (409, {"detail": "card_declined"})
 
     def webhook_statuses() -> Counter[str]:
         return Counter(re.findall(r'POST /webhook \S+" (\d+)', shop_process.output))
