@@ -304,7 +304,7 @@ def test_explain_advises_a_report_or_retry_later_when_pending_is_not_reported(
     text = scenario.explain_after(1)
 
     assert f"find out why {branch.participant} " in text
-    assert "it must raise RetryLater instead" in text
+    assert "must raise RetryLater instead" in text
     cancel_reason = "the deadline passed; stock answered PENDING and has not reported the result"
     assert (cancel_reason in text) == is_cancelled
 
@@ -433,6 +433,15 @@ def test_explain_describes_pivot_in_flight() -> None:
         What to do: check that card responds. `trypact tx retry order-17 --reason ...` retries
         immediately.
     """)
+
+
+def test_explain_leaves_the_writes_of_a_declined_pivot_to_its_completer() -> None:
+    scenario = Scenario(RENT, CHARGE).answers("car", Operation.TRY, Ok())
+    scenario.answers("charge", Operation.TRY, Pending())
+    scenario.answers("charge", Operation.TRY, Refused("declined"), 10)
+    scenario.answers("car", Operation.CANCEL, Ok())
+
+    assert "only its completer can have undone it" in scenario.explain_after(1)
 
 
 def test_explain_describes_stuck_and_paused_pivot() -> None:

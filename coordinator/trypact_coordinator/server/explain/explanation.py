@@ -49,8 +49,8 @@ _DESCRIBED_MAX = 5
 _FAILED_CALLS_MIN = 2
 _CHECK_LOG = "check the log of {participant}"
 _PENDING_IS_NO_RETRY = (
-    "A handler that returned PENDING does not run again; to be called again, it must raise "
-    "RetryLater instead."
+    "Only an ExternalFence runs a handler again after PENDING; to be called again, any other "
+    "handler must raise RetryLater instead."
 )
 # The repair for each failure. The others are backpressure, which ends without an operator.
 _REPAIRS: dict[Failure | None, str] = {
@@ -174,6 +174,9 @@ def _outcome(tx: Transaction, now: int) -> str:
     if tx.state is State.CONFIRMED:
         return f"was confirmed {when}. {incomplete or 'All its branches are done.'}"
     undone = incomplete or "All its reservations were released."
+    pivots = {branch.spec.id for branch in tx.branches if branch.spec.pivot}
+    if any(e.answer is AnswerKind.PENDING and e.branch_id in pivots for e in tx.timeline):
+        undone += " Its pending pivot had no Cancel, so only its completer can have undone it."
     return f"was cancelled {when}, because {_cancel_reason(tx)}. {undone}"
 
 
