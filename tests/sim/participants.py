@@ -96,8 +96,7 @@ class Site:
             self.in_review.discard(key)
         else:
             self.oracle.note(f"{self.name}: {key[0]}/{key[1]} is declined")
-        cancel_follows = rules.awaits_cancel(row)
-        update = rules.completed_row(request.operation, answer, cancel_follows=cancel_follows)
+        update = rules.completed_row(row, request.operation, answer)
         return self._commit(key, CallOutcome(answer, update))
 
     def inspect(self, query: FenceQuery) -> FencePage:

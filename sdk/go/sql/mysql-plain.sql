@@ -35,7 +35,8 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   result MEDIUMBLOB NOT NULL,
   -- The reason of a refused Try. In a pending status, 'running in 17' while a handler runs in the
   -- connection with that id. In TRY_PENDING also 'no cancel' if no Cancel will follow, or the
-  -- refusal of a declined Try after 'refused: ' or 'failed: '.
+  -- refusal of a declined Try after 'refused: ' or 'failed: '. In TRIED: 'runs again' after the
+  -- completion of a Confirm or Cancel as refused.
   reason TEXT NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at BIGINT NOT NULL,
@@ -219,9 +220,10 @@ BEGIN
     WHEN status IS NULL THEN 'completed'
     WHEN status = 'DECLINED' THEN 'cancel_follows'
     WHEN operation IN ('try', 'confirm') AND status LIKE 'CANCEL%' THEN 'cancelled'
-    WHEN operation = 'try' AND status IN ('TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED')
+    WHEN status = 'REFUSED'
+      OR operation = 'try' AND status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
       OR operation = 'confirm' AND status = 'CONFIRMED'
-      OR operation = 'cancel' AND status IN ('REFUSED', 'CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'cancel' AND status IN ('CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
       OR operation = 'deliver' AND status = 'DELIVERED' THEN 'already_completed'
     ELSE 'too_early'
   END);
@@ -265,8 +267,8 @@ BEGIN
   IF inserted THEN
     CALL _trypact_delete(xid, branch_id);
     SET status = 'UNKNOWN';
-  ELSEIF status = 'TRY_PENDING' AND operation = 'try'
-    AND stored_reason REGEXP '^(refused|failed): '
+  ELSEIF status = 'TRY_PENDING' AND stored_reason REGEXP '^(refused|failed): '
+    OR status = 'TRIED' AND stored_reason = 'runs again' AND operation <> 'try'
   THEN
     SET status = 'REFUSED';
   ELSEIF status = pending AND head <> '' AND tail <> '' THEN
@@ -289,11 +291,12 @@ BEGIN
         CALL _trypact_update(xid, branch_id, 'REFUSED',
           IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed', ''), reason);
       END IF;
-    -- The coordinator repeats the other operations, and then their handlers must run.
+    -- The coordinator repeats the other operations, and then their handlers must run. Until then,
+    -- the row shows that a repeated refusal is not too early.
     ELSEIF operation = 'deliver' THEN
-      CALL _trypact_delete(xid, branch_id);
+      CALL _trypact_update(xid, branch_id, 'REFUSED', NULL, '');
     ELSE
-      CALL _trypact_update(xid, branch_id, 'TRIED', NULL, '');
+      CALL _trypact_update(xid, branch_id, 'TRIED', NULL, 'runs again');
     END IF;
   END IF;
   SET status = NULLIF(status, pending);
@@ -328,7 +331,8 @@ BEGIN
   ELSEIF status = CONCAT(UPPER(operation), '_PENDING') THEN
     SET answer = '{"pending": true}';
   ELSEIF operation = 'confirm' AND status = 'TRIED'
-    OR operation = 'cancel' AND status IN ('TRY_PENDING', 'TRIED') THEN
+    OR operation = 'cancel' AND status IN ('TRY_PENDING', 'TRIED')
+    OR operation = 'deliver' AND status = 'REFUSED' THEN
     SET answer = NULL;
   ELSEIF operation = 'try' AND status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
     OR operation = 'deliver' AND status = 'DELIVERED' THEN

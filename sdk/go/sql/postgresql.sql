@@ -30,7 +30,8 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
   result bytea NOT NULL,
   -- The reason of a refused Try. In TRY_PENDING: 'no cancel' if no Cancel will follow, or the
-  -- refusal of a declined Try after 'refused: ' or 'failed: '.
+  -- refusal of a declined Try after 'refused: ' or 'failed: '. In TRIED: 'runs again' after the
+  -- completion of a Confirm or Cancel as refused.
   reason text NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at bigint NOT NULL,
@@ -182,9 +183,10 @@ BEGIN
     WHEN status IS NULL THEN 'completed'
     WHEN status = 'DECLINED' THEN 'cancel_follows'
     WHEN operation IN ('try', 'confirm') AND status LIKE 'CANCEL%' THEN 'cancelled'
-    WHEN operation = 'try' AND status IN ('TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED')
+    WHEN status = 'REFUSED'
+      OR operation = 'try' AND status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
       OR operation = 'confirm' AND status = 'CONFIRMED'
-      OR operation = 'cancel' AND status IN ('REFUSED', 'CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'cancel' AND status IN ('CANCELLED', 'CONFIRM_PENDING', 'CONFIRMED')
       OR operation = 'deliver' AND status = 'DELIVERED' THEN 'already_completed'
     ELSE 'too_early'
   END;
@@ -221,10 +223,12 @@ BEGIN
   END IF;
   SELECT * INTO stored FROM trypact_fence f
     WHERE f.xid = _trypact_complete.xid AND f.branch_id = _trypact_complete.branch_id FOR UPDATE;
-  IF stored.status IS DISTINCT FROM pending THEN
-    RETURN coalesce(stored.status, 'UNKNOWN');
-  ELSIF stored.reason ~ '^(refused|failed): ' AND operation = 'try' THEN
+  IF stored.status = 'TRY_PENDING' AND stored.reason ~ '^(refused|failed): '
+    OR stored.status = 'TRIED' AND stored.reason = 'runs again' AND operation <> 'try'
+  THEN
     RETURN 'REFUSED';
+  ELSIF stored.status IS DISTINCT FROM pending THEN
+    RETURN coalesce(stored.status, 'UNKNOWN');
   ELSIF before IS NOT NULL AND after IS NOT NULL THEN
     PERFORM _trypact_succeed(xid, branch_id, stored.kind, operation,
       left(substr(answer, length(before) + 1), -length(after)),
@@ -240,11 +244,12 @@ BEGIN
     PERFORM _trypact_update(xid, branch_id, 'REFUSED',
       CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed'::bytea ELSE '' END,
       _trypact_shorten(answer::json ->> 'refused'));
-  -- The coordinator repeats the other operations, and then their handlers must run.
+  -- The coordinator repeats the other operations, and then their handlers must run. Until then, the
+  -- row shows that a repeated refusal is not too early.
   ELSIF operation = 'deliver' THEN
-    PERFORM _trypact_delete(xid, branch_id);
+    PERFORM _trypact_update(xid, branch_id, 'REFUSED', NULL, '');
   ELSE
-    PERFORM _trypact_update(xid, branch_id, 'TRIED', NULL, '');
+    PERFORM _trypact_update(xid, branch_id, 'TRIED', NULL, 'runs again');
   END IF;
   RETURN NULL;
 END $$;
@@ -274,7 +279,8 @@ BEGIN
         substr(stored.reason, strpos(stored.reason, ' ') + 1), stored.reason LIKE 'failed%')
     WHEN stored.status = _trypact_pending_status(operation) THEN '{"pending": true}'
     WHEN operation = 'confirm' AND stored.status = 'TRIED'
-      OR operation = 'cancel' AND stored.status IN ('TRY_PENDING', 'TRIED') THEN NULL
+      OR operation = 'cancel' AND stored.status IN ('TRY_PENDING', 'TRIED')
+      OR operation = 'deliver' AND stored.status = 'REFUSED' THEN NULL
     WHEN operation = 'try' AND stored.status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
       OR operation = 'deliver' AND stored.status = 'DELIVERED' THEN _trypact_success(stored.result)
     WHEN operation = 'try' AND stored.status = 'REFUSED'
@@ -702,7 +708,7 @@ DECLARE
   routine text;
 BEGIN
   FOREACH routine IN ARRAY
-    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'complete']
+    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'complete']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);

@@ -111,13 +111,13 @@ class AsyncSqlAlchemyFence:
         *,
         ok: Any = None,
         refused: str | None = None,
-    ) -> None:
+    ) -> bool:
         """Complete a PENDING operation in the caller's transaction; see `LocalFence.complete`."""
 
-        def complete(handle: Connection) -> None:
-            self.local.complete(handle, xid, branch_id, operation, ok=ok, refused=refused)
+        def complete(handle: Connection) -> bool:
+            return self.local.complete(handle, xid, branch_id, operation, ok=ok, refused=refused)
 
-        await connection.run_sync(complete)
+        return await connection.run_sync(complete)
 
     async def run_and_complete(
         self, xid: str, branch_id: str, operation: Operation | str, effect: AsyncEffect

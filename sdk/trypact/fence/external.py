@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from trypact.call import PENDING, Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.enums import Operation
-from trypact.errors import CompletionTooEarly, NotPending, Refuse
+from trypact.errors import AlreadyCompleted, CompletionTooEarly, NotPending, Refuse
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
 from trypact.fence.protocols import Handler
@@ -118,9 +118,10 @@ class ExternalFence:
             if call.operation is Operation.CANCEL and effect.state is EffectState.UNKNOWN:
                 # The row stays pending, since TRIED would mean that the Try has completed.
                 return refused
-            is_first = effect.state is EffectState.NOTHING or call.is_replay
-            return self._complete(call, refused, needs_no_cancel=is_first)
-        return Pending() if isinstance(result, PendingType) else self._complete(call, Ok(result))
+            return self._complete(call, refused, effect)
+        if isinstance(result, PendingType):
+            return Pending()
+        return self._complete(call, Ok(result), effect)
 
     def run_and_complete(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Callable[[Any], bytes]
@@ -149,10 +150,9 @@ class ExternalFence:
         tried = row is not None and row.status is not Status.TRY_PENDING
         return EffectState.DONE if tried else EffectState.UNKNOWN
 
-    def _complete(
-        self, call: FenceRequest, outcome: Ok | Refused, *, needs_no_cancel: bool = False
-    ) -> Answer:
+    def _complete(self, call: FenceRequest, outcome: Ok | Refused, before: Effect) -> Answer:
         """Store the outcome of the handler."""
+        is_first = before.state is EffectState.NOTHING or call.is_replay
 
         def effect(handle: Any) -> bytes | Refuse:
             if isinstance(outcome, Refused):
@@ -161,13 +161,16 @@ class ExternalFence:
 
         def attempt() -> Ok | Refused:
             key, operation = rules.key_of(call), call.operation
-            return self.local.complete_once(key, operation, effect, needs_no_cancel=needs_no_cancel)
+            return self.local.complete_once(key, operation, effect, needs_no_cancel=is_first)
 
         try:
             self.local.run_with_retries(attempt)
-        except (CompletionTooEarly, NotPending):
+        except (CompletionTooEarly, NotPending) as error:
             # A concurrent attempt has completed it, or the branch has been cancelled.
             answer = self.local.run(call, _return_pending)
+            if is_first and isinstance(error, AlreadyCompleted) and isinstance(answer, Refused):
+                # A completer has declined the Try. No Cancel would follow a first call's refusal.
+                return Pending()
             if isinstance(outcome, Ok) and isinstance(answer, Refused):
                 logger.error(
                     "%s of branch %s of %s had an effect that may not be undone: %s",

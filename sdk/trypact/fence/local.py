@@ -10,10 +10,9 @@ import random
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
+from trypact._database.errors import ErrorClass, driver_message, error_code, is_lock_wait
 from trypact.call import Answer, FenceRequest, Ok, Refused, encode_checked
 from trypact.enums import Operation
 from trypact.errors import (
@@ -21,6 +20,7 @@ from trypact.errors import (
     FenceUnavailable,
     InvalidRequest,
     NotPending,
+    ParticipantError,
     Refuse,
 )
 from trypact.fence import rules
@@ -285,7 +285,7 @@ class LocalFence:
         *,
         ok: Any = None,
         refused: str | None = None,
-    ) -> None:
+    ) -> bool:
         """Complete a PENDING operation in the caller's local transaction.
 
         Write the effect in the same transaction and commit it. Then report the result to the
@@ -299,8 +299,10 @@ class LocalFence:
                 from completing its Cancel.
             ok: the result of a successful operation; Reserved is allowed for the Try of a tcc
                 branch.
-            refused: the reason of a refusal. The Cancel of a refused Try undoes its writes, so
-                undo them here only if the step has no Cancel.
+            refused: the reason of a refusal.
+
+        Returns False if a Cancel will undo the refused Try, so that the caller must write nothing.
+        After True, write the effect, or undo the writes of a refused operation.
 
         Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
         not pending; then roll back the local transaction. Raises
@@ -316,8 +318,10 @@ class LocalFence:
         else:
             raise InvalidRequest("ok, refused: both are given; allowed: one of them")
         transaction, key = self.store.join(handle), (xid, branch_id)
-        cancel_follows = rules.awaits_cancel(self._require_pending(transaction, key, operation))
-        self._write_completion(transaction, key, operation, answer, cancel_follows)
+        row = self._require_pending(transaction, key, operation)
+        status, result, reason = rules.completed_row(row, operation, answer)
+        transaction.write(key, status, self.now(), result, reason)
+        return status is not Status.TRY_PENDING
 
     def run_and_complete(
         self,
@@ -369,13 +373,15 @@ class LocalFence:
                 transaction.commit()
                 raise
             # Either the Cancel or the effect undoes a refused operation, and never both.
-            cancel_follows = rules.awaits_cancel(row) and not needs_no_cancel
-            work = effect if cancel_follows else partial(_keeping_writes, effect)
-            result = _run_handler(transaction, work, COMPLETER, stores_refusal=True)
+            if rules.awaits_cancel(row) and not needs_no_cancel:
+                result = _run_handler(transaction, effect, COMPLETER, stores_refusal=True)
+            else:
+                result = _run_keeping_writes(transaction, effect)
             answer: Ok | Refused = (
                 Refused(result.reason, result.failed) if isinstance(result, Refuse) else Ok(result)
             )
-            self._write_completion(transaction, key, operation, answer, cancel_follows)
+            update = rules.completed_row(row, operation, answer, needs_no_cancel=needs_no_cancel)
+            transaction.write(key, update.status, self.now(), update.result, update.reason)
             transaction.commit()
             return answer
 
@@ -386,27 +392,27 @@ class LocalFence:
         transaction.lock(key, self.now())
         return rules.require_pending(key, transaction.read(key), operation)
 
-    def _write_completion(
-        self,
-        transaction: LocalTransaction,
-        key: Key,
-        operation: Operation,
-        answer: Ok | Refused,
-        cancel_follows: bool,
-    ) -> None:
-        update = rules.completed_row(operation, answer, cancel_follows=cancel_follows)
-        if update is None:
-            transaction.remove(key)
-        else:
-            transaction.write(key, update.status, self.now(), update.result, update.reason)
 
+def _run_keeping_writes(
+    transaction: LocalTransaction, effect: Callable[[Any], bytes | Refuse]
+) -> bytes | Refuse:
+    """Return an effect's result or its refusal, without undoing its writes."""
+    raised: list[Refuse] = []
 
-def _keeping_writes(effect: Callable[[Any], bytes | Refuse], handle: Any) -> bytes | Refuse:
-    """Run an effect, and return its refusal instead of raising it, so that nothing is undone."""
+    def run(handle: Any) -> bytes | Refuse:
+        try:
+            return effect(handle)
+        except Refuse as refusal:
+            raised.append(refusal)
+            return refusal
+
     try:
-        return effect(handle)
-    except Refuse as refusal:
-        return refusal
+        return transaction.run(run, COMPLETER)
+    except ParticipantError:
+        # The effect has refused for an error after which the database cannot keep its writes.
+        if raised and isinstance(cause := raised[0].__context__, Exception) and error_code(cause):
+            raise _RolledBackRefusal(raised[0]) from None
+        raise
 
 
 def subject_of(call: FenceRequest) -> str:

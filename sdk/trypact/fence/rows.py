@@ -275,7 +275,7 @@ class SqlRows:
     ) -> None:
         values: dict[str, Any] = {**key_values(*key), "status": str(status), "updated_at": now}
         if reason:
-            # Only a refused Try has a reason, and it has no earlier result to keep.
+            # An update with a reason also has the row's result, which is usually empty.
             statement = self._sql.update_refused
         else:
             statement = self._sql.update_with_result if result else self._sql.update

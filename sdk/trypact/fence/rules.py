@@ -139,6 +139,8 @@ RESOLUTIONS: dict[tuple[Operation, Status], Resolution] = {
     (_CANCEL, _S.CANCELLED): _M.DONE,
     (_DELIVER, _S.DELIVER_PENDING): _M.PENDING,
     (_DELIVER, _S.DELIVERED): _M.DONE,
+    # A completer has refused the delivery, which is not final.
+    (_DELIVER, _S.REFUSED): _M.RUN,
 }
 
 # The status after the operation has run.
@@ -168,6 +170,8 @@ _FAILED = b"failed"
 # refusal of a declined Try after a prefix. A new status would need a migration of the user's table.
 _NO_CANCEL = "no cancel"
 _DECLINED, _DECLINED_AS_FAILED = "refused: ", "failed: "
+# The `reason` of a TRIED row after a completer has refused its Confirm or Cancel.
+_RUNS_AGAIN = "runs again"
 
 
 class RowFilter(NamedTuple):
@@ -248,7 +252,7 @@ SETTLED = RowFilter((Kind.TCC, Kind.SAGA), (_S.REFUSED, _S.CONFIRMED, _S.CANCELL
 # rows stay TRIED.
 CONFIRMED_SAGA_STEPS = RowFilter((Kind.SAGA,), (_S.TRIED,))
 # Removable once the transaction is closed.
-DELIVERED = RowFilter((Kind.MESSAGE, Kind.NOTICE), (_S.DELIVERED,))
+DELIVERED = RowFilter((Kind.MESSAGE, Kind.NOTICE), (_S.DELIVERED, _S.REFUSED))
 # Waits for a Confirm or Cancel.
 RESERVED = RowFilter((Kind.TCC, Kind.SAGA), (_S.TRY_PENDING, _S.TRIED))
 # Cleanup requests the decision of these rows' transactions from the coordinator.
@@ -354,13 +358,14 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
     subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
     if row is None:
         raise CompletionTooEarly(f"{subject} is unknown to this fence; repeat the completion later")
+    runs_again = (row.status, row.reason) == (Status.TRIED, _RUNS_AGAIN) and operation is not _TRY
+    if row.status is Status.REFUSED or runs_again or _refusal_of_declined(row):
+        raise AlreadyCompleted(f"{subject} is already refused")
     match RESOLUTIONS.get((operation, row.status)):
-        case Resolution.PENDING if not _refusal_of_declined(row):
+        case Resolution.PENDING:
             return row
         case Resolution.ALREADY_CANCELLED:
             raise CancelledBeforeCompletion(xid, branch_id, completed=False)
-        case Resolution.PENDING | Resolution.REFUSED:
-            raise AlreadyCompleted(f"{subject} is already refused")
         case Resolution.DONE | Resolution.ALREADY_CONFIRMED:
             raise AlreadyCompleted(f"{subject} is already complete; the branch is {row.status}")
     raise CompletionTooEarly(
@@ -374,18 +379,21 @@ def awaits_cancel(row: Row) -> bool:
 
 
 def completed_row(
-    operation: Operation, answer: Ok | Refused, *, cancel_follows: bool
-) -> RowUpdate | None:
-    """Return the row of a PENDING operation after its completion; None if it is to be deleted."""
+    row: Row, operation: Operation, answer: Ok | Refused, *, needs_no_cancel: bool = False
+) -> RowUpdate:
+    """Return the row of a PENDING operation after its completion."""
     if isinstance(answer, Ok):
         return RowUpdate(DONE_STATUS[operation], answer.result if operation in WITH_RESULT else b"")
-    if cancel_follows:
+    if awaits_cancel(row) and not needs_no_cancel:
         prefix = _DECLINED_AS_FAILED if answer.failed else _DECLINED
         return RowUpdate(Status.TRY_PENDING, b"", prefix + answer.reason)
     if operation is _TRY:
         return refused_try(answer)
-    # The coordinator repeats the other operations, and then their handlers must run.
-    return None if operation is _DELIVER else RowUpdate(Status.TRIED)
+    # The coordinator repeats the other operations, and then their handlers must run. Until then, a
+    # repeated refusal must not count as too early, or it would be applied to that next run.
+    if operation is _DELIVER:
+        return RowUpdate(Status.REFUSED)
+    return RowUpdate(Status.TRIED, row.result, _RUNS_AGAIN)
 
 
 def _refusal_of_declined(row: Row) -> Refused | None:

@@ -81,6 +81,21 @@ async def test_declined_try_is_undone_once(
     assert (store.stock(), store.status()) == (UNCHANGED, status)
 
 
+@pytest.mark.parametrize("pivot", [False, True])
+async def test_caller_of_complete_undoes_only_a_try_without_a_cancel(
+    store: Any, pivot: bool
+) -> None:
+    async with Environment([shop_with(store)]) as env:
+        branch = saga("shop.reserve", id="b", pivot=pivot)
+        await env.execute("order", [branch], xid="x", wait_until="begun")
+        await env.advance(seconds=1)
+        with store.begin() as connection:
+            if store.fence.complete(connection, "x", "b", "try", refused="declined"):
+                store.change(connection, sellable=2)
+        await assert_atomic(env)
+    assert store.stock() == UNCHANGED
+
+
 async def test_interactive_try_that_is_declined_raises_the_refusal(store: StockStore) -> None:
     shop = shop_with(store)
 
@@ -128,3 +143,24 @@ async def test_external_try_that_refuses_gets_a_cancel_unless_it_is_the_first_at
             await env.execute("order", [saga("cards.charge")])
         await assert_atomic(env)
     assert (seen, store.status()) == (cancels, "CANCELLED" if cancels else "REFUSED")
+
+
+@pytest.mark.parametrize("answer", [trypact.Refuse("declined"), None])
+async def test_external_try_gets_a_cancel_when_it_is_declined_during_its_first_attempt(
+    store: StockStore, answer: object
+) -> None:
+    cards = trypact.Participant("cards", fence=ExternalFence(store.fence))
+
+    @cards.saga("charge")
+    class Charge:
+        def try_(self, call: Any, effect: Any) -> object:
+            store.complete(lambda handle: None, "try", refused="declined")
+            return answer
+
+        def cancel(self, call: Any, effect: Any) -> None: ...
+
+    async with Environment([cards]) as env:
+        with pytest.raises(trypact.TransactionCancelled, match="declined"):
+            await env.execute("order", [saga("cards.charge", id="b")], xid="x")
+        await assert_atomic(env)
+    assert store.status() == "CANCELLED"

@@ -78,16 +78,32 @@ def test_refused_completion_leaves_the_writes_of_the_try_to_its_cancel(shop: Sho
     assert (shop.status, shop.stock, shop.try_results[-1]) == ("CANCELLED", (10, 0, 0), b"")
 
 
-@pytest.mark.parametrize(("operation", "status"), [("try", "REFUSED"), ("deliver", None)])
+@pytest.mark.parametrize("operation", ["try", "deliver"])
 def test_refused_completion_commits_its_writes_when_no_cancel_follows(
-    shop: Shop, operation: str, status: str | None
+    shop: Shop, operation: str
 ) -> None:
     shop.run(operation, partial(reserve_and_wait, shop), no_cancel=True)
 
     answer = shop.fence.run_and_complete("x", "b", operation, partial(undo_and_refuse, shop))
 
     assert answer == Refused("the bank said no")
-    assert (shop.status, shop.stock) == (status, (10, 0, 0))
+    assert (shop.status, shop.stock) == ("REFUSED", (10, 0, 0))
+
+
+def test_repeated_refusal_is_not_too_early_for_an_operation_that_runs_again(shop: Shop) -> None:
+    def refuse(handle: Any) -> bytes:
+        raise Refuse("no")
+
+    for operation in ("confirm", "cancel", "deliver"):
+        fields: dict[str, Any] = {"xid": operation}
+        if operation != "deliver":
+            shop.run("try", lambda handle: b"7", **fields)
+        for _ in range(2):
+            assert shop.run(operation, pending, **fields) == Pending()
+            assert shop.try_results[-1] == (b"" if operation == "deliver" else b"7")
+            assert shop.fence.run_and_complete(operation, "b", operation, refuse) == Refused("no")
+            with pytest.raises(AlreadyCompleted):
+                shop.fence.run_and_complete(operation, "b", operation, refuse)
 
 
 def test_completion_rolls_back_when_effect_fails(shop: Shop) -> None:
@@ -151,3 +167,18 @@ def test_completion_rejects_invalid_answers(shop: Shop) -> None:
     with pytest.raises(ValueError, match="operation: 'tried'; allowed: try, confirm, cancel"):
         shop.store.complete(lambda handle: None, "tried", ok=1)
     assert shop.status == "TRY_PENDING"
+
+
+def test_completion_without_a_cancel_can_refuse_after_a_database_error(shop: Shop) -> None:
+    def refuse(handle: Any) -> bytes:
+        try:
+            shop.store.change(handle, frozen=-1)
+        except Exception:
+            raise Refuse("nothing is frozen") from None
+        # Redis has no constraints.
+        raise Refuse("nothing is frozen")
+
+    shop.run("try", pending, no_cancel=True)
+
+    assert shop.fence.run_and_complete("x", "b", TRY, refuse) == Refused("nothing is frozen")
+    assert shop.status == "REFUSED"

@@ -54,6 +54,7 @@ Connect = Callable[..., Session]
 # In the hour that the time zone of the MySQL servers repeats at the end of summer time.
 FUTURE_US = 4_096_574_999_123_456
 TOO_LATE = '{"error": "try_too_late"}'
+RUNS_AGAIN = ("TRIED", "runs again")
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 
 
@@ -110,6 +111,7 @@ STATES = [
     None,
     *((str(status), b"", "") for status in Status),
     *(("TRY_PENDING", b"", why) for why in ("no cancel", "refused: ", 'failed: no: "ü😀"')),
+    ("TRIED", b"7", "runs again"),
     *((status, b'{"n": 1}', "") for status in ("TRIED", "CONFIRMED", "CANCELLED", "DELIVERED")),
     ("TRIED", encode_result(b"1", FUTURE_US, is_coordinator_time=True), ""),
     ("TRIED", encode_result(b"", FUTURE_US), ""),
@@ -128,7 +130,9 @@ def store(session: Session, state: tuple[Any, ...] | None, *xids: str) -> None:
 def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
     """Return fence rows, without the reason in a status in which nothing reads it."""
     return [
-        row if row[3] in ("TRY_PENDING", "REFUSED") else row[:5] + row[6:]
+        row
+        if row[3] in ("TRY_PENDING", "REFUSED") or row[3:6:2] == RUNS_AGAIN
+        else row[:5] + row[6:]
         for row in session.rows(xid)
     ]
 
@@ -216,7 +220,7 @@ def test_finish_writes_as_the_python_fence(session: Session, fence: SqlAlchemyFe
         CancelledBeforeCompletion: "cancelled",
     }
     answers: list[dict[str, Any]] = [{"ok": None}, {"ok": {"a": [1]}}, {"refused": 'no "ü😀"'}]
-    for state, operation in itertools.product(STATES[:13], Operation):
+    for state, operation in itertools.product(STATES[:14], Operation):
         for answer in answers:
             one, other, case = next(xids), next(xids), (state, operation, answer)
             store(session, state, one, other)
@@ -665,6 +669,8 @@ def test_postgresql_routines_do_not_depend_on_settings(postgres_server: Postgres
 
         session.execute("CREATE TEMPORARY TABLE trypact_fence (); SET search_path = public")
         assert session.execute('SELECT "My fence".trypact_enter(%s)', body("cancel")) == [(OK,)]
+        finish = """SELECT "My fence".trypact_finish('y', 'b', 'try', '{"ok": 1}')"""
+        assert session.execute(finish) == [("already_completed",)]
     postgres_server.drop_database(url)
 
 

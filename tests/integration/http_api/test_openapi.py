@@ -125,7 +125,8 @@ def test_schemas_have_all_states(document: Any) -> None:
 def test_call_of_the_coordinator_is_described(document: Any, operation: Operation) -> None:
     branch = BranchSpec("use", Kind.TCC, "limits.use", b'{"cents":500}')
     not_after = 1_767_225_605_000_000 if operation is Operation.TRY else 0
-    call = Call("t-1", branch, operation, 1, Decision.CONFIRM, 1000, not_after, "00-a-b-01")
+    decision = Decision.UNDECIDED if operation is Operation.TRY else Decision.CONFIRM
+    call = Call("t-1", branch, operation, 1, decision, 1000, not_after, "00-a-b-01")
     body = http_wire.body_of(call)
     headers = http_wire.headers_of(call, body, [b"key"], 1_767_225_600)
 

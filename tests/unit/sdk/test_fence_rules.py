@@ -37,7 +37,7 @@ def test_resolutions_cover_each_status_an_operation_can_find() -> None:
         if (operation is DELIVER) == (status in DELIVERIES)
     }
 
-    assert set(RESOLUTIONS) == expected
+    assert set(RESOLUTIONS) == expected | {(DELIVER, Status.REFUSED)}
 
 
 def test_resolve_refuses_impossible_combination() -> None:
@@ -47,13 +47,14 @@ def test_resolve_refuses_impossible_combination() -> None:
     assert isinstance(outcome.answer, Refused)
 
 
-def test_resolve_runs_handler_on_existing_row_only_after_a_try() -> None:
+def test_resolve_runs_handler_on_existing_row_only_after_a_try_or_a_refused_delivery() -> None:
     runs = {pair for pair in RESOLUTIONS if resolved(*pair) is None}
 
     assert runs == {
         (CONFIRM, Status.TRIED),
         (CANCEL, Status.TRIED),
         (CANCEL, Status.TRY_PENDING),
+        (DELIVER, Status.REFUSED),
     }
 
 
