@@ -91,11 +91,27 @@ def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
     assert max(each.seconds for each in healthy.ended) < HEALTHY_S + 1
 
 
-@pytest.mark.parametrize("fault", ["down", "hangs", "overloaded"])
-def test_admission_rejects_the_tenant_that_cannot_keep_up(fault: str) -> None:
+@pytest.mark.parametrize("fault", ["down", "hangs"])
+def test_first_transactions_of_a_tenant_are_admitted_when_a_failing_tenant_has_its_metadata(
+    fault: str,
+) -> None:
+    healthy = Arrivals("healthy", PAY, 2, metadata=(("region", "eu"),))
+    other = Arrivals("a", PAY, 12, metadata=(("region", "eu"),))
+
+    async def scenario(coordinator: Coordinator) -> None:
+        failing = asyncio.create_task(other.run(coordinator, SECONDS))
+        await asyncio.sleep(20)
+        await asyncio.gather(healthy.run(coordinator, SECONDS), failing)
+
+    run(scenario, participant(fault, has_tenants=True), SMALL)
+
+    assert {each.outcome for each in healthy.ended} == {"CONFIRM"}
+
+
+def test_admission_rejects_the_tenant_that_is_overloaded() -> None:
     healthy, other = callers("tenant", 5)
 
-    offer(participant(fault, has_tenants=True), [healthy, other], SECONDS)
+    offer(participant("overloaded", has_tenants=True), [healthy, other], SECONDS)
 
     outcomes = [each.outcome for each in other.since(15)]
     assert outcomes.count("REJECTED") > 0.7 * len(outcomes)

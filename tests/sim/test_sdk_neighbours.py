@@ -44,7 +44,11 @@ def now() -> float:
 class NoFence:
     """Runs every call, because asynchronous drivers of databases need real time."""
 
+    is_down = False
+
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
+        if self.is_down:
+            raise trypact.errors.FenceUnavailable("connection refused")
         return Ok(await handler(None, b""))
 
 
@@ -52,7 +56,8 @@ class Service:
     """A participant whose Tries take as many seconds as their payload has."""
 
     def __init__(self, name: str, *tenants: str, call_timeout: float | None = None) -> None:
-        fence: Any = {tenant: NoFence() for tenant in tenants} or NoFence()
+        self.fences = {tenant: NoFence() for tenant in tenants}
+        fence: Any = self.fences or NoFence()
         choose = (lambda call: call.metadata["tenant"]) if tenants else None
         self.participant = trypact.Participant(name, fence=fence, database=choose)
         self.tried_at: dict[str, float] = {}
@@ -144,6 +149,27 @@ def test_relay_starts_transactions_beside_a_backlog_for_a_bad_neighbour(
                 lambda: transaction_message("order", [trypact.tcc("bank.book", 0)]),
                 bank.tried_at,
                 backlog=300,
+            )
+
+    assert max(run_virtual(scenario())) < 1.5
+
+
+@busy_and_idle
+@pytest.mark.long
+def test_relay_starts_transactions_beside_those_of_a_tenant_that_is_down(
+    rate: float, tmp_path: Path
+) -> None:
+    def order(tenant: str) -> Callable[[], Message]:
+        branches = [trypact.tcc("bank.pay", 0)]
+        return lambda: transaction_message("order", branches, metadata={"tenant": tenant})
+
+    async def scenario() -> list[float]:
+        bank = Service("bank", "a", "b")
+        bank.fences["a"].is_down = True
+        async with Environment([bank.participant], request_timeout=20) as env:
+            publisher = Paced(BranchPublisher(env))
+            return await relay_waits(
+                tmp_path, publisher, rate, order("a"), order("b"), bank.tried_at, backlog=0
             )
 
     assert max(run_virtual(scenario())) < 1.5

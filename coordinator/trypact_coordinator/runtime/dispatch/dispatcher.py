@@ -202,12 +202,13 @@ class ActionQueue:
         """The number of queued calls."""
         return len(self.retries) + len(self.decided) + len(self.new)
 
-    def ahead(self, is_certain: bool) -> int:
-        """Return the queued calls that delay a transaction, which may or will use this queue."""
+    @property
+    def ahead(self) -> int:
+        """The number of queued calls that would delay a new transaction."""
         if not self.database:
             return self.length - len(self.retries)
         # The retries of many databases fill the workers that they share, unless they are down.
-        return self.length if is_certain or not self.failures else 0
+        return 0 if self.failures else self.length
 
     @property
     def is_unresponsive(self) -> bool:
@@ -653,7 +654,7 @@ def _is_overloaded(
     own = databases[0] if len(databases) == 1 and databases[0].metadata else None
     # A database that finds no free worker also waits for the calls of the others.
     shared = queues if own and now < own.overloaded_until else possible
-    return sum(q.backlog.excess(wait_us, q.ahead(q is own), now) for q in shared if q.length) > 0
+    return sum(q.backlog.excess(wait_us, q.ahead, now) for q in shared if q.length) > 0
 
 
 def _is_outstanding(tx: Transaction, call: Call) -> bool:
