@@ -10,6 +10,7 @@ from trypact_coordinator.core.events import (
     PauseCommand,
     Pending,
     Refused,
+    Reported,
     Retry,
     SkipCommand,
     TimerFired,
@@ -438,7 +439,7 @@ def test_explain_describes_pivot_in_flight() -> None:
 def test_explain_leaves_the_writes_of_a_declined_pivot_to_its_completer() -> None:
     scenario = Scenario(RENT, CHARGE).answers("car", Operation.TRY, Ok())
     scenario.answers("charge", Operation.TRY, Pending())
-    scenario.answers("charge", Operation.TRY, Refused("declined"), 10)
+    scenario.apply(Reported("charge", Operation.TRY, Refused("declined")), 1)
     scenario.answers("car", Operation.CANCEL, Ok())
 
     assert "only its completer can have undone it" in scenario.explain_after(1)

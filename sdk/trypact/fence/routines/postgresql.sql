@@ -708,7 +708,8 @@ DECLARE
   routine text;
 BEGIN
   FOREACH routine IN ARRAY
-    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'complete']
+    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish',
+      'complete']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);
