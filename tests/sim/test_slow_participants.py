@@ -43,11 +43,9 @@ def test_transactions_settle_after_a_slowdown_with_few_calls():
 def test_slowdown_detects_ignored_late_answers(monkeypatch: pytest.MonkeyPatch):
     on_answer = Dispatcher._on_sent_answer
 
-    def ignores(
-        self: Dispatcher, instance: Any, at: int, is_retry: bool, call: Any, answer: Any
-    ) -> None:
-        if not isinstance(answer, LateAnswer):
-            on_answer(self, instance, at, is_retry, call, answer)
+    def ignores(*arguments: Any) -> None:
+        if not isinstance(arguments[-1], LateAnswer):
+            on_answer(*arguments)
 
     monkeypatch.setattr(Dispatcher, "_on_sent_answer", ignores)
     assert_detected("repeated")

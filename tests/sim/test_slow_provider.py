@@ -109,6 +109,19 @@ def test_former_rate_returns_within_15_s_after_a_stall(
     assert payments.rate(ends_at + 15, ends_at + 25) > 0.9 * 15
 
 
+@pytest.mark.parametrize("mean_s", [1.5, 3])
+def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) -> None:
+    provider, payments = Provider(mean_s, 0.02), Arrivals("pay", PAY, 15)
+
+    async def answer(call: Call) -> Answer:
+        has_stalled = now() < 90 and now() % 30 >= 30 - STALL_S
+        return await hangs() if has_stalled else await provider(call)
+
+    offer(answer, [payments], 115)
+
+    assert {each.outcome for each in payments.since(105)} == {"CONFIRM"}
+
+
 @pytest.mark.parametrize("seconds", [1.5, 3])
 def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(seconds: float) -> None:
     participant = SlowInstance(8, returns_queued=True)
@@ -119,3 +132,16 @@ def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(seconds: f
 
     assert {each.outcome for each in payments.ended} == {"CONFIRM", "REJECTED"}
     assert payments.rate(0, 120) > 0.9 * capacity
+
+
+@pytest.mark.parametrize(("workers", "seconds"), [(8, 2), (2, 1.5)])
+def test_overloaded_participant_works_at_its_capacity_when_it_runs_expired_calls(
+    workers: int, seconds: float
+) -> None:
+    participant = SlowInstance(workers, returns_queued=False)
+    participant.seconds, capacity = seconds, workers / seconds
+    payments = Arrivals("pay", PAY, 3 * capacity)
+
+    offer(participant, [payments], 400)
+
+    assert payments.rate(0, 400) > 0.9 * capacity

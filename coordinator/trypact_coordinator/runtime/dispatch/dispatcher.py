@@ -502,7 +502,7 @@ class Dispatcher:
         queue.is_blocked = participant.instances == 1 and instance.in_flight >= instance.limit.calls
         if call.operation is TRY:
             call = replace(call, not_after=now + call.timeout_ms * MILLISECOND)
-        done = partial(self._on_sent_answer, instance, now, is_retry)
+        done = partial(self._on_sent_answer, instance, now, instance.in_flight, is_retry)
         self._transport.send(call, instance.endpoint, done)
         return True
 
@@ -540,6 +540,7 @@ class Dispatcher:
         self,
         instance: InstanceCalls,
         sent_at: int,
+        position: int,
         is_retry: bool,
         call: Call,
         answer: Answer | LateAnswer,
@@ -558,7 +559,7 @@ class Dispatcher:
         now, kind, pause_us = self._clock.now(), type(answer), 0
         if instance.is_removed:
             answer, kind = _REMOVED, Unknown
-        elif not self._update_limits(instance, call, answer, sent_at, now):
+        elif not self._update_limits(instance, call, answer, sent_at, position, now):
             # Otherwise an instance that fails at once would send its whole queue into back-off.
             interval_us = self._settings.probe_interval_ms * MILLISECOND
             pause_us = min(sent_at + interval_us - now, interval_us)
@@ -583,7 +584,13 @@ class Dispatcher:
             self._send_queued(instance.queue.participant)
 
     def _update_limits(
-        self, instance: InstanceCalls, call: Call, answer: Answer, sent_at: int, now: int
+        self,
+        instance: InstanceCalls,
+        call: Call,
+        answer: Answer,
+        sent_at: int,
+        position: int,
+        now: int,
     ) -> bool:
         """Update the state of an instance; return whether it has processed the call."""
         queue, participant = instance.queue, instance.queue.participant
@@ -605,9 +612,7 @@ class Dispatcher:
             return False
         # An instance that has stalled also answers RETRY, while an earlier attempt still runs.
         if type(answer) is not Retry:
-            instance.limit.on_response(
-                sent_at, now, instance.in_flight, call.timeout_ms * MILLISECOND
-            )
+            instance.limit.on_response(sent_at, now, position, call.timeout_ms * MILLISECOND)
             instance.worked_at, instance.avoided_until = now, 0
         if queue.failures and queue.is_unresponsive:
             # An action that is rarely called would otherwise keep the alert active.

@@ -22,8 +22,6 @@ _WEIGHT = 0.1
 FAILURES_MIN = 3
 # The share of failures is that of about so many calls.
 _CALLS_SAMPLED = 64
-# A limit has proven itself after so many timeouts without a reduction.
-_CALM_TIMEOUTS = 2
 
 
 class InFlightLimit:
@@ -40,30 +38,35 @@ class InFlightLimit:
         self._was_down = False
         # When the newest call with a response was sent.
         self._answered_until = 0
+        # The averages of the responses' latency, and of the calls in flight when they were sent.
         self._timeout_share = 0.0
-        # The maximum number of calls in flight, now and after an outage.
+        self._position = 0.0
+        # The maximum number of calls in flight.
         self.calls: float = calls_max
-        self._proven_calls: float = calls_max
 
-    def on_response(self, sent_at: int, now: int, in_flight: int, timeout_us: int) -> None:
+    @property
+    def _proven_calls(self) -> float:
+        """The calls that the instance answers within a timeout, even if its latency is a queue."""
+        calls = self._position / self._timeout_share if self._timeout_share else self._calls_max
+        return min(calls, self._calls_max)
+
+    def on_response(self, sent_at: int, now: int, position: int, timeout_us: int) -> None:
         """Restore the limit after an outage, or raise it in each round: by one call, or by half."""
-        self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
         self._failed_share -= self._failed_share / _CALLS_SAMPLED
-        # A busy instance also leaves the calls of one round unanswered.
-        has_stalled = sent_at - self._answered_until > now - sent_at + timeout_us / 2
+        # A busy instance also leaves the calls of two rounds unanswered.
+        has_stalled = sent_at - self._answered_until > 2 * (now - sent_at) + timeout_us / 2
         self._answered_until = max(self._answered_until, sent_at)
         self._failures = 0
-        is_back = has_stalled or (self._was_down and sent_at >= self._reduced_at)
+        # Errors can be those of a rate limit, and a quick instance needs no restoration after them.
+        is_quick = self._timeout_share < QUICK_SHARE
+        is_back = has_stalled or (self._was_down and not is_quick and sent_at >= self._reduced_at)
         if is_back and self.calls < self._proven_calls:
             self.calls, self._reduced_at, self._failed_share = self._proven_calls, now, 0.0
-            # A severe overload looks like a stall, but follows slow responses and would return.
-            self._proven_calls = self.calls / 2 if self._timeout_share < 1 / 2 else 0
         elif self.calls < self._calls_max:
-            is_well = self._timeout_share < QUICK_SHARE and now > self._reduced_at + SECOND
+            is_well = (is_quick or self._was_down) and now > self._reduced_at + SECOND
             self.calls = min(self.calls + (0.5 if is_well else 1 / self.calls), self._calls_max)
-        if sent_at > self._reduced_at + _CALM_TIMEOUTS * timeout_us:
-            # A limit that holds calls back grows until it fails, so only its half is safe.
-            self._proven_calls = self.calls if in_flight < self.calls else self.calls / 2
+        self._timeout_share += ((now - sent_at) / timeout_us - self._timeout_share) * _WEIGHT
+        self._position += (position - self._position) * _WEIGHT
 
     def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
         """Halve the limit if failures are the rule, once for each round of calls.
@@ -76,12 +79,15 @@ class InFlightLimit:
         """
         self._failures += sent_at > self._answered_until
         self._failed_share += (1 - self._failed_share) / _CALLS_SAMPLED
-        is_rule = is_overload or self._failures >= FAILURES_MIN or self._failed_share > 1 / 2
+        was_queued = now > sent_at + SECOND
+        # A limit that holds calls back grows until they time out, so the first timeout counts.
+        failures_min = 1 if was_queued and in_flight >= self.calls else FAILURES_MIN
+        is_rule = is_overload or self._failures >= failures_min or self._failed_share > 1 / 2
         if not is_rule or sent_at < self._reduced_at:
             return
         # A slow instance is overloaded long before its calls reach the limit. But a few calls can
         # time out together by chance, so the limit does not fall to its minimum at once.
-        was_queued = now > sent_at + SECOND
-        used = min(self.calls, max(in_flight, self.calls / 8)) if was_queued else self.calls
+        fitting = in_flight if is_overload else min(in_flight, self._proven_calls)
+        used = min(self.calls, max(fitting, self.calls / 8)) if was_queued else self.calls
         self.calls = max(used / 2, self._calls_min)
         self._reduced_at, self._was_down = now, not (was_queued or is_overload)
