@@ -39,11 +39,12 @@ class GrayFailure(ClusterSimulation):
         registry_exchange_interval_ms=150,
     )
     credential = Credential()
+    job_count = 20
 
     def __init__(
         self, seed: int, gates: "Callable[[GrayFailure], Iterable[Gate]]", seconds: float | None
     ) -> None:
-        super().__init__(seed, jobs=20, fault_rate=0)
+        super().__init__(seed, jobs=self.job_count, fault_rate=0)
         self.faults.latency_us = 2_000
         self.poisoned = None
         self._gates = gates
@@ -181,7 +182,11 @@ def test_coordinators_keep_their_work_when_none_reaches_a_participant():
         assert (run.started, run.ready_min) == (3, 3)
 
 
-def test_healthy_coordinator_takes_over_when_two_others_miss_different_participants():
+def test_healthy_coordinator_takes_over_when_two_others_miss_different_participants(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    # Enough that each of the two coordinators calls the participant that it cannot reach.
+    monkeypatch.setattr(GrayFailure, "job_count", 50)
     for run in runs(lambda run: [run.routes[1, A], run.routes[2, B]]):
         assert sorted(process.host for process in run.stepped_down) == [1, 2]
         assert run.problems == ["", "", ""]
