@@ -305,9 +305,9 @@ class LocalFence:
         After True, write the effect, or undo the writes of a refused operation.
 
         Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
-        not pending; then roll back the local transaction. Raises
-        ResultTooLarge, InvalidRequest for both `ok` and `refused` and for a connection without a
-        transaction, and TypeError for another type of handle.
+        not pending; then roll back the local transaction. Raises ResultTooLarge, InvalidRequest for
+        both `ok` and `refused` and for a connection without a transaction, and TypeError for
+        another type of handle.
         """
         operation = Operation(operation)
         if refused is None:

@@ -157,8 +157,6 @@ PENDING_STATUS: dict[Operation, Status] = {
     _CANCEL: _S.CANCEL_PENDING,
     _DELIVER: _S.DELIVER_PENDING,
 }
-# In these states a PENDING Try can no longer be completed.
-CANCEL_BEGUN = frozenset({_S.CANCEL_PENDING, _S.CANCELLED})
 
 # Operations whose result is returned to the initiator.
 WITH_RESULT = frozenset({_TRY, _DELIVER})
