@@ -93,6 +93,16 @@ type Transaction struct {
 	}
 }
 
+// Result decodes the result of a branch's Try, and checks its numbers like those of a payload.
+func (t *Transaction) Result(branchID string, into any) error {
+	for _, branch := range t.Branches {
+		if branch.ID == branchID {
+			return decode(branch.Result, into)
+		}
+	}
+	return fmt.Errorf("trypact: %s has no branch %q", t.Xid, branchID)
+}
+
 // Error is a final response of the coordinator. Only an Error with a Transaction means that the
 // transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
 type Error struct {
@@ -169,7 +179,11 @@ func (t *Interactive) Try(ctx context.Context, branch Branch, result any) error 
 	} else if result == nil {
 		return nil
 	}
-	return decode(body, &struct{ Result any }{result})
+	var answer struct{ Result json.RawMessage }
+	if err := json.Unmarshal(body, &answer); err != nil {
+		return err
+	}
+	return decode(answer.Result, result)
 }
 
 // Commit decides Confirm, and adds messages or notices. Without an error, it is confirmed.

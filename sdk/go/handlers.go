@@ -3,9 +3,7 @@
 package trypact
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -48,19 +46,16 @@ var ErrNoResult = errors.New("trypact: the call has not received a result")
 // All calls of a branch receive the same results.
 func (c Call[P]) ResultOf(branchID string, into any) error {
 	for _, shared := range c.sharedResults {
-		if shared.BranchID != branchID {
-			continue
+		if shared.BranchID == branchID {
+			return decode([]byte(shared.Result), into)
 		}
-		if err := decode([]byte(shared.Result), into); err != nil {
-			return err
-		}
-		return checkNumbers([]byte(shared.Result), into)
 	}
 	return fmt.Errorf("%w of %q; that branch needs share_result, a place in the `after` of %q, "+
 		"and a successful Try with a result in JSON", ErrNoResult, branchID, c.BranchID)
 }
 
-// TryResult decodes the result of the branch's Try, in the handler of a Confirm or Cancel.
+// TryResult decodes the result of the branch's Try, in the handler of a Confirm or Cancel. It
+// fails with [ErrNoResult] if the type needs a number, but the Try has no result.
 func (c Call[P]) TryResult(into any) error {
 	if c.tryResult == nil {
 		return errors.New("trypact: only a handler can read the result of the Try")
@@ -69,7 +64,10 @@ func (c Call[P]) TryResult(into any) error {
 	if err != nil {
 		return err
 	}
-	return decode([]byte(result), into)
+	if err = decode([]byte(result), into); err != nil && result == "null" {
+		return fmt.Errorf("%w of its Try, which was pending or has returned nil", ErrNoResult)
+	}
+	return err
 }
 
 // A Handler writes the effect of an operation in tx, and must neither commit nor roll back. After
@@ -177,12 +175,7 @@ func serve[Tx, P any](p *Participant[Tx], at route, handler TryHandler[Tx, P]) {
 
 func decodeCall[P any](raw Envelope) (Call[P], error) {
 	var payload P
-	err := decode(raw.Payload, &payload)
-	// A Confirm or Cancel must finish even if an earlier release has accepted its Try.
-	if err == nil && (raw.Operation == "try" || raw.Operation == "deliver") {
-		err = checkNumbers(raw.Payload, &payload)
-	}
-	if err != nil {
+	if err := decode(raw.Payload, &payload); err != nil {
 		// A repetition would have the same payload, so this is a refusal.
 		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
 	}
@@ -196,11 +189,4 @@ func withoutResult[Tx, P any](handler Handler[Tx, P]) TryHandler[Tx, P] {
 	return func(ctx context.Context, tx Tx, call Call[P]) (any, error) {
 		return nil, handler(ctx, tx, call)
 	}
-}
-
-// decode makes a json.Number of each number without a declared type, because float64 would round.
-func decode(data []byte, into any) error {
-	decoder := json.NewDecoder(bytes.NewReader(data))
-	decoder.UseNumber()
-	return decoder.Decode(into)
 }

@@ -1,6 +1,7 @@
 package trypact
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"strconv"
@@ -13,16 +14,27 @@ const exponentMax = 324
 // The zero time.Time in JSON.
 const zeroTime = "0001-01-01T00:00:00Z"
 
-// checkNumbers rejects a payload in which encoding/json has left a missing or null number or time as
-// zero, or which has a number out of range. It encodes the decoded value again, so that encoding/json
-// itself names the fields, and leaves out the optional ones: pointers and numbers with omitempty.
-func checkNumbers(payload []byte, decoded any) error {
+// decode reads every payload and result. It fails if encoding/json has left a missing or null number
+// or time as zero, or if a number is out of range. It encodes the decoded value again, so that
+// encoding/json itself names the fields, and leaves out the optional ones: pointers and numbers with
+// omitempty.
+func decode(data []byte, into any) error {
+	if err := unmarshal(data, into); err != nil {
+		return err
+	}
 	var sent, read any
-	encoded, err := json.Marshal(decoded)
-	if err != nil || decode(encoded, &read) != nil || decode(payload, &sent) != nil {
+	encoded, err := json.Marshal(into)
+	if err != nil || unmarshal(encoded, &read) != nil || unmarshal(data, &sent) != nil {
 		return nil // the type can only be decoded
 	}
 	return compareNumbers("$", sent, read)
+}
+
+// unmarshal makes a json.Number of each number without a declared type, because float64 would round.
+func unmarshal(data []byte, into any) error {
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	return decoder.Decode(into)
 }
 
 func compareNumbers(path string, sent, read any) error {

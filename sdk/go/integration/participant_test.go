@@ -81,7 +81,10 @@ func newBank(t *testing.T, dialect trypact.Dialect) *bank {
 	}
 	finish := func(_ context.Context, tx *sql.Tx, c call) error {
 		var tried amount
-		return errors.Join(c.TryResult(&tried), b.write(tx, fmt.Sprint(c.Operation, tried.Cents)))
+		if err := c.TryResult(&tried); err != nil && !errors.Is(err, trypact.ErrNoResult) {
+			return err
+		}
+		return b.write(tx, fmt.Sprint(c.Operation, tried.Cents))
 	}
 	trypact.TCC(b.Participant, "bank.debit", try, finish, finish)
 	trypact.Saga(b.Participant, "bank.pay", try, finish)
@@ -206,17 +209,6 @@ func TestParticipantRunsEachOperationOnce(t *testing.T) {
 		}
 		b.expectEffects("deliver")
 	})
-}
-
-func TestMissingNumberIsRefusedExceptAfterTheTry(t *testing.T) {
-	b := newBank(t, trypact.PostgreSQL)
-	b.expect(b.debit("try"), ok)
-	b.expect(signed(b.body("bank.debit", "tcc", "cancel", "{}"), time.Now()), "200")
-	b.expectEffects("cancel9007199254740993 try")
-	b.xid += "message"
-	b.expect(signed(b.body("bank.notify", "message", "deliver", "{}"), time.Now()),
-		`200 {"refused": "invalid payload: $.Cents is missing`)
-	b.expectEffects("")
 }
 
 func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {

@@ -80,8 +80,7 @@ public final class Call<P> {
               + " the `after` of '%s', and a successful Try with a result in JSON";
       throw new IOException(message.formatted(branchId, branchId()));
     }
-    // Another service has written the result, so it needs the checks of a new payload.
-    return payloads.payload("{\"payload\":" + result + "}", "try", type);
+    return payloads.read(result, type);
   }
 
   /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */

@@ -9,6 +9,7 @@ import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonMappingException;
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
@@ -34,19 +35,22 @@ final class Json implements Payloads {
               .disable(DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
               .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS));
 
+  static final Json DEFAULT = new Json(MAPPER);
+
   private final ObjectMapper mapper;
-  private final ObjectMapper checking;
-  private final ObjectMapper finishing;
 
   Json(ObjectMapper original) {
-    mapper = exact(original.copy());
-    checking =
-        mapper
-            .copy()
-            .registerModule(new SimpleModule("trypact").setDeserializerModifier(new Checks()));
-    // A Confirm or Cancel must finish even if an earlier release has accepted its Try. But another
-    // mapper may expect other names than that Try has read, and must not read 0 instead.
-    finishing = original == MAPPER ? mapper : checking;
+    var checks = new SimpleModule("trypact").setDeserializerModifier(new Checks());
+    mapper = exact(original.copy()).registerModule(checks);
+  }
+
+  /** Decodes a result that a client has received, by the rules for a payload. */
+  static <R> R result(JsonNode result, Class<R> type) {
+    try {
+      return DEFAULT.read(String.valueOf(result), type);
+    } catch (IOException error) {
+      throw new IllegalArgumentException("invalid result: " + error.getMessage(), error);
+    }
   }
 
   private static ObjectMapper exact(ObjectMapper mapper) {
@@ -58,12 +62,9 @@ final class Json implements Payloads {
   }
 
   @Override
-  public <P> P payload(String body, String operation, Class<P> type) throws IOException {
+  public <P> P payload(String body, Class<P> type) throws IOException {
     try {
-      return (Set.of("try", "deliver").contains(operation) ? checking : finishing)
-          .readerFor(type)
-          .at("/payload")
-          .readValue(body);
+      return mapper.readerFor(type).at("/payload").readValue(body);
     } catch (InvalidDefinitionException error) {
       throw error; // The fault is in the class, so a retry after a deployment can succeed.
     } catch (JsonMappingException error) {
@@ -73,11 +74,6 @@ final class Json implements Payloads {
     } catch (JsonProcessingException | NumberFormatException error) {
       throw new Mismatch(Stream.empty(), error);
     }
-  }
-
-  @Override
-  public <R> R read(String result, Class<R> type) throws IOException {
-    return mapper.readValue(result, type);
   }
 
   @Override

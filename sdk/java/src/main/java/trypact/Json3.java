@@ -24,7 +24,6 @@ import tools.jackson.databind.util.NameTransformer;
 /** The rules of {@link Json} for Jackson 3, which Spring Boot 4 uses and which shares no types. */
 final class Json3 implements Payloads {
   private final ObjectMapper mapper;
-  private final ObjectMapper checking;
 
   Json3(Object original) {
     mapper =
@@ -34,18 +33,14 @@ final class Json3 implements Payloads {
             .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
             .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
             .disable(JsonNodeFeature.STRIP_TRAILING_BIGDECIMAL_ZEROES)
-            .build();
-    checking =
-        mapper
-            .rebuild()
             .addModule(new SimpleModule("trypact").setDeserializerModifier(new Checks()))
             .build();
   }
 
   @Override
-  public <P> P payload(String body, String operation, Class<P> type) throws Mismatch {
+  public <P> P payload(String body, Class<P> type) throws Mismatch {
     try {
-      return checking.readerFor(type).at("/payload").readValue(body);
+      return mapper.readerFor(type).at("/payload").readValue(body);
     } catch (InvalidDefinitionException error) {
       throw error; // The fault is in the class, so a retry after a deployment can succeed.
     } catch (DatabindException error) {
@@ -55,11 +50,6 @@ final class Json3 implements Payloads {
     } catch (JacksonException | NumberFormatException error) {
       throw new Mismatch(Stream.empty(), error);
     }
-  }
-
-  @Override
-  public <R> R read(String result, Class<R> type) {
-    return mapper.readValue(result, type);
   }
 
   @Override

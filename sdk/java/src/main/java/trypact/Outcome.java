@@ -17,7 +17,7 @@ public record Outcome(JsonNode fields) {
   public <R> R result(String branchId, Class<R> type) {
     for (JsonNode branch : fields.path("branches")) {
       if (branch.path("id").asText().equals(branchId)) {
-        return Json.MAPPER.convertValue(branch.get("result"), type);
+        return Json.result(branch.get("result"), type);
       }
     }
     throw new IllegalArgumentException(xid() + " has no branch " + branchId);

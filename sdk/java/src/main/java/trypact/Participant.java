@@ -48,7 +48,7 @@ public final class Participant {
   private final Signatures signatures;
   private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
   private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
-  private Payloads payloads = new Json(Json.MAPPER);
+  private Payloads payloads = Json.DEFAULT;
 
   /** Reads TRYPACT_SIGNING_SECRET. Without it, logs a warning and rejects all calls. */
   public Participant(Transactions transactions) {
@@ -298,9 +298,9 @@ public final class Participant {
     return fields;
   }
 
-  private <P> P decode(String body, String operation, Class<P> type) throws IOException {
+  private <P> P decode(String body, Class<P> type) throws IOException {
     try {
-      P value = payloads.payload(body, operation, type);
+      P value = payloads.payload(body, type);
       if (value == null && type != Void.class && type != Object.class) {
         throw new Refusal("invalid payload: it is missing", true);
       }
@@ -308,8 +308,7 @@ public final class Participant {
     } catch (Payloads.Mismatch error) {
       // Jackson's message is only logged, because it quotes values and class names.
       LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
-      throw new Refusal(
-          "invalid payload: " + error.getMessage() + " is missing or does not fit", true);
+      throw new Refusal("invalid payload: " + error.getMessage(), true);
     }
   }
 
@@ -350,7 +349,7 @@ public final class Participant {
       String operation = fields.path("operation").asText();
       ObjectNode answer = Json.MAPPER.createObjectNode();
       try {
-        var call = new Call<>(body, fields, decode(body, operation, route.type), null, payloads);
+        var call = new Call<>(body, fields, decode(body, route.type), null, payloads);
         String name = Objects.requireNonNullElse(chooser.apply(call), "");
         if (name.isEmpty() || databases.get(name) == null) {
           throw new Refusal("UNKNOWN_DATABASE: no database is named \"" + name + "\"");
@@ -376,7 +375,7 @@ public final class Participant {
         return answer;
       }
       hasEntered = true;
-      P payload = decode(body, fields.path("operation").asText(), route.type);
+      P payload = decode(body, route.type);
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
       try {
         Objects.requireNonNull(route.handler.run(call), "a handler returned null, not call.ok()");

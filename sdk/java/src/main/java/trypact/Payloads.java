@@ -10,11 +10,11 @@ interface Payloads {
   // The exponent of the smallest double.
   int EXPONENT_MAX = 324;
 
-  /** A value does not fit its type. The message is its path, such as "$.lines[0].cents". */
+  /** A value does not fit its type. The message has its path, such as "$.lines[0].cents". */
   @SuppressWarnings("serial")
   final class Mismatch extends IOException {
     Mismatch(Stream<String> steps, Exception cause) {
-      super(steps.reduce("$", String::concat), cause);
+      super(steps.reduce("$", String::concat) + " is missing or does not fit", cause);
     }
 
     static String step(int index, String name) {
@@ -23,9 +23,12 @@ interface Payloads {
   }
 
   /** Decodes the payload in the body of a call. */
-  <P> P payload(String body, String operation, Class<P> type) throws IOException;
+  <P> P payload(String body, Class<P> type) throws IOException;
 
-  <R> R read(String result, Class<R> type) throws IOException;
+  /** Decodes a result by the same rules, because another service or release has written it. */
+  default <R> R read(String result, Class<R> type) throws IOException {
+    return payload("{\"payload\":" + result + "}", type);
+  }
 
   String write(Object result) throws IOException;
 

@@ -60,7 +60,7 @@ public final class Transaction implements AutoCloseable {
     branchIds.add(id);
     var answer = client.repeat("PUT", xid, "/branches/" + Client.escape(id), body, "result");
     triedIds.add(id);
-    return Json.MAPPER.convertValue(answer.get("result"), resultType);
+    return Json.result(answer.get("result"), resultType);
   }
 
   /**

@@ -66,11 +66,12 @@ class PayloadsTest {
   }
 
   private <P> P read(String json, Class<P> type) throws IOException {
-    return payloads.payload(("{'payload': " + json + "}").replace('\'', '"'), "try", type);
+    return payloads.read(json.replace('\'', '"'), type);
   }
 
   private String mismatch(String json, Class<?> type) {
-    return assertThrows(Payloads.Mismatch.class, () -> read(json, type), json).getMessage();
+    var error = assertThrows(Payloads.Mismatch.class, () -> read(json, type), json);
+    return error.getMessage().split(" ")[0];
   }
 
   @Test
