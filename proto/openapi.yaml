@@ -367,7 +367,7 @@ components:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
     Overloaded:
-      description: Nothing was started. Repeat the request.
+      description: The request had no effect. Repeat it.
       headers:
         Retry-After: {$ref: "#/components/headers/Retry-After"}
       content:

@@ -205,6 +205,8 @@ class OutcomeUnknown(TrypactError):
 class Overloaded(TrypactError):
     """The coordinator is overloaded. The transaction was not started; retry later.
 
+    If a later Try of an interactive transaction raises it, the block rolls the transaction back.
+
     Attributes:
         retry_after: the seconds after which to retry.
     """

@@ -5,8 +5,10 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from trypact_coordinator.core.errors import Overloaded
-from trypact_coordinator.core.transaction import BranchSpec, Spec
+from msgspec.structs import replace
+from trypact_coordinator.core.errors import AlreadyCancelled, Overloaded
+from trypact_coordinator.core.events import CommitRequested
+from trypact_coordinator.core.transaction import BranchSpec, Kind, Spec, Transaction
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
@@ -58,11 +60,13 @@ class Arrivals:
         metadata = (("request", xid), *self._metadata)
         spec, began_at = Spec(xid, "order", 60_000, b"content", metadata=metadata), now()
         try:
-            tx = await coordinator.initiators.execute(spec, (self._branch,), WaitUntil.DECIDED)
-            outcome = tx.decision.name
+            outcome = (await self._decide(coordinator, spec)).decision.name
         except Overloaded:
             outcome = "REJECTED"
         self.ended.append(Ended(outcome, began_at, now() - began_at))
+
+    async def _decide(self, coordinator: Coordinator, spec: Spec) -> Transaction:
+        return await coordinator.initiators.execute(spec, (self._branch,), WaitUntil.DECIDED)
 
     def since(self, began_at: float) -> list[Ended]:
         return [each for each in self.ended if each.began_at >= began_at]
@@ -71,6 +75,24 @@ class Arrivals:
         """Return the transactions that were confirmed in each second of an interval."""
         ends = (each.began_at + each.seconds for each in self.ended if each.outcome == "CONFIRM")
         return sum(since <= at < until for at in ends) / (until - since)
+
+
+class InteractiveArrivals(Arrivals):
+    """Interactive transactions, which add one step after another."""
+
+    def __init__(self, name: str, actions: Sequence[str], rate: float) -> None:
+        self._steps = [BranchSpec(str(n), Kind.SAGA, action) for n, action in enumerate(actions)]
+        super().__init__(name, self._steps[0], rate)
+
+    async def _decide(self, coordinator: Coordinator, spec: Spec) -> Transaction:
+        initiators, xid, spec = coordinator.initiators, spec.xid, replace(spec, interactive=True)
+        try:
+            for step in self._steps:
+                await initiators.try_branch(xid, spec if step is self._branch else None, step)
+        except AlreadyCancelled:
+            return await initiators.get(xid)
+        commit = CommitRequested(branch_ids=tuple(step.id for step in self._steps))
+        return await initiators.commit(xid, commit, WaitUntil.DECIDED)
 
 
 def offer(

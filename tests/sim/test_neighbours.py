@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.events import Answer, DatabaseChosen, Ok, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Spec
+from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Operation, Spec
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 from tests.sim.one_coordinator import NOTE, PAY, hangs, run
-from tests.sim.open_load import SETTINGS, Arrivals, now, offer
+from tests.sim.open_load import SETTINGS, Arrivals, InteractiveArrivals, now, offer
 from tests.sim.slow_participants import SlowInstance
 
 pytestmark = pytest.mark.usefixtures("silent_log")
@@ -44,6 +44,11 @@ def callers(neighbour: str, rate: float) -> list[Arrivals]:
         "tenant": [tenant("healthy", rate), tenant("a", 12)],
         "tenants": [tenant("healthy", rate), *(tenant(name, 3) for name in "abcde")],
         "unnamed tenant": [healthy, tenant("a", 12, is_named=False)],
+        # All transactions have one name.
+        "interactive": [
+            InteractiveArrivals("healthy", ["bank.pay"], rate),
+            InteractiveArrivals("a", ["other.pay"], 12),
+        ],
     }[neighbour]
 
 
@@ -78,7 +83,8 @@ def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
 @pytest.mark.parametrize("rate", [0.3, 5], ids=["nearly idle", "busy"])
 @pytest.mark.parametrize("fault", ["down", "hangs", "raises", "slow", "overloaded"])
 @pytest.mark.parametrize(
-    "neighbour", ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant"]
+    "neighbour",
+    ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant", "interactive"],
 )
 def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
     neighbour: str, fault: str, rate: float
@@ -146,27 +152,40 @@ def test_messages_to_many_tenants_that_are_down_leave_memory_for_new_transaction
     run(scenario, participant("down", has_tenants=True), SMALL)
 
 
-@pytest.mark.parametrize(("waiting", "is_admitted"), [(20, True), (60, False)])
-def test_interactive_transaction_is_admitted_while_few_namesakes_wait_for_an_outage(
-    waiting: int, is_admitted: bool
+@pytest.mark.parametrize(
+    "actions",
+    [["other.pay"], ["bank.pay", "other.pay"], ["bank.pay", "other.pay", "other.pay"]],
+    ids=["first step", "later step", "two later steps"],
+)
+def test_interactive_transactions_use_the_capacity_of_an_overloaded_participant(
+    actions: list[str],
 ) -> None:
-    async def begins(coordinator: Coordinator, xid: str, branch: BranchSpec) -> bool:
-        spec = Spec(xid, "order", 60_000, b"content", interactive=True)
-        try:
-            return (await coordinator.initiators.try_branch(xid, spec, branch)).tried
-        except Overloaded:
-            return False
+    workers = SlowInstance(4, returns_queued=True)
+    workers.seconds, capacity = 1, 4 / actions.count("other.pay")
+    orders = InteractiveArrivals("order", actions, 3 * capacity)
 
+    async def answer(call: Call) -> Answer:
+        is_work = call.branch.participant == "other" and call.operation is Operation.TRY
+        return await workers(call) if is_work else Ok()
+
+    offer(answer, [orders], 60)
+
+    assert orders.rate(20, 60) > 0.9 * capacity
+    # The request timeout of the SDK's clients.
+    assert max(each.seconds for each in orders.since(30)) < 20
+
+
+def test_repeated_try_is_answered_when_new_branches_of_its_action_are_rejected() -> None:
     async def scenario(coordinator: Coordinator) -> None:
-        await asyncio.sleep(FAULT_AT)
-        tasks = []
-        for number in range(waiting):
-            tasks.append(asyncio.create_task(begins(coordinator, f"a/{number}", step("other.pay"))))
-            await asyncio.sleep(0.02)
-        await asyncio.sleep(2)
+        spec = Spec("healthy/1", "order", 60_000, b"content", interactive=True)
+        await coordinator.initiators.try_branch(spec.xid, spec, PAY)
+        load = asyncio.create_task(Arrivals("a", PAY, 12).run(coordinator, 10))
+        await asyncio.sleep(10)
 
-        assert await begins(coordinator, "healthy/1", PAY) is is_admitted
-        for task in tasks:
-            task.cancel()
+        assert (await coordinator.initiators.try_branch(spec.xid, None, PAY)).tried
+        with pytest.raises(Overloaded, match="The branch was not started"):
+            await coordinator.initiators.try_branch(spec.xid, None, replace(PAY, id="second"))
+        assert len((await coordinator.initiators.get(spec.xid)).branches) == 1
+        load.cancel()
 
-    run(scenario, participant("down", has_tenants=False), SMALL)
+    run(scenario, participant("hangs", has_tenants=False))

@@ -247,6 +247,7 @@ class Coordinator:
             self._journal,
             self._driver,
             self.starter,
+            self._admission,
             self.registry,
             self.registry_exchange,
             self.tokens,

@@ -1,8 +1,8 @@
 """Admission control for new transactions.
 
 The transactions in memory and the records in flight to the journal have fixed limits. A transaction
-is also rejected if one of its Tries would wait too long in the dispatcher's queue. Requests for
-existing transactions are not subject to admission control.
+is also rejected if one of its Tries would wait too long in the dispatcher's queue, and so is a Try
+that is added to an interactive transaction. Other requests for existing transactions always pass.
 """
 
 import math
@@ -11,8 +11,7 @@ from collections.abc import Callable
 import structlog
 
 from trypact_coordinator.core.errors import Overloaded
-from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.transaction import BranchSpec, Spec
+from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -26,6 +25,8 @@ RETRY_AFTER_MS = 100
 CALM_SECONDS = 1.0
 # The queued work of an action. It keeps the participant busy until rejected clients retry.
 WAIT_MS_MAX = 1_000
+# For a further Try at the same participant, whose earlier work would be lost by a rejection.
+FURTHER_WAIT_MS_MAX = 3_000
 # The sweeper resumes one page for each pass through the queue of records. With a full queue, that
 # is less than new transactions add, so retries, deadlines and delays would be later and later.
 # Admission therefore pauses until the sweeper has caught up, but for at most this many pages.
@@ -88,17 +89,22 @@ class AdmissionController:
         """Raise Overloaded if a Try of a new transaction would wait too long."""
         # The dispatcher moves a backlog of deliveries to the journal.
         actions = [branch.action for branch in branches if not branch.is_delivery]
-        if spec.interactive:
-            # Its later branches are unknown, but are probably those of its namesakes.
-            actions += self._dispatcher.actions_awaited_by(spec.name)
-        wait_us = WAIT_MS_MAX * MILLISECOND
-        if action := self._dispatcher.overloaded_action(actions, spec.metadata, wait_us):
-            reason = f"Calls wait over {WAIT_MS_MAX} ms for {action}, which is overloaded or down"
-            raise self._rejection(reason, WAIT_MS_MAX // 2)
+        self._check_actions(actions, spec, WAIT_MS_MAX, "transaction")
 
-    def _rejection(self, reason: str, retry_after_ms: int) -> Overloaded:
+    def check_added(self, tx: Transaction, branch: BranchSpec) -> None:
+        """Raise Overloaded if a Try that is added to a transaction would wait too long."""
+        is_further = any(each.spec.participant == branch.participant for each in tx.branches)
+        wait_ms = FURTHER_WAIT_MS_MAX if is_further else WAIT_MS_MAX
+        self._check_actions([branch.action], tx.spec, wait_ms, "branch")
+
+    def _check_actions(self, actions: list[str], spec: Spec, wait_ms: int, what: str) -> None:
+        if action := self._dispatcher.overloaded_action(actions, spec.metadata, wait_ms):
+            reason = f"Calls wait over {wait_ms} ms for {action}, which is overloaded or down"
+            raise self._rejection(reason, WAIT_MS_MAX // 2, what)
+
+    def _rejection(self, reason: str, retry_after_ms: int, what: str = "transaction") -> Overloaded:
         if (now := self._elapsed()) >= self._logged_at + LOG_INTERVAL_S:
             self._logged_at = now
             log.warning("new transactions are rejected (logged once a minute)", why=reason)
-        message = f"{reason}. The transaction was not started; retry after {retry_after_ms} ms."
+        message = f"{reason}. The {what} was not started; retry after {retry_after_ms} ms."
         return Overloaded(message, retry_after_ms)

@@ -45,6 +45,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.core.validation import check_deliveries, check_size, check_xid
 from trypact_coordinator.ports import DecisionStatus, Journal
 from trypact_coordinator.runtime.access.tokens import Tokens
+from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.starter import Starter
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.participants.registry import Registry
@@ -67,6 +68,7 @@ class Initiators:
         journal: has the transactions that are not in memory.
         driver: runs the transactions.
         starter: starts new transactions.
+        admission: detects an overloaded participant.
         registry: has the participants and topics.
         registry_exchange: loads the registrations with other coordinators.
         tokens: reserve prefixes of xids.
@@ -79,6 +81,7 @@ class Initiators:
         journal: Journal,
         driver: Driver,
         starter: Starter,
+        admission: AdmissionController,
         registry: Registry,
         registry_exchange: RegistryExchange,
         tokens: Tokens,
@@ -88,6 +91,7 @@ class Initiators:
         self._journal = journal
         self._driver = driver
         self._starter = starter
+        self._admission = admission
         self._registry = registry
         self._registry_exchange = registry_exchange
         self._tokens = tokens
@@ -138,7 +142,7 @@ class Initiators:
             call: the incoming call of a joined service; None for the initiator.
 
         Raises AlreadyCancelled if the transaction is cancelled before the participant answers, or
-        because the participant cannot process the call.
+        because the participant cannot process the call. Raises Overloaded only for a new branch.
         """
         if spec is not None and spec.xid != xid:
             raise InvalidArgument("begin.xid", f"is {spec.xid!r}, but xid is {xid!r}")
@@ -157,6 +161,7 @@ class Initiators:
             rights.require_branches((branch,))
         if is_new:
             await self._registry_exchange.check_registered(lambda: self._registry.check((branch,)))
+            self._admission.check_added(tx, branch)
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.initiator_request(
             xid, Registered(branch, new, rights.name if call else "")

@@ -15,7 +15,6 @@ but neither that of deliveries nor that of retries, so a backlog of these waits 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from itertools import islice
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -119,8 +118,6 @@ BACKLOG_DEFERRAL_MS = 10_000
 BACKLOG_DEFERRAL_MS_MAX = 60_000
 _QUICK_US = SECOND
 _REMEMBERED_US = 60 * SECOND
-# So many queued Tries show which interactive transactions call an action.
-_NAMES_SAMPLED = 32
 
 # The answers to calls that are not sent.
 _TOO_LATE = Retry(0, "the call was still in the participant's queue", Failure.QUEUE_FULL)
@@ -355,30 +352,16 @@ class Dispatcher:
                     queue.is_blocked = False
                 self._send_queued(participant)
 
-    def overloaded_action(self, actions: Iterable[str], metadata: Metadata, wait_us: int) -> str:
+    def overloaded_action(self, actions: Iterable[str], metadata: Metadata, wait_ms: int) -> str:
         """Return one of the actions for which a new Try would wait longer than this; or ""."""
         for action in actions:
             queues = self._queues.get(action, {}).values()
             first = next(iter(queues), None)
             if first is None or not first.participant.waiting or self._is_paused:
                 continue
-            if _is_overloaded(queues, metadata, wait_us, self._clock.now()):
+            if _is_overloaded(queues, metadata, wait_ms * MILLISECOND, self._clock.now()):
                 return action
         return ""
-
-    def actions_awaited_by(self, transaction_name: str) -> list[str]:
-        """Return the actions with queued calls of transactions that have a name."""
-        return [
-            queue.action
-            for participant in self._participants.values()
-            for queue in participant.waiting
-            # The others may not need an action that is down, so only a long queue rejects them.
-            if queue.failures < FAILURES_MIN or queue.length >= self._concurrency
-            if any(
-                call.transaction_name == transaction_name and not call.branch.is_delivery
-                for call in islice(queue.new or queue.decided, _NAMES_SAMPLED)
-            )
-        ]
 
     def has_room(self, participant: str) -> bool:
         """Whether further retries for a participant would be queued, and not deferred again."""
