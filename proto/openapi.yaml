@@ -267,11 +267,16 @@ webhooks:
                 properties:
                   error:
                     enum: [handler_failed, database_unavailable, no_handler, try_too_late,
-                           participant_error]
+                           outdated_routines, participant_error]
+                  exception:
+                    type: string
+                    description: >-
+                      The class of the handler's exception, never its message. It separates the
+                      causes of stuck transactions.
                   fence_id:
                     type: string
                     description: The fence's id, if the request names another one and has not run.
-              example: {error: handler_failed}
+              example: {error: handler_failed, exception: KeyError}
         "503": {$ref: "#/components/responses/NotRun"}
         default:
           description: The outcome is unknown, so the coordinator repeats the call.

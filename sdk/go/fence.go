@@ -10,8 +10,12 @@ import (
 	"sync/atomic"
 )
 
+// The oldest version of the routines with which all features of this library work.
+const routinesVersion = "3"
+
 var (
 	errDatabase  = errors.New("the database is unavailable")
+	errRoutines  = errors.New("the routines are missing or outdated; see `trypact fence sql`")
 	errProbe     = errors.New("trypact checks that this error is returned")
 	errSwallowed = errors.New("Transactions must call work, and return its error after a rollback")
 	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work, " +
@@ -26,7 +30,9 @@ func (c Conn) call(ctx context.Context, routine string, args ...any) (string, er
 	}
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
 	text, err := c.query(ctx, query, args...)
-	if err != nil {
+	if isMissing(err) {
+		return "", fmt.Errorf("%w: %w", errRoutines, err)
+	} else if err != nil {
 		return "", fmt.Errorf("%s, a routine of the scripts in trypact.SQL: %w", routine, err)
 	}
 	return text, nil
@@ -127,9 +133,12 @@ func recovering[Tx any](work Work[Tx], tx Tx, conn Conn) (err error) {
 	return work(tx, conn)
 }
 
+// panicked is a type, so that the coordinator shows panics as a cause of their own.
+type panicked struct{ error }
+
 // recoverInto, if deferred, turns a panic into an error.
 func recoverInto(err *error) {
 	if value := recover(); value != nil {
-		*err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
+		*err = panicked{fmt.Errorf("panic: %v\n%s", value, debug.Stack())}
 	}
 }

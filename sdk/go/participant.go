@@ -146,6 +146,11 @@ func (p *Participant[Tx]) answer(
 	err = fence.lockWaits.limit(call.Key, func(wait string) error {
 		limited := strings.Replace(body, "{", `{"lock_wait":"`+wait+`",`, 1)
 		return fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+			if call.Operation == "inspect" { // so that a ping reports outdated routines
+				if _, err := conn.call(ctx, "trypact_require", routinesVersion); err != nil {
+					return err
+				}
+			}
 			if answer, err = conn.call(ctx, "trypact_enter", limited); answer != "" || err != nil {
 				return err
 			}
@@ -241,17 +246,9 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 		w.Header().Set("Retry-After", fmt.Sprint(waiterDelaySeconds(call.Attempt)))
 		answer = fmt.Sprintf(`{"retry": %q}`, errLocked)
 	} else if err != nil {
-		code := "handler_failed"
-		if errors.Is(err, errNoHandler) {
-			code = "no_handler"
-		} else if errors.Is(err, errDatabase) {
-			code = "database_unavailable"
-		} else if isTransient(err) {
-			code = "participant_error"
-		}
 		p.Logger.Error("trypact: a call has failed", "xid", call.Xid, "branch", call.BranchID,
 			"action", call.Action, "operation", call.Operation, "database", call.Database, "error", err)
-		answer = fmt.Sprintf(`{"error": %q}`, code)
+		answer = failureOf(err)
 	}
 	var keys struct{ Pending, Retry, Error any }
 	_ = json.Unmarshal([]byte(answer), &keys)

@@ -90,7 +90,8 @@ class StockAction:
             response = error
         with response:
             if response.headers.get_content_type() == "application/json":
-                return dict(json.load(response))
+                # Each language and driver has other classes of exceptions.
+                return {k: value for k, value in json.load(response).items() if k != "exception"}
             return {"status": response.status, "text": response.read().decode()}
 
     def _query(self, statement: str) -> Any:

@@ -12,6 +12,9 @@ from trypact_coordinator.core.transaction import Branch, Transaction
 
 # Errors often contain a port, an amount or an id: a UUID, a hash or a number.
 _VARIABLE = re.compile(r"(?i)[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}|\d+")
+# An error that begins like this has only the class of an exception. Its digits, such as those of a
+# SQLSTATE, distinguish causes.
+HANDLER_RAISED = "the handler raised"
 
 
 def cause_id(tx: Transaction) -> str | None:
@@ -42,5 +45,6 @@ def branch_cause_id(tx: Transaction, branch: Branch) -> str | None:
 
 
 def _digest(error: str, *call: object) -> str:
-    text = "\0".join([*map(str, call), _VARIABLE.sub("0", error)])
+    constant = error if error.startswith(HANDLER_RAISED) else _VARIABLE.sub("0", error)
+    text = "\0".join([*map(str, call), constant])
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]

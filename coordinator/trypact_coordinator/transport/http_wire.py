@@ -17,6 +17,7 @@ from trypact.protocol import limits
 from trypact.protocol.signatures import signed_headers
 from trypact.protocol.text import shorten
 
+from trypact_coordinator.core.causes import HANDLER_RAISED
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
@@ -46,6 +47,13 @@ _ERRORS = {
         Failure.TRY_TOO_LATE,
     )
 }
+_OUTDATED_ROUTINES = Unknown(
+    "the fence's routines are missing or outdated; install them with `trypact fence sql`, and let "
+    "the participant execute them",
+    Failure.PARTICIPANT_ERROR,
+)
+# The classes of an exception and of its causes. A sentence, which may have business data, is none.
+_EXCEPTION = re.compile(r"[\w.$:-]+")
 # The statuses that have a meaning whatever their body is.
 _STATUS_FAILURES = {
     401: (Failure.CALL_KEY_REJECTED, "a gateway needs a key (--header), or the signature is wrong"),
@@ -106,6 +114,7 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     failed: bool = False
     pending: bool = False
     error: str | None = None
+    exception: str | None = None
     database: str | None = None
     fence_id: str = ""
     retry: str | None = None
@@ -208,14 +217,23 @@ def answer_of(
         failure, why = _STATUS_FAILURES[status]
         return Unknown(f"HTTP {status}: {why}", failure)
     if status == 500:
-        code = answer.error if isinstance(answer, _Answer) else None
-        if code in _ERRORS:
-            return Unknown(f"HTTP 500: {code}", _ERRORS[code])
-        return Unknown("HTTP 500: see the participant's log", Failure.PARTICIPANT_ERROR)
+        return _failed(answer if isinstance(answer, _Answer) else _Answer())
     if status not in (200, 202, 409):
         hint = "redirects are not followed" if 300 <= status < 400 else "check the URL"
         return _no_answer(status, _STATUS_HINTS.get(status, hint))
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
+
+
+def _failed(answer: _Answer) -> Unknown:
+    """Convert the body of a response with the status 500."""
+    if answer.error == "outdated_routines":
+        return _OUTDATED_ROUTINES
+    failure = _ERRORS.get(answer.error or "", Failure.PARTICIPANT_ERROR)
+    if answer.exception and _EXCEPTION.fullmatch(answer.exception):
+        name = shorten(answer.exception, limits.EXCEPTION_BYTES_MAX)
+        return Unknown(f"{HANDLER_RAISED} {name}; see the participant's log", failure)
+    why = answer.error if answer.error in _ERRORS else "see the participant's log"
+    return Unknown(f"HTTP 500: {why}", failure)
 
 
 def reject_false(call: Call, answer: Answer) -> Answer:
@@ -254,7 +272,7 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
 
 def _convert(status: int, answer: _Answer) -> Answer:
     result = bytes(answer.ok)
-    other = answer.retry if answer.error is None else answer.error
+    other = answer.exception or (answer.retry if answer.error is None else answer.error)
     match status, bool(result), answer.refused, answer.pending, other:
         case 200, True, None, False, None if not answer.failed:
             if len(result) > limits.RESULT_BYTES_MAX:

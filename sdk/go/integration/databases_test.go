@@ -67,8 +67,8 @@ func TestParticipantChoosesADatabaseWithoutUsingIt(t *testing.T) {
 		`5`:        `200 {"refused": "invalid payload`,
 		`"closed"`: `200 {"refused": "CLOSED", "failed": true}`,
 		`"gone"`:   `200 {"refused": "GONE", "failed": true}`,
-		`"broken"`: `500 {"error": "handler_failed"}`,
-		`"panic"`:  `500 {"error": "handler_failed"}`,
+		`"broken"`: `500 {"error": "handler_failed"`,
+		`"panic"`:  `500 {"error": "handler_failed"`,
 		`"busy"`:   `503`,
 	} {
 		payload := `{"tenant": ` + tenant + `}`

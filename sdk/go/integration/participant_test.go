@@ -258,7 +258,7 @@ func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 	for _, result := range []any{false, new(bool), expiring, map[string]bool{"ok": false}} {
 		b.log.Reset()
 		b.returns(result, nil)
-		b.expect(b.debit("try"), `500 {"error": "handler_failed"}`)
+		b.expect(b.debit("try"), `500 {"error": "handler_failed"`)
 		b.expectEffects("")
 		err := b.Complete(context.Background(), key, result, nil)
 		if errs := fmt.Sprint(&b.log, err); strings.Count(errs, "trypact.Refuse(reason)") != 2 {
@@ -305,8 +305,8 @@ func (e grpcError) GRPCStatus() grpcError { return e }
 func (e grpcError) Code() uint32          { return uint32(e) }
 
 func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
-	const failed, unavailable = `500 {"error": "handler_failed"}`, `500 {"error": "database_un`
-	const transient = `500 {"error": "participant_error"}`
+	const failed, unavailable = `500 {"error": "handler_failed"`, `500 {"error": "database_un`
+	const transient = `500 {"error": "participant_error"`
 	faults := map[string]struct {
 		cause    func(*bank, *sql.Tx) error
 		response string

@@ -200,6 +200,15 @@ BEGIN
   RETURN _trypact_complete(xid, branch_id, operation, answer, false);
 END $$;
 
+-- Fails as a missing routine does, if a library needs a later version of this script.
+CREATE OR REPLACE FUNCTION trypact_require(version text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  IF version::integer > 3 THEN
+    RAISE undefined_function USING MESSAGE = 'trypact: the routines are outdated';
+  END IF;
+  RETURN NULL;
+END $$;
+
 -- ---------------------------------------------------------------- the rules
 
 -- Returns what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.

@@ -200,8 +200,8 @@ def _microseconds(instant: str) -> int:
     return max(1, (parsed - _EPOCH) // _MICROSECOND)
 
 
-def response_of(answer: transaction_pb2.Answer) -> Response:
-    """Return the response for an answer whose result is JSON."""
+def response_of(answer: transaction_pb2.Answer, result: object = None) -> Response:
+    """Return the response for an answer in JSON, which was converted from a call's `result`."""
     match answer.WhichOneof("kind"):
         case "ok":
             body = b'{"ok":' + (answer.ok.result or b"null")
@@ -222,11 +222,13 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
                 {"retry": retry.reason, "after_ms": retry.after_ms},
                 {"retry-after": str(math.ceil(retry.after_ms / 1000))},
             )
-    code, fence_id = (
-        _ERROR_CODES.get(answer.error.failure, "participant_error"),
-        answer.error.fence_id,
-    )
-    return _response(500, {"error": code, **({"fence_id": fence_id} if fence_id else {})})
+    code = _ERROR_CODES.get(answer.error.failure, "participant_error")
+    fields = {"error": code}
+    if answer.error.fence_id:
+        fields["fence_id"] = answer.error.fence_id
+    elif isinstance(result, Exception) and code in ("handler_failed", "participant_error"):
+        fields["exception"] = type(result).__name__
+    return _response(500, fields)
 
 
 def response_of_inspection(answer: InspectResponse, **added: int) -> Response:

@@ -192,7 +192,7 @@ class MountedParticipant:
     def _response(self, result: Answer | BaseException, call: IncomingCall) -> Response:
         subject = f"{call.fenced.action} {call.fenced.operation}"
         if isinstance(result, HandlerNotFound | TryTooLate):
-            # Over HTTP, the coordinator receives only the code of an error.
+            # Over HTTP, the coordinator does not receive the message of an error.
             self._outage_log.warn(subject, str(result))
         elif isinstance(result, Ok):
             # A completer or a call over gRPC may have stored the result.
@@ -200,7 +200,7 @@ class MountedParticipant:
                 require_json(decode_result(result.result).result, f"{subject} in the fence")
             except ParticipantError as error:
                 result = error
-        return response_of(to_wire(result, call, self._clock, self._outage_log))
+        return response_of(to_wire(result, call, self._clock, self._outage_log), result)
 
 
 def _keys(participant: ServedParticipant, secret: str | Sequence[str] | None) -> list[bytes]:

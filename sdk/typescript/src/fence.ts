@@ -62,6 +62,16 @@ export class TransactionEnded extends Error {
   }
 }
 
+/** A routine or the table of the fence does not exist, or has an earlier version. */
+class OutdatedRoutines extends Error {
+  override message = "trypact: the routines are missing or outdated; see `trypact fence sql`";
+}
+
+/** The oldest version of the routines with which all features of this library work. */
+export const ROUTINES_VERSION = "3";
+// A routine or a table does not exist. MySQL reports 1370 without the right to call.
+const MISSING_CODES = ["42883", "42P01", "1305", "1146", "1370"];
+
 /** A failure that is temporary, although its cause does not show that. */
 export class TemporaryFailure extends Error {}
 
@@ -82,12 +92,24 @@ interface Failure extends NodeJS.ErrnoException {
   meta?: { driverAdapterError?: unknown };
 }
 
+/** Returns the answer to a failed call. It omits the message, which may have business data. */
+export function failureOf(error: unknown): { error: string; exception?: string } {
+  if (error instanceof DatabaseUnavailable) return { error: "database_unavailable" };
+  if (error instanceof OutdatedRoutines) return { error: "outdated_routines" };
+  // A plain Error has only its `name` and `code` to distinguish it, and a bundler renames classes.
+  const names = causes(error).flatMap(({ name, constructor, originalCode, code }) => [
+    name === "Error" || name === "error" ? constructor.name : name,
+    originalCode ?? code,
+  ]);
+  const words = names.filter((name) => typeof name === "string" && /^[\p{L}\w.$-]+$/u.test(name));
+  return { error: failureCode(error), exception: [...new Set(words)].join(":") };
+}
+
 /**
  * Returns the code of a failed call. An outage, a deadlock or a timeout is not reported as a
  * failure of the handler, because the coordinator gives a Try up after a few of those.
  */
-export function failureCode(error: unknown): string {
-  if (error instanceof DatabaseUnavailable) return "database_unavailable";
+function failureCode(error: unknown): string {
   if (error instanceof TemporaryFailure) return "participant_error";
   for (const cause of causes(error)) {
     const { name, originalCode, code = "", errno } = cause;
@@ -103,8 +125,12 @@ export function failureCode(error: unknown): string {
 }
 
 export function isLockTimeout(error: unknown): boolean {
+  return hasCode(error, ["55P03", "1205", "3572"]);
+}
+
+function hasCode(error: unknown, wanted: string[]): boolean {
   const codes = causes(error).flatMap((cause) => [cause.originalCode, cause.code, cause.errno]);
-  return codes.some((code) => ["55P03", "1205", "3572"].includes(String(code)));
+  return codes.some((code) => wanted.includes(String(code)));
 }
 
 function causes(error: unknown, depth = 0): Failure[] {
@@ -213,7 +239,11 @@ export class Fence<C> {
     const call = async (routine: string, ...values: string[]) => {
       lastRoutine = routine;
       const head = `${this.#isMySql ? "CALL" : "SELECT"} ${routine}(`;
-      return onlyValue(await query([head, ...values.slice(1).map(() => ", "), ")"], ...values));
+      const parts = [head, ...values.slice(1).map(() => ", "), ")"];
+      const rows = await query(parts, ...values).catch((cause) => {
+        throw hasCode(cause, MISSING_CODES) ? new OutdatedRoutines(undefined, { cause }) : cause;
+      });
+      return onlyValue(rows);
     };
     try {
       const hasSavepoint = this.isPool && this.#isMySql === false;

@@ -2,8 +2,8 @@ import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
 import { type Database, Databases } from "./databases.js";
-import { failureCode, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
-import type { Session } from "./fence.js";
+import { failureOf, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
+import { ROUTINES_VERSION, type Session } from "./fence.js";
 import { parse, stringify } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
@@ -287,7 +287,7 @@ export class Participant<C> {
         return [503, headers, stringify({ retry: error.message })];
       }
       this.#log(`trypact: ${route} has failed in ${call.xid}, branch ${call.branch_id}`, error);
-      return replyWith(stringify({ error: handler ? failureCode(error) : "no_handler" }));
+      return replyWith(stringify(handler ? failureOf(error) : { error: "no_handler" }));
     }
   }
 
@@ -337,8 +337,12 @@ export class Participant<C> {
     const enter = (session: Session<C>) => session.call("trypact_enter", body);
     const transact = (wait: string) => {
       const limited = body.replace("{", `{"lock_wait":"${wait}",`);
-      const work = async (session: Session<C>) =>
-        (await session.call("trypact_enter", limited)) ?? run(session);
+      const work = async (session: Session<C>) => {
+        // So that a ping reports outdated routines.
+        if (`${call.operation}` === "inspect")
+          await session.call("trypact_require", ROUTINES_VERSION);
+        return (await session.call("trypact_enter", limited)) ?? run(session);
+      };
       return fence.transact(call, work, closed).catch((error) => {
         throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
       });

@@ -107,9 +107,9 @@ export class Bank {
     return this.participant.fetch(new Request("http://bank/", request));
   }
 
-  /** Returns the status and the body of the response, without spaces. */
+  /** Returns the status and the body of the response, without spaces and the exception. */
   async call(...call: Parameters<Bank["body"]>) {
     const response = await this.fetch(signed(this.body(...call)));
-    return `${response.status} ${(await response.text()).replaceAll(" ", "")}`;
+    return `${response.status} ${(await response.text()).replace(/ |,"exception":"[^"]*"/g, "")}`;
   }
 }

@@ -48,8 +48,8 @@ test("participant chooses a database without using it", async () => {
     [undefined, refused('UNKNOWN_DATABASE: no database is named ""')],
     [5, refused("invalid payload: no text")],
     ["closed", refused("CLOSED")],
-    ["broken", { error: "handler_failed" }],
-    ["a b", { error: "handler_failed" }],
+    ["broken", { error: "handler_failed", exception: "AssertionError:ERR_ASSERTION" }],
+    ["a b", { error: "handler_failed", exception: "TypeError" }],
   ] as const) {
     assert.deepEqual(await send(shop, {}, { tenant }), expected);
     assert.deepEqual(await send(shop, { operation: "cancel", tried: true }, { tenant }), expected);

@@ -29,6 +29,7 @@ from tests.support.waiting import SECONDS_MAX
 
 SERVERS = ("fastapi", "flask", "django-wsgi", "django-asgi")
 HANDLERS = ("sync", "async")
+FAILED = {"error": "handler_failed"}
 
 
 class Front(NamedTuple):
@@ -148,8 +149,8 @@ def test_mounted_participant_gives_each_answer_of_the_protocol(front: Front) -> 
         ({"payload": '"refuse"'}, 200, {"refused": "über 9"}, []),
         ({"payload": '"pending"'}, 202, {"pending": True}, ["try"]),
         ({"payload": '"retry"'}, 503, {"retry": "closed", "after_ms": 1250}, []),
-        ({"payload": '"raise"'}, 500, {"error": "handler_failed"}, []),
-        ({"payload": '"bytes"'}, 500, {"error": "handler_failed"}, []),
+        ({"payload": '"raise"'}, 500, {**FAILED, "exception": "KeyError"}, []),
+        ({"payload": '"bytes"'}, 500, {**FAILED, "exception": "ParticipantError"}, []),
         ({"payload": '"five"', **notice}, 200, invalid, []),
         ({"payload": "5", **notice}, 200, {"ok": 5}, ["deliver"]),
         ({"action": "fees.other"}, 500, {"error": "no_handler"}, []),
@@ -280,7 +281,8 @@ def test_mounted_participant_passes_the_conformance_suite(front: Front) -> None:
 def test_mounted_participant_rehearses_only_for_the_field_of_the_call(front: Front) -> None:
     xid = new_xid()
 
-    assert front.call(xid, rehearsal=True) == (500, {"error": "participant_error"})
+    rehearsed = {"error": "participant_error", "exception": "Rehearsed"}
+    assert front.call(xid, rehearsal=True) == (500, rehearsed)
     assert front.effects(xid) == []
     assert front.call(xid, "try", '{"rehearsal": true}', metadata={"rehearsal": "true"})[0] == 200
     assert front.effects(xid) == ["try"]

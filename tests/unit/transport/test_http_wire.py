@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from trypact.participant._http_calls import call_of
+from trypact.protocol import limits
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
@@ -81,6 +82,23 @@ def test_specified_response_is_an_answer(status: int, body: bytes, expected: Ans
 
 
 @pytest.mark.parametrize(
+    ("exception", "shown"),
+    [
+        ("Shop$Gone:pgconn.PgError:42P01", "Shop$Gone:pgconn.PgError:42P01"),
+        ("库存不足", "库存不足"),
+        ("E" * limits.EXCEPTION_BYTES_MAX, "E" * limits.EXCEPTION_BYTES_MAX),
+        ("E" * (limits.EXCEPTION_BYTES_MAX + 1), "E" * (limits.EXCEPTION_BYTES_MAX - 3) + "…"),
+        *((text, "") for text in ("", "card 4111 is blocked", "E\n", "\x1b[2J", "<b>", "E\u202e")),
+    ],
+)
+def test_exception_is_shown_only_if_it_is_a_name(exception: str, shown: str) -> None:
+    body = json.dumps({"error": "handler_failed", "exception": exception}).encode()
+    raised = f"the handler raised {shown}; see the participant's log"
+    expected = Unknown(raised if shown else "HTTP 500: handler_failed", Failure.HANDLER_FAILED)
+    assert answer_of(500, JSON, "", body, 0) == expected
+
+
+@pytest.mark.parametrize(
     ("status", "content_type", "body"),
     [
         (200, "text/html", b"<h1>secret</h1>"),
@@ -91,6 +109,7 @@ def test_specified_response_is_an_answer(status: int, body: bytes, expected: Ans
         (200, JSON, b'{"ok": true, "secret": 1}'),
         (200, JSON, b'{"ok": null, "refused": "secret"}'),
         (200, JSON, b'{"ok": null, "retry": "secret"}'),
+        (200, JSON, b'{"ok": null, "exception": "secret"}'),
         (200, JSON, b'{"ok": "\xff"}'),
         (200, JSON, b'{"ok": "' + b"x" * 65_535 + b'"}'),
         (200, JSON, b'{"ok": ' + b"[" * 60_000),

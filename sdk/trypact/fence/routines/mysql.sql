@@ -244,6 +244,17 @@ BEGIN
   CALL _trypact_return(status);
 END $$
 
+-- Fails as a missing routine does, if a library needs a later version of this script.
+DROP PROCEDURE IF EXISTS trypact_require $$
+CREATE PROCEDURE trypact_require(version TEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  IF CAST(version AS UNSIGNED) > 3 THEN
+    SIGNAL SQLSTATE '42000'
+      SET MYSQL_ERRNO = 1305, MESSAGE_TEXT = 'trypact: the routines are outdated';
+  END IF;
+  CALL _trypact_return(NULL);
+END $$
+
 -- ---------------------------------------------------------------- the rules
 
 -- Sets what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.

@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.TimeoutException;
+import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
 /**
@@ -45,6 +46,28 @@ final class Failures {
       return "database_unavailable";
     }
     return causes(error).anyMatch(Failures::isTransient) ? "participant_error" : "handler_failed";
+  }
+
+  /** Returns the classes of an exception and of its causes, with a database's codes. */
+  static String classes(Throwable error) {
+    return causes(error).flatMap(Failures::names).distinct().collect(Collectors.joining(":"));
+  }
+
+  private static Stream<String> names(Throwable error) {
+    String name = error.getClass().getName().replaceFirst(".*\\.", "");
+    if (error instanceof SQLException sql && sql.getSQLState() != null) {
+      return Stream.of(name, sql.getErrorCode() > 0 ? "" + sql.getErrorCode() : sql.getSQLState());
+    }
+    return Stream.of(name);
+  }
+
+  /** Whether a routine or a table does not exist. MySQL reports 1370 without the right to call. */
+  static boolean isMissing(SQLException error) {
+    return hasState(error, "42883|42P01") || hasNumber(error, Set.of(1305, 1146, 1370));
+  }
+
+  static boolean lacksRoutines(Throwable error) {
+    return causes(error).anyMatch(Routines.Outdated.class::isInstance);
   }
 
   /** Whether a lock timeout has caused an error that is not the handler's own answer. */

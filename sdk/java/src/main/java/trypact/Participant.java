@@ -180,7 +180,13 @@ public final class Participant {
           503, delay, later instanceof LockWaits.Locked ? LockWaits.Locked.BODY : "{}");
     } catch (Throwable error) {
       LOG.log(ERROR, subject + " failed; the coordinator repeats the call", error);
-      return error(500, run.hasEntered ? Failures.code(error) : "database_unavailable");
+      if (Failures.lacksRoutines(error)) {
+        return error(500, "outdated_routines");
+      }
+      String code = run.hasEntered ? Failures.code(error) : "database_unavailable";
+      return code.equals("database_unavailable")
+          ? error(500, code)
+          : error(500, code, Failures.classes(error));
     }
   }
 
@@ -282,6 +288,11 @@ public final class Participant {
     return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
   }
 
+  private static Response error(int status, String code, String exception) {
+    var body = Json.MAPPER.createObjectNode().put("error", code).put("exception", exception);
+    return new Response(status, Map.of("content-type", JSON), body.toString());
+  }
+
   /**
    * Stops before the payload, which is the last field. A payload that Jackson rejects, such as a
    * number with 1001 digits, must be refused by its Try, and must not block its Cancel.
@@ -369,6 +380,9 @@ public final class Participant {
 
     private <P> String fenced(Fence fence, Route<P> route, Connection db, String wait)
         throws Exception {
+      if (isInspection(fields)) {
+        Routines.call(db, "require", Routines.VERSION); // so that a ping reports outdated routines
+      }
       String limited = "{\"lock_wait\":\"" + wait + "\"," + body.substring(body.indexOf('{') + 1);
       String answer = Routines.call(db, "enter", limited);
       if (answer != null) {

@@ -11,6 +11,16 @@ import javax.sql.DataSource;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 final class Routines {
+  // The oldest version of the routines with which all features of this library work.
+  static final String VERSION = "3";
+
+  @SuppressWarnings("serial")
+  static final class Outdated extends SQLException {
+    Outdated(SQLException cause) {
+      super("the routines are missing or outdated; see `trypact fence sql`", cause);
+    }
+  }
+
   private Routines() {}
 
   static boolean isPostgres(Connection connection) throws SQLException {
@@ -40,6 +50,8 @@ final class Routines {
         rows.next();
         return rows.getString(1);
       }
+    } catch (SQLException error) {
+      throw Failures.isMissing(error) ? new Outdated(error) : error;
     }
   }
 

@@ -107,11 +107,12 @@ final class Database {
         new ByteArrayInputStream(body));
   }
 
-  /** Sends a signed call of a tcc branch; returns the status and the body without spaces. */
+  /** Sends a signed call of a tcc branch; returns status and body, without spaces and exception. */
   static String call(Participant participant, String xid, String operation, String payload)
       throws IOException {
     var response = send(participant, body(xid, "tcc", operation, payload));
-    return response.status() + " " + response.body().replace(" ", "").replace('"', '\'');
+    String body = response.body().replaceFirst(",\"exception\":\"[^\"]*\"", "");
+    return response.status() + " " + body.replace(" ", "").replace('"', '\'');
   }
 
   @Override

@@ -1,0 +1,135 @@
+package trypact
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/url"
+	"os"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// Connection, read-only server, deadlock or serialization, resources, lock, timeout or shutdown.
+var transientState = regexp.MustCompile(`^(08|25006|40|53|55P03|57)`)
+
+// The same for MySQL, which has the SQLSTATE HY000 for many of them.
+var transientNumbers = strings.Fields("1020 1040 1047 1053 1205 1213 1290 1317 1792 1836 3572")
+
+// gRPC's DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
+var transientStatuses = []uint64{4, 8, 14}
+
+// failureOf returns the answer to a failed call. It omits the text, which may have business data.
+func failureOf(err error) string {
+	code := "handler_failed"
+	switch {
+	case errors.Is(err, errNoHandler):
+		return `{"error": "no_handler"}`
+	case errors.Is(err, errDatabase):
+		return `{"error": "database_unavailable"}`
+	case errors.Is(err, errRoutines):
+		return `{"error": "outdated_routines"}`
+	case isTransient(err):
+		code = "participant_error"
+	}
+	return fmt.Sprintf(`{"error": %q, "exception": %q}`, code, strings.Join(classes(err), ":"))
+}
+
+// classes returns the types of an error and of those that it wraps, with a database's code. The
+// types of errors.New, errors.Join and fmt.Errorf are omitted, because they distinguish nothing.
+func classes(err error) (names []string) {
+	for _, cause := range causes(err) {
+		name, _, _ := strings.Cut(strings.TrimLeft(fmt.Sprintf("%T", cause), "*"), "[")
+		if cause == sql.ErrNoRows {
+			names = append(names, "sql.ErrNoRows")
+		} else if !strings.HasPrefix(name, "errors.") && !strings.HasPrefix(name, "fmt.") {
+			names = append(names, name)
+		}
+		if code := databaseCode(cause); code != "" {
+			names = append(names, code)
+		}
+	}
+	return slices.Compact(names)
+}
+
+// isTransient reports whether an outage, a deadlock or a timeout has caused an error. Such an error
+// is not reported as the handler's, because the coordinator gives a Try up after a few of those.
+func isTransient(err error) bool {
+	if os.IsTimeout(err) || err == context.Canceled || err == io.ErrUnexpectedEOF {
+		return true
+	}
+	switch cause := err.(type) {
+	case *net.OpError, *net.DNSError:
+		return true
+	case *url.Error:
+		// EOF means a dropped connection only in a request.
+		return errors.Is(cause, io.EOF) || isTransient(cause.Err)
+	case interface{ SQLState() string }:
+		return transientState.MatchString(cause.SQLState())
+	case interface{ Unwrap() error }:
+		return isTransient(cause.Unwrap())
+	case interface{ Unwrap() []error }:
+		return slices.ContainsFunc(cause.Unwrap(), isTransient)
+	}
+	if code := callGetter(callGetter(reflect.ValueOf(err), "GRPCStatus"), "Code"); code.CanUint() {
+		return slices.Contains(transientStatuses, code.Uint())
+	}
+	return slices.Contains(transientNumbers, databaseCode(err))
+}
+
+func isLockTimeout(err error) bool { return hasCode(err, "55P03", "1205", "3572") }
+
+// isMissing reports whether a routine or a table does not exist. MySQL hides that behind 1370 from
+// a user who may not execute routines.
+func isMissing(err error) bool { return hasCode(err, "42883", "42P01", "1305", "1146", "1370") }
+
+func hasCode(err error, codes ...string) bool {
+	return slices.ContainsFunc(causes(err), func(cause error) bool {
+		return slices.Contains(codes, databaseCode(cause))
+	})
+}
+
+// causes returns an error and all that it wraps.
+func causes(err error) []error {
+	switch wrapper := err.(type) {
+	case nil:
+		return nil
+	case interface{ Unwrap() []error }:
+		all := []error{err}
+		for _, cause := range wrapper.Unwrap() {
+			all = append(all, causes(cause)...)
+		}
+		return all
+	}
+	return append([]error{err}, causes(errors.Unwrap(err))...)
+}
+
+// databaseCode returns PostgreSQL's SQLSTATE, MySQL's number or "". It uses reflection, because
+// MySQLError has no method for its number, and this package imports no driver.
+func databaseCode(err error) string {
+	if cause, hasState := err.(interface{ SQLState() string }); hasState {
+		return cause.SQLState()
+	} else if value := reflect.Indirect(reflect.ValueOf(err)); value.Kind() == reflect.Struct {
+		if number := value.FieldByName("Number"); number.Kind() == reflect.Uint16 {
+			return fmt.Sprint(number.Uint())
+		}
+	}
+	return ""
+}
+
+// callGetter calls a method of a type that this package does not import. It returns the zero Value
+// if there is no such method.
+func callGetter(value reflect.Value, name string) reflect.Value {
+	if value.IsValid() {
+		method := value.MethodByName(name)
+		if method.IsValid() && method.Type().NumIn() == 0 && method.Type().NumOut() == 1 {
+			return method.Call(nil)[0]
+		}
+	}
+	return reflect.Value{}
+}
