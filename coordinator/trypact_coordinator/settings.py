@@ -311,7 +311,8 @@ class Settings:
     heartbeat_timeout_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_timeout_ms,
-        "Time without heartbeat after which an instance gets no calls.",
+        "Time without heartbeat after which an instance gets no calls, and without a response "
+        "after which a URL gets no new Tries.",
     )
     participant_concurrency: int = _setting(
         _count,

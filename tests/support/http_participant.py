@@ -56,6 +56,7 @@ class Service:
     Attributes:
         calls: those with a valid signature, except Inspect, which the service lacks.
         script: the next responses for an xid and an operation. Other calls get OK.
+        gateway: if set, responds to all requests instead of the service.
     """
 
     def __init__(self, secret: str = SECRET, certificates: Path | None = None) -> None:
@@ -64,6 +65,7 @@ class Service:
         self.url = f"{'https' if certificates else 'http'}://localhost:{self.port}/trypact"
         self.calls: list[Received] = []
         self.script: dict[tuple[str, str], list[Respond]] = {}
+        self.gateway: Respond | None = None
         self._certificates = certificates
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if certificates else None
         self.load_certificates()
@@ -96,6 +98,8 @@ class Service:
         return [call.body["operation"] for call in self.calls if call.body["xid"] == xid]
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
+        if self.gateway:
+            return await self.gateway(request)
         headers = {name.lower(): value for name, value in request.headers.items()}
         try:
             body = Webhook(self.secret).verify(await request.read(), headers)

@@ -112,9 +112,7 @@ class Coordinator:
         self.registry = self._create_registry(policy, settings)
         self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
         self._transport = transport = transport if settings.any_fence else self.fence_ids
-        self._url_probe = UrlProbe(
-            transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
-        )
+        self._url_probe = self._create_url_probe(settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
@@ -203,6 +201,15 @@ class Coordinator:
             lambda: not (self.readiness.problem or self.readiness.lacks_participants),
             self._on_renewed,
             self._on_taken_over,
+        )
+
+    def _create_url_probe(self, settings: RuntimeSettings) -> UrlProbe:
+        return UrlProbe(
+            self._transport,
+            settings.heartbeat_timeout_ms,
+            self.registry.set_url_down,
+            self.registry.on_url_reachable,
+            self._retry_on_reconnect.on_reconnect,
         )
 
     def _create_readiness(self) -> Readiness:

@@ -45,6 +45,8 @@ class ParticipantInstances:
         self.topics: dict[str, str] = {}
         # Whether an instance has a URL, so that payloads must be JSON.
         self.has_url = False
+        # Whether the URL is down; see `UrlProbe`. It then counts as a deregistered instance does.
+        self.is_url_down = False
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
         # The last heartbeat of each instance.
@@ -65,7 +67,12 @@ class ParticipantInstances:
 
     def is_live(self, instance: Instance, now: int) -> bool:
         """Return whether an instance gets the calls of new transactions."""
-        return not instance.draining and self._may_be_called(instance, now)
+        is_down = self.is_url_down and instance.is_http
+        return not (instance.draining or is_down) and self._may_be_called(instance, now)
+
+    def expected(self, now: int) -> list[Instance]:
+        """Return the instances that should respond: the live ones, and a URL even if it is down."""
+        return [each for each in self.valid() if each.is_http or self.is_live(each, now)]
 
     def _may_be_called(self, instance: Instance, now: int) -> bool:
         return not self.has_lapsed(instance, now) and instance.instance not in self.revoked
@@ -122,7 +129,7 @@ class ParticipantInstances:
         key = (branch.action, branch.kind) if branch else None
         if key not in self._live:
             live = [i for i in self.instances.values() if self.is_live(i, now)]
-            self._live[key] = self._endpoints(live, now, branch)
+            self._live[key] = self.endpoints(live, now, branch)
             self._live_until = min((self._changes_at(i, now) for i in live), default=0)
         return self._live[key]
 
@@ -157,7 +164,7 @@ class ParticipantInstances:
         A deregistered or unreachable instance is used only if there is no other. A lapsed instance
         is never used, because another process may have its address by now.
         """
-        endpoints = self.live(now, branch) or self._endpoints(
+        endpoints = self.live(now, branch) or self.endpoints(
             [i for i in self.instances.values() if self._may_be_called(i, now)], now, branch
         )
         if self._unreachable:
@@ -176,9 +183,10 @@ class ParticipantInstances:
         known = {(i.endpoint, self.registrations[name]) for name, i in self.instances.items()}
         self._unreachable = {*self._unreachable, (endpoint.address, endpoint.registrations)} & known
 
-    def _endpoints(
-        self, instances: Sequence[Instance], now: int, branch: BranchSpec | None
+    def endpoints(
+        self, instances: Sequence[Instance], now: int, branch: BranchSpec | None = None
     ) -> list[Endpoint]:
+        """Return the endpoints of instances, or of those among them that serve a branch."""
         # Instances behind a load balancer share an address, and any of them may receive a call.
         keys: dict[str, set[str]] = {}
         for each in instances:
@@ -208,6 +216,7 @@ class ParticipantInstances:
         if registers:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
+            self.is_url_down &= not instance.is_http
         self.instances[instance.instance] = instance
         self._live_until = 0
         self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))

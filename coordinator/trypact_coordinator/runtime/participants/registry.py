@@ -657,6 +657,7 @@ class Registry:
     def _unavailable(
         self, spec: BranchSpec, participant: ParticipantInstances
     ) -> ParticipantUnavailable:
+        timeout_ms = self._heartbeat_timeout_us // MILLISECOND
         # The operator must look for a crash in one case, and at the deployment in the other.
         if not participant.valid():
             why = f"no instance of {spec.participant!r} has registered with a valid token"
@@ -664,8 +665,9 @@ class Registry:
             why = f"every instance of {spec.participant!r} is deregistered"
         elif participant.live(self._clock.now()):
             why = not_served(spec)
+        elif participant.is_url_down and participant.has_url:
+            why = f"the URL of {spec.participant!r} has not responded for {timeout_ms} ms"
         else:
-            timeout_ms = self._heartbeat_timeout_us // MILLISECOND
             why = f"no instance of {spec.participant!r} has sent a heartbeat for {timeout_ms} ms"
         return ParticipantUnavailable(f"branch {spec.id!r}: {why}")
 
@@ -718,9 +720,9 @@ class Registry:
         return self._participants.get(participant)
 
     def live_endpoints(self, participant: str) -> list[Endpoint]:
-        """Return the endpoints of a participant's live instances."""
-        known = self._participants.get(participant)
-        return known.live(self._clock.now()) if known else []
+        """Return the endpoints of a participant's live instances, and of a URL that is down."""
+        known, now = self._participants.get(participant), self._clock.now()
+        return known.endpoints(known.expected(now), now) if known else []
 
     def live_credentials(self, participant: str) -> set[str]:
         """Return the names of the credentials of a participant's live instances.
@@ -728,7 +730,7 @@ class Registry:
         An instance without a credential counts under the name of the participant.
         """
         known, now = self._participants.get(participant), self._clock.now()
-        live = [i for i in known.instances.values() if known.is_live(i, now)] if known else []
+        live = known.expected(now) if known else []
         return {instance.credential.name or participant for instance in live}
 
     def ready_endpoints(self) -> dict[str, list[Endpoint]]:
@@ -768,6 +770,14 @@ class Registry:
             heartbeat = Heartbeat(name, HTTP_INSTANCE, now, 0, xids, lag_ms, more)
             log_heartbeat_problems(heartbeat, known.heartbeats.get(HTTP_INSTANCE))
             known.heartbeats[HTTP_INSTANCE] = heartbeat
+
+    def set_url_down(self, participant: str, is_down: bool) -> None:
+        """Set whether the URL of a participant is down, so that it is not live."""
+        known, row = self._participants.get(participant), self._row(participant, HTTP_INSTANCE)
+        if known and row and known.is_url_down != is_down:
+            known.is_url_down = is_down
+            self._put(row, registers=False)
+            log.warning("a URL is down" if is_down else "a URL is back", participant=participant)
 
     def on_url_reachable(self, participant: str) -> None:
         """Stop avoiding the URL of a participant, as a heartbeat does for a process."""
@@ -827,10 +837,11 @@ class Registry:
         """
         now = self._clock.now()
         latest = {i.credential: i for i in participant.valid() if i.credential != credential}
+        expected = participant.expected(now)
         unused = [
             each
             for each in participant.instances.values()
-            if not participant.is_live(each, now) and each is not latest.get(each.credential)
+            if each not in expected and each is not latest.get(each.credential)
         ]
         if not unused:
             raise LimitExceeded("instance", "exceeds the limit", f"at most {limits.INSTANCES_MAX}")
