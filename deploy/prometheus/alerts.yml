@@ -30,23 +30,39 @@ groups:
           description: "`trypact cluster` shows which one. Check the network to it."
 
       - alert: TrypactStuck
-        # Every coordinator exports the number in the whole journal.
+        # Every coordinator exports the number in the whole journal. After a restart of a few
+        # seconds, a transaction can stay stuck until its next call, up to 66 s later.
         expr: max by (job) (trypact_stuck_transactions) > 0
-        for: 1m
+        for: 2m
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} transactions are stuck and need an operator."
-          description: "`trypact tx stuck` lists them, `trypact tx explain XID` shows what to do."
+          description: "`trypact tx causes` groups them, `trypact tx explain XID` shows what to do."
 
       - alert: TrypactParticipantStuck
-        expr: increase(trypact_branches_stuck_total[10m]) > 0
+        expr: >-
+          increase(trypact_branches_stuck_total[10m]) > 0
+          and on (job) trypact_stuck_transactions > 0
+        for: 2m
         labels: {severity: page}
         annotations:
           summary: "Transactions have become stuck because of {{ $labels.participant }}."
-          description: "`trypact tx stuck` lists them and the cause."
+          description: "`trypact tx causes` shows the failing call and its error."
+
+      - alert: TrypactRequestsRejected
+        # Here and below, the range is shorter than `for`, so that a single burst fires no alert.
+        expr: >-
+          sum by (job) (rate(trypact_transactions_rejected_total[2m]))
+          / (sum by (job) (rate(trypact_transactions_rejected_total[2m]))
+          + sum by (job) (rate(trypact_transactions_started_total[2m]))) > 0.1
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the initiators' requests are rejected."
+          description: "`trypact cluster` shows the reasons, and the command for their remedy."
 
       - alert: TrypactTransactionsFailing
-        expr: rate(trypact_transactions_failed_total[5m]) > 0
+        expr: rate(trypact_transactions_failed_total[4m]) > 0
         for: 5m
         labels: {severity: page}
         annotations:
@@ -122,7 +138,7 @@ groups:
             and the logs, and restart the coordinators one after another.
 
       - alert: TrypactCoordinatorsDisconnected
-        expr: rate(trypact_requests_not_forwarded_total[5m]) > 0
+        expr: rate(trypact_requests_not_forwarded_total[4m]) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -188,24 +204,6 @@ groups:
           description: >-
             For an outbox or an inbox, the service's log has the errors. For a Redis stream, XINFO
             GROUPS shows the consumer group that has not acknowledged them.
-
-      - alert: TrypactOverloaded
-        expr: rate(trypact_transactions_rejected_total{reason="OVERLOADED"}[5m]) > 0
-        for: 2m
-        labels: {severity: ticket}
-        annotations:
-          summary: "The coordinator at {{ $labels.instance }} rejects transactions: overloaded."
-          description: >-
-            Clients retry. Check for a slow participant with `trypact participant list`.
-
-      - alert: TrypactParticipantUnavailable
-        expr: rate(trypact_transactions_rejected_total{reason="PARTICIPANT_UNAVAILABLE"}[5m]) > 0
-        for: 2m
-        labels: {severity: ticket}
-        annotations:
-          summary: >-
-            {{ $labels.instance }} rejects transactions: a participant has no live instance.
-          description: "`trypact participant list` shows it. Start an instance."
 
       - alert: TrypactJournalCommitSlow
         expr: >-

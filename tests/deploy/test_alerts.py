@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +74,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
         "2 transactions are stuck and need an operator.",
     ),
     "TrypactParticipantStuck": (
-        {"trypact_branches_stuck_total{participant=inventory}": "0+0x50 1+0x39"},
+        {
+            "trypact_branches_stuck_total{participant=inventory}": "0+0x40 1+0x49",
+            "trypact_stuck_transactions": "2+0x90",
+        },
         "Transactions have become stuck because of inventory.",
     ),
     "TrypactTransactionsFailing": (
@@ -139,14 +143,9 @@ FAULTS: dict[str, tuple[Series, str]] = {
         {"trypact_fence_cleanup_lag_seconds{participant=inventory}": "86400+10x90"},
         "Fence cleanup of inventory has not completed for a day.",
     ),
-    "TrypactOverloaded": (
-        {"trypact_transactions_rejected_total{reason=OVERLOADED}": "0+3x90"},
-        "The coordinator at c:7080 rejects transactions: overloaded.",
-    ),
-    "TrypactParticipantUnavailable": (
-        # A single burst; `rate` includes it, because the counter existed before.
-        {"trypact_transactions_rejected_total{reason=PARTICIPANT_UNAVAILABLE}": "0+0x40 9+0x50"},
-        "c:7080 rejects transactions: a participant has no live instance.",
+    "TrypactRequestsRejected": (
+        {"trypact_transactions_rejected_total{reason=UNAUTHENTICATED}": "0+0x30 0+99x59"},
+        "50% of the initiators' requests are rejected.",
     ),
     "TrypactJournalCommitSlow": (
         {
@@ -166,8 +165,6 @@ ALERT_LABELS = {
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},
     "TrypactPurgeLags": {"trypact_cleaner": "inbox"},
-    "TrypactOverloaded": {"reason": "OVERLOADED"},
-    "TrypactParticipantUnavailable": {"reason": "PARTICIPANT_UNAVAILABLE"},
 }
 
 
@@ -198,7 +195,9 @@ def expected_alert(name: str, summary: str) -> dict[str, Any]:
     }
 
 
-def run_promtool_test(folder: Path, changes: Series, fires: dict[str, str]) -> str:
+def run_promtool_test(
+    folder: Path, changes: Series, fires: dict[str, str], seconds: Sequence[int] = (600,)
+) -> str:
     """Test the alerts against the changed series; return promtool's errors."""
     history = {name: values for name, values in {**HEALTHY, **changes}.items() if values}
     test = {
@@ -208,11 +207,12 @@ def run_promtool_test(folder: Path, changes: Series, fires: dict[str, str]) -> s
         ],
         "alert_rule_test": [
             {
-                "eval_time": "10m",
+                "eval_time": f"{second}s",
                 "alertname": name,
                 "exp_alerts": [expected_alert(name, fires[name])] if name in fires else [],
             }
             for name in rules()
+            for second in seconds
         ],
     }
     # JSON is YAML.
@@ -258,8 +258,37 @@ def test_no_alert_fires_for_healthy_coordinator(tmp_path: Path) -> None:
 @pytest.mark.promtool
 def test_alert_fires_only_for_its_own_fault(tmp_path: Path, name: str) -> None:
     changes, summary = FAULTS[name]
+    fires = {name: summary}
+    if name == "TrypactParticipantStuck":
+        fires["TrypactStuck"] = FAULTS["TrypactStuck"][1]
 
-    assert run_promtool_test(tmp_path, changes, {name: summary}) == ""
+    assert run_promtool_test(tmp_path, changes, fires) == ""
+
+
+@pytest.mark.promtool
+def test_rejections_are_reported_when_no_transaction_starts(tmp_path: Path) -> None:
+    changes: Series = {
+        "trypact_transactions_rejected_total{reason=UNAUTHENTICATED}": "0+1x90",
+        "trypact_transactions_started_total": "7+0x90",
+    }
+    fires = {"TrypactRequestsRejected": "100% of the initiators' requests are rejected."}
+
+    assert run_promtool_test(tmp_path, changes, fires, seconds=(240,)) == ""
+
+
+@pytest.mark.promtool
+def test_no_alert_fires_after_a_short_restart(tmp_path: Path) -> None:
+    burst = "0+0x10 9000 18000 27000+0x77"
+    changes: Series = {
+        "trypact_transactions_rejected_total{reason=PARTICIPANT_UNAVAILABLE}": burst,
+        "trypact_transactions_failed_total{participant=inventory}": burst,
+        "trypact_requests_not_forwarded_total": burst,
+        "trypact_branches_stuck_total{participant=inventory}": burst,
+        # Until the slow retry of the last one.
+        "trypact_stuck_transactions": "0+0x10 5+0x9 0+0x69",
+    }
+
+    assert run_promtool_test(tmp_path, changes, {}, seconds=range(100, 600, 10)) == ""
 
 
 @pytest.mark.promtool

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 from structlog.testing import capture_logs
-from trypact.v1 import admin_pb2, initiator_pb2
+from trypact.v1 import admin_pb2, initiator_pb2, transaction_pb2
 from trypact_coordinator.ports import Alert
 from trypact_coordinator.server.monitoring import alerts as module
 from trypact_coordinator.server.monitoring.alerts import Alerts
@@ -15,7 +15,8 @@ from trypact_coordinator.server.monitoring.webhook import Webhook
 from tests.servers.webhook import WebhookReceiver, webhook_receiver
 from tests.support.console import execute_until_stuck
 from tests.support.harness import Harness, branch, run_harness
-from tests.support.scripted_participant import refuses
+from tests.support.scripted_participant import errs, refuses
+from tests.support.waiting import last_for
 
 DECIDED = initiator_pb2.WAIT_UNTIL_DECIDED
 MINUTE, HOUR = 60_000_000, 3_600_000_000
@@ -84,7 +85,7 @@ async def test_cause_has_one_signed_notification_for_all_its_transactions(
         sent.json["url"] == f"https://console.example/transactions?view=stuck&q=cause%3D{cause.id}"
     )
     assert sent.json["cause"] == cause.id
-    assert "order-1 and 1 more." in sent.json["text"]
+    assert "order-1 and 1 more. See `trypact tx causes`." in sent.json["text"]
     assert sent.json["text"].startswith(f"{summary}. 4 transactions are stuck since 20")
     clock.us += 3 * HOUR
     await alerts.check()
@@ -111,6 +112,26 @@ async def test_cause_is_repeated_after_four_hours_and_resolved_once(
 
     assert events == [["begun"], [], ["lasting"], [], [], ["resolved"], [], []]
     assert await harness.coordinator._journal.objects.all(Alert) == []
+
+
+async def test_failing_call_is_notified_after_two_minutes_and_a_refusal_at_once(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    stopped = errs(transaction_pb2.FAILURE_UNREACHABLE, "it has stopped")
+    harness.participant.on("gift", "Confirm", *[stopped] * 100)
+    await harness.execute(branch("gift"), xid="failing", wait_until=DECIDED)
+    while not await harness.coordinator.operators.causes():
+        await last_for(0.01)
+    await execute_until_stuck(harness, "refused")
+    alerts, notified = new_alerts(harness, clock, receiver), []
+    began_at = (await harness.coordinator.initiators.get("failing")).created_at
+
+    for age in (0, 2 * MINUTE - 1, 3 * MINUTE):
+        clock.us = began_at + age
+        await alerts.check()
+        notified.append([xid for each in receiver.take_all() for xid in each.json["xids"]])
+
+    assert notified == [["refused"], [], ["failing"]]
 
 
 async def test_restarted_coordinator_repeats_no_notification(

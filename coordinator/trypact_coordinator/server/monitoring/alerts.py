@@ -1,9 +1,9 @@
 """Notifies a webhook about the causes of stuck transactions.
 
-A cause has one notification when it begins, one every four hours while it lasts, and one when it is
-resolved, however many transactions it blocks. The journal has the state of each cause, so a restart
-repeats none. If several coordinators share the journal, each notification is sent by the one whose
-compare-and-set on that state succeeds.
+A cause has one notification when it needs an operator, one every four hours while it lasts, and one
+when it is resolved, however many transactions it blocks. The journal has the state of each cause,
+so a restart repeats none. If several coordinators share the journal, each notification is sent by
+the one whose compare-and-set on that state succeeds.
 """
 
 import asyncio
@@ -30,6 +30,8 @@ from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed
 from trypact_coordinator.text import as_example, plural
 
 CHECK_INTERVAL_S = 5.0
+# A restart of a few seconds can make a branch stuck, and its next call follows up to 66 s later.
+AGE_MIN_US = 120 * SECOND
 REPEAT_AFTER_US = 4 * 3_600 * SECOND
 # A coordinator sends at most one notification in this time.
 SEND_INTERVAL_US = 60 * SECOND
@@ -106,7 +108,10 @@ class Alerts:
         for key, count in causes.items():
             event = _due_event(alerts.get(key), now)
             if event and (examples := await self._coordinator.operators.examples(count)):
-                body = self._body_of_cause(event, describe_cause(count, examples), examples[0], now)
+                cause = describe_cause(count, examples)
+                if key not in alerts and _may_end_by_itself(cause, now):
+                    continue
+                body = self._body_of_cause(event, cause, examples[0], now)
                 body["other_causes"] = others = len(causes) - 1
                 if others:
                     stuck = sum(each.transactions for each in causes.values()) - count.transactions
@@ -186,7 +191,7 @@ class Alerts:
         xids = ", ".join(cause.xids)
         if (omitted := cause.transactions - len(cause.xids)) > 0:
             xids += f" and {omitted} more"
-        text = f"{summary}. {count} stuck since {since}: {xids}. {url}"
+        text = f"{summary}. {count} stuck since {since}: {xids}. See `trypact tx causes`. {url}"
         return {
             "event": event,
             "text": _escape(text.strip()),
@@ -220,6 +225,12 @@ def _due_event(alert: Alert | None, now: int) -> str:
     if not alert.notified_at:
         return BEGUN
     return LASTING if now - alert.notified_at >= REPEAT_AFTER_US else ""
+
+
+def _may_end_by_itself(cause: admin_pb2.Cause, now: int) -> bool:
+    """Whether a cause is a recent failure of a call. A retry ends no refusal and no dispute."""
+    is_retried = bool(cause.action) and cause.answer != admin_pb2.ANSWER_KIND_REFUSED
+    return is_retried and now - micros(cause, "since") < AGE_MIN_US
 
 
 def _escape(text: str) -> str:
