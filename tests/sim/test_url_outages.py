@@ -85,7 +85,7 @@ def test_tries_are_rejected_from_the_heartbeat_timeout_until_the_url_is_back(
 ) -> None:
     rejected = rejected_seconds(outage(error, 40), 1, monkeypatch)
 
-    assert set(range(26, 45)) <= set(rejected) <= set(range(20, 49))
+    assert set(range(23, 45)) <= set(rejected) <= set(range(20, 49))
 
 
 TURNS = itertools.cycle([REFUSED, REFUSED, None])

@@ -30,7 +30,7 @@ _STATUSES: dict[str, FenceStatus] = {
 }
 _DELIVERY_STATUSES = (FenceStatus.DELIVER_PENDING, FenceStatus.DELIVERED)
 _NO_CLEANUP = (
-    "the fence is too old for cleanup through its route; install the fence's SQL of this version, "
+    "the fence is too old for cleanup through its route; install `trypact fence sql` again, "
     "or upgrade the Python SDK of a mounted participant"
 )
 

@@ -260,7 +260,7 @@ async def test_coordinator_warns_once_about_the_routines_of_release_0_1(
 
     assert fence.changed_at().keys() == {MARKER}
     (warning,) = [each for each in logs if each["event"] == "fence cleanup failed"]
-    assert "install the fence's SQL" in warning["error"]
+    assert "`trypact fence sql`" in warning["error"]
 
 
 @pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])

@@ -173,7 +173,6 @@ class Starter:
             raise ShuttingDown
         rights.require_xid(spec.xid, self._reserved_prefixes())
         rights.require_branches(branches)
-        self._admission.check_participants(spec, branches)
         branches = self._registry.expand_topics(branches)
         try:
             self._registry.check(branches)
@@ -182,6 +181,8 @@ class Starter:
             check_spec(spec)
             check_branches(branches, interactive=spec.interactive)
             raise
+        # After the registry, because calls stay queued for a URL that is down.
+        self._admission.check_participants(spec, branches)
         self._readiness.require_reachable(branches, interactive=spec.interactive)
         return begin(spec, branches, self._clock.now(), self._driver.epoch, self._policy)
 
