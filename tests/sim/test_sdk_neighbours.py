@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -55,7 +56,13 @@ class NoFence:
 class Service:
     """A participant whose Tries take as many seconds as their payload has."""
 
-    def __init__(self, name: str, *tenants: str, call_timeout: float | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        *tenants: str,
+        call_timeout: float | None = None,
+        verbs: Sequence[str] = ("pay", "book"),
+    ) -> None:
         self.fences = {tenant: NoFence() for tenant in tenants}
         fence: Any = self.fences or NoFence()
         choose = (lambda call: call.metadata["tenant"]) if tenants else None
@@ -63,7 +70,7 @@ class Service:
         self.tried_at: dict[str, float] = {}
         self.running = self.running_max = 0
         self.repaired = asyncio.Event()
-        for verb in ("pay", "book"):
+        for verb in verbs:
             handlers = {"try_": self._try, "confirm": self._end, "cancel": self._end}
             self.participant.tcc(verb, call_timeout=call_timeout)(type(verb, (), handlers))
 
@@ -155,21 +162,56 @@ def test_relay_starts_transactions_beside_a_backlog_for_a_bad_neighbour(
 
 
 @busy_and_idle
+@pytest.mark.parametrize("fault", ["down", "overloaded"])
 @pytest.mark.long
-def test_relay_starts_transactions_beside_those_of_a_tenant_that_is_down(
-    rate: float, tmp_path: Path
+def test_relay_starts_transactions_beside_those_of_a_bad_tenant(
+    fault: str, rate: float, tmp_path: Path
 ) -> None:
-    def order(tenant: str) -> Callable[[], Message]:
-        branches = [trypact.tcc("bank.pay", 0)]
+    def order(tenant: str, seconds: float) -> Callable[[], Message]:
+        branches = [trypact.tcc("bank.pay", seconds)]
         return lambda: transaction_message("order", branches, metadata={"tenant": tenant})
 
     async def scenario() -> list[float]:
         bank = Service("bank", "a", "b")
-        bank.fences["a"].is_down = True
+        bank.fences["a"].is_down = fault == "down"
         async with Environment([bank.participant], request_timeout=20) as env:
-            publisher = Paced(BranchPublisher(env))
+            publisher, backlog = Paced(BranchPublisher(env)), 0 if fault == "down" else 300
             return await relay_waits(
-                tmp_path, publisher, rate, order("a"), order("b"), bank.tried_at, backlog=0
+                tmp_path, publisher, rate, order("a", 0.5), order("b", 0), bank.tried_at, backlog
+            )
+
+    assert max(run_virtual(scenario())) < 1.5
+
+
+@pytest.mark.long
+def test_relay_starts_transactions_beside_many_kinds_that_are_rejected(tmp_path: Path) -> None:
+    verbs = [f"pay{number}" for number in range(40)]
+    kinds = itertools.cycle(verbs)
+
+    def rejected() -> Message:
+        branches = [trypact.tcc("provider.pay", 0), trypact.tcc(f"bank.{next(kinds)}", 0)]
+        return transaction_message("order", branches)
+
+    async def scenario() -> list[float]:
+        bank, provider = Service("bank", verbs=["book", *verbs]), Service("provider")
+        async with Environment([bank.participant, provider.participant], request_timeout=20) as env:
+            env.faults("provider.pay").then_fail()
+            # Fills the queue of that action, so that admission rejects the whole backlog.
+            await asyncio.gather(
+                *(
+                    env.execute("order", [trypact.tcc("provider.pay", 0)], wait_until="begun")
+                    for _ in range(300)
+                )
+            )
+            await asyncio.sleep(2)
+            return await relay_waits(
+                tmp_path,
+                Paced(BranchPublisher(env)),
+                0.5,
+                rejected,
+                lambda: transaction_message("order", [trypact.tcc("bank.book", 0)]),
+                bank.tried_at,
+                backlog=1_000,
             )
 
     assert max(run_virtual(scenario())) < 1.5

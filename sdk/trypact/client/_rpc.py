@@ -11,6 +11,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Generator, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -49,6 +50,9 @@ CONNECT_TIMEOUT_S = 8.0
 REQUEST_TIMEOUT_S_MAX = 365 * 24 * 3600.0
 # For the one GetRequest that follows a request timeout.
 FINAL_STATUS_TIMEOUT_S = 1.0
+
+# False in the task of a caller that keeps a rejected request and repeats it itself.
+RETRIES_OVERLOAD = ContextVar("trypact_retries_overload", default=True)
 
 CHANNEL_OPTIONS: Options = (("grpc.max_receive_message_length", 32 * 1024 * 1024),)
 
@@ -223,7 +227,9 @@ class RpcClient:
                 return response
             failures += 1
             wait = retry_wait(reply, failures, self.random(), len(self.routes))
-            if wait is None:
+            if wait is None or (
+                reply.code == errors.Overloaded.code and not RETRIES_OVERLOAD.get()
+            ):
                 return replace(reply, ambiguous=ambiguous)
             route = self._route_after(reply, route)
             if reply.unsent:

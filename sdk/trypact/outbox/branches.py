@@ -8,6 +8,7 @@ participant has acknowledged it. The participant's fence detects duplicates. A m
 import asyncio
 from collections.abc import Sequence
 
+from trypact.client._rpc import RETRIES_OVERLOAD
 from trypact.client.async_client import Client
 from trypact.client.branches import message as message_branch
 from trypact.enums import BranchState
@@ -67,6 +68,8 @@ class BranchPublisher:
         labels = {"key": message.key, "tag": message.tag, "group": message.group}
         try:
             if message.topic == TRANSACTION_TOPIC:
+                # A rejected transaction waits in the table, where it delays no new transaction.
+                RETRIES_OVERLOAD.set(False)
                 await start_transaction(self._client, message)
                 return Delivered()
             outcome = await self._client.execute(

@@ -4,10 +4,10 @@ Each batch takes two short transactions: one claims due messages, the other writ
 The publisher runs between them. A claim expires after a crash, and the next relay publishes the
 message again. So delivery is at least once, and two relays never publish a message concurrently.
 
-The messages of a topic form a queue, and so do the transactions with the same actions. The
-publisher is called once for each queue, and a slow call continues beside later batches. A queue
-that is slow or unavailable is left out of the claims, and a queue with a backlog takes turns with
-the others, so that neither delays another queue.
+The messages of a topic form a queue. So do the new transactions with the same actions, and their
+retries. The publisher is called once for each queue, and a slow call continues beside later
+batches. A queue that is slow or unavailable is left out of the claims, and a queue with a backlog
+takes turns with the others, so that neither delays another queue.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from trypact._database.transactions import LocalDatabase
 from trypact._validation import require_number
 from trypact.errors import TrypactError
 from trypact.ids import new_xid
-from trypact.outbox.message import Message, State
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, State
 from trypact.outbox.outbox import PAGE_MAX, Outbox
 from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
 from trypact.protocol.text import shorten
@@ -331,7 +331,8 @@ class Relay:
         finally:
             queue.in_flight -= len(claimed)
         bad = [result for result in results if isinstance(result, Failed | Unknown)]
-        if len(bad) == len(results):
+        # New transactions never back off, because the next one may be that of a healthy tenant.
+        if len(bad) == len(results) and not name.startswith(TRANSACTION_TOPIC):
             if (now := asyncio.get_running_loop().time()) >= queue.resume_at:
                 queue.backoffs, queue.bad = queue.backoffs + 1, 0
                 queue.resume_at = now + self._outage_delay(queue.backoffs)

@@ -131,8 +131,9 @@ class Statements:
             dialect: each.inline().execution_options(preserve_rowcount=True)
             for dialect, each in inserts.items()
         }
-        # A relay has a queue for each topic, and for each tag of transactions.
-        queue = case((columns.topic == TRANSACTION_TOPIC, columns.tag), else_=columns.topic)
+        # A relay has a queue for each topic, and two for each tag of transactions: new and retried.
+        tagged = case((columns.last_error == "", columns.topic + columns.tag), else_=columns.tag)
+        queue = case((columns.topic == TRANSACTION_TOPIC, tagged), else_=columns.topic)
         due = (
             select(columns.seq, columns.due_at, columns.message_key)
             .where(
