@@ -52,7 +52,7 @@ def callers(neighbour: str, rate: float) -> list[Arrivals]:
     }[neighbour]
 
 
-def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
+def participant(fault: str, *, has_tenants: bool, healthy_s: float = HEALTHY_S) -> EndpointHandler:
     draw, workers = random.Random(1), SlowInstance(2, returns_queued=True)
     workers.seconds = 1
 
@@ -64,7 +64,7 @@ def participant(fault: str, *, has_tenants: bool) -> EndpointHandler:
             # A healthy service needs a retry now and then.
             if call.attempt == 1 and call.xid.endswith(("3", "7")):
                 return Unknown("connection reset", Failure.DATABASE_UNAVAILABLE)
-            await asyncio.sleep(HEALTHY_S)
+            await asyncio.sleep(healthy_s)
             return Ok()
         if fault == "down":
             return Unknown("connection refused", Failure.DATABASE_UNAVAILABLE)
@@ -110,6 +110,14 @@ def test_first_transactions_of_a_tenant_are_admitted_when_a_failing_tenant_has_i
         await asyncio.gather(healthy.run(coordinator, SECONDS), failing)
 
     run(scenario, participant(fault, has_tenants=True), SMALL)
+
+    assert {each.outcome for each in healthy.ended} == {"CONFIRM"}
+
+
+def test_slow_tenant_without_metadata_is_admitted_beside_an_overloaded_tenant() -> None:
+    healthy, other = callers("unnamed tenant", 2)
+
+    offer(participant("overloaded", has_tenants=True, healthy_s=2), [healthy, other], SECONDS)
 
     assert {each.outcome for each in healthy.ended} == {"CONFIRM"}
 

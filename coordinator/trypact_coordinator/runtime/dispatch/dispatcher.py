@@ -116,7 +116,6 @@ BACKLOG_MEMORY_SHARE = 0.25
 # decision, so that a large backlog is not loaded again and again.
 BACKLOG_DEFERRAL_MS = 10_000
 BACKLOG_DEFERRAL_MS_MAX = 60_000
-_QUICK_US = SECOND
 _REMEMBERED_US = 60 * SECOND
 
 # The answers to calls that are not sent.
@@ -604,7 +603,9 @@ class Dispatcher:
                     other.failures = 0
             self._on_reconnect(participant.name)
         queue.failures = 0
-        queue.quick_until = now + _REMEMBERED_US if now < sent_at + _QUICK_US else 0
+        # Overloaded workers take longer, because a call waits for them for half of its timeout.
+        is_quick = now < sent_at + call.timeout_ms * MILLISECOND / 2
+        queue.quick_until = now + _REMEMBERED_US if is_quick else 0
         queue.backlog.responses += type(answer) is not DatabaseChosen
         return True
 
