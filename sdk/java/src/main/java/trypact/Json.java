@@ -116,7 +116,7 @@ final class Json implements Payloads {
           && !bean.getValueInstantiator().canCreateUsingDelegate()
           && !parser.currentToken().isScalarValue()
           && !parser.isExpectedStartArrayToken()) {
-        return super.deserialize(completeObject(bean, parser, context), context);
+        return completeObject(bean, parser, context);
       }
       Object value = super.deserialize(parser, context);
       if (Payloads.isNumber(handledType()) && !Payloads.isFinite(value)) {
@@ -125,8 +125,8 @@ final class Json implements Payloads {
       return value;
     }
 
-    /** Checks the names of an object, and returns a parser that reads the object again. */
-    private static JsonParser completeObject(
+    /** Reads an object, and checks that each primitive number has its name or a default. */
+    private Object completeObject(
         BeanDeserializerBase bean, JsonParser parser, DeserializationContext context)
         throws IOException {
       Set<String> names =
@@ -144,18 +144,20 @@ final class Json implements Payloads {
         }
       }
       copy.writeEndObject();
+      Object value = super.deserialize(copy.asParserOnFirstToken(), context);
       for (var properties = bean.properties(); properties.hasNext(); ) {
         var property = properties.next();
         var aliases = property.findAliases(context.getConfig()).stream();
         if (Payloads.isPrimitiveNumber(property.getType().getRawClass())
             && !names.contains(property.getName())
-            && aliases.noneMatch(alias -> names.contains(alias.getSimpleName()))) {
+            && aliases.noneMatch(alias -> names.contains(alias.getSimpleName()))
+            && !Payloads.hasDefault(value, property.getMember().getName())) {
           var error = JsonMappingException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
           throw error;
         }
       }
-      return copy.asParserOnFirstToken();
+      return value;
     }
   }
 }

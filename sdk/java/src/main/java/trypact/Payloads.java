@@ -1,6 +1,7 @@
 package trypact;
 
 import java.io.IOException;
+import java.lang.reflect.Field;
 import java.math.BigDecimal;
 import java.util.List;
 import java.util.stream.Stream;
@@ -35,6 +36,29 @@ interface Payloads {
   static boolean isPrimitiveNumber(Class<?> type) {
     return List.of(byte.class, short.class, int.class, long.class, float.class, double.class)
         .contains(type);
+  }
+
+  /**
+   * Whether an initializer has given a value to a number that the JSON lacks. An initializer of 0
+   * cannot be told from none.
+   *
+   * @param member is the name of the property's field or setter
+   */
+  static boolean hasDefault(Object bean, String member) {
+    for (Class<?> type = bean.getClass(); type != null; type = type.getSuperclass()) {
+      for (Field field : type.getDeclaredFields()) {
+        String name = field.getName();
+        if (member.equals(name) || member.equalsIgnoreCase("set" + name)) {
+          try {
+            field.setAccessible(true);
+            return field.get(bean) instanceof Number number && number.doubleValue() != 0;
+          } catch (IllegalAccessException | RuntimeException closed) {
+            return false;
+          }
+        }
+      }
+    }
+    return false;
   }
 
   static boolean isNumber(Class<?> type) {

@@ -34,6 +34,16 @@ class PayloadsTest {
     public List<Bean> parts;
   }
 
+  static class Defaults extends Bean {
+    public int fee = 1;
+    public Long discount = 0L;
+    private double taxRate = 0.2;
+
+    public void setTaxRate(double rate) {
+      taxRate = rate;
+    }
+  }
+
   static class Flat {
     @JsonUnwrapped(prefix = "net_")
     public Bean net;
@@ -93,9 +103,17 @@ class PayloadsTest {
   }
 
   @Test
+  void initializerIsTheDefaultOfAMissingNumber() throws IOException {
+    Defaults read = read("{'cents': 5}", Defaults.class);
+    assertEquals(List.of(1, 0L, 0.2), List.of(read.fee, read.discount, read.taxRate));
+    assertEquals(0, read("{'cents': 5, 'fee': 0}", Defaults.class).fee);
+    assertEquals("$.amount_cents", mismatch("{'fee': 2}", Defaults.class));
+  }
+
+  @Test
   void missingNumberIsRejected() {
     for (var type : List.of(Exact.class, Bean.class)) {
-      assertEquals("$.amount_cents", mismatch("{'amountCents': 5}", type));
+      assertEquals("$.amount_cents", mismatch("{}", type));
       for (String value : List.of("null", "''", "5.9")) {
         assertEquals("$.amount_cents", mismatch("{'amount_cents': " + value + "}", type));
       }
