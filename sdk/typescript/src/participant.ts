@@ -36,8 +36,8 @@ export interface Call<P> extends Key {
   metadata: Record<string, string>;
   traceparent: string | undefined;
   payload: P;
-  /** In a Confirm or Cancel, returns the result of the branch's Try. */
-  tryResult(): Promise<unknown>;
+  /** In a Confirm or Cancel, returns the result of the branch's Try, which `parse` checks. */
+  tryResult<R = unknown>(parse?: (result: any) => R): Promise<R>;
   /**
    * Returns the result of an earlier step, which `parse` checks and converts. All calls of a branch
    * receive the same results. Throws if the result is missing.
@@ -319,7 +319,8 @@ export class Participant<C> {
     const fence = this.#databases.fence(call.database || undefined);
     let handling: Promise<unknown> | undefined;
     const run = async (session: Session<C>) => {
-      const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
+      const tryResult = async (convert = (result: any) => result) =>
+        convert(parse(`${await session.call("trypact_try_result", body)}`));
       handling = lend(session.transaction, async (db) =>
         route.handle(db, await parsed(route, { ...call, tryResult })),
       );

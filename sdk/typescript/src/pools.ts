@@ -6,6 +6,7 @@ import { ExactDecimal } from "./json.js";
 /** A `Pool` of node-postgres, whose connections have the type C. */
 export interface PostgresPool<C> {
   readonly totalCount: number;
+  on(event: "error", listener: () => void): unknown;
   connect(): Promise<C>;
   // TypeScript infers C only if the overloads correspond to those of the driver.
   connect(callback: never): void;
@@ -58,6 +59,8 @@ export function transactionsOf<C>(
     };
   }
   if ("totalCount" in source) {
+    // Without a listener, an idle connection that is lost ends the process. The pool replaces it.
+    source.on("error", () => {});
     return {
       run: runner(async () => postgresLease((await source.connect()) as C & PostgresConnection)),
       query(connection, parts, ...values) {
