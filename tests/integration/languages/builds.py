@@ -34,10 +34,10 @@ def go_recipes_command() -> list[Path]:
     return [program]
 
 
-def go_values_command() -> list[str | Path]:
-    """Build the service that stores values and shared results, and return its command."""
-    folder, program = GO_LIBRARY / "integration" / "values", ROOT / "build" / "go-values"
-    build_once("go-values", lambda: go(folder, "build", "-o", str(program)))
+def go_abilities_command() -> list[str | Path]:
+    """Build the service for the scenarios of a participant, and return its command."""
+    folder, program = GO_LIBRARY / "integration" / "abilities", ROOT / "build" / "go-abilities"
+    build_once("go-abilities", lambda: go(folder, "build", "-o", str(program)))
     return [program]
 
 
@@ -58,10 +58,10 @@ def build_typescript() -> None:
     build_once("typescript", build)
 
 
-def typescript_values_command() -> list[str | Path]:
-    """Build the service that stores values and shared results, and return its command."""
+def typescript_abilities_command() -> list[str | Path]:
+    """Build the service for the scenarios of a participant, and return its command."""
     build_typescript()
-    return [require("node")[0], TS_LIBRARY / "dist/test/values.js"]
+    return [require("node")[0], TS_LIBRARY / "dist/test/abilities.js"]
 
 
 def start_seats(database_url: str) -> Service:

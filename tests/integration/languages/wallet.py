@@ -47,11 +47,6 @@ def source_command(source: Path) -> list[str | Path]:
     return [*_java(), "-cp", f"{LIBRARY}/target/classes:{_JAR.parent}/lib/*", source]
 
 
-def values_command() -> list[str | Path]:
-    """Return the command of the service that stores values and shared results."""
-    return source_command(LIBRARY / "src/test/java/trypact/ValuesService.java")
-
-
 def jdbc_url(server: str, database_url: str) -> str:
     """Return the URL of a database for the server's own driver."""
     driver = "postgresql" if server == "postgres" else server

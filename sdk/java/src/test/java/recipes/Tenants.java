@@ -5,6 +5,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import com.fasterxml.jackson.databind.node.TextNode;
 import com.sun.net.httpserver.HttpServer;
 import com.zaxxer.hikari.HikariDataSource;
+import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.net.URI;
 import java.time.Duration;
@@ -38,7 +39,9 @@ import trypact.SpringTransactions;
 import trypact.TransactionGuard;
 import trypact.Transactions;
 
-/** The participant of tests/integration/languages/test_tenants.py. Its router falls back to "a". */
+/**
+ * The participant of test_java_tenants.py, and `bank` of Abilities. Its router falls back to "a".
+ */
 public final class Tenants extends AbstractRoutingDataSource {
   /** The handler selects the tenant `as` itself, as a controller would. */
   public record Debit(long cents, String as, String then) {}
@@ -47,10 +50,12 @@ public final class Tenants extends AbstractRoutingDataSource {
   private final Map<Object, Object> pools = new HashMap<>();
   private final Map<String, Transactions> plain = new ConcurrentHashMap<>();
   private final Map<String, String> moved = new ConcurrentHashMap<>();
-  private final HttpServer server;
+  final HttpServer server;
 
-  private Tenants(HttpServer server) {
-    this.server = server;
+  Tenants() throws IOException {
+    System.setProperty("sun.net.httpserver.nodelay", "true");
+    var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
+    server = HttpServer.create(address, 0);
     setTargetDataSources(pools);
     initialize();
   }
@@ -61,13 +66,10 @@ public final class Tenants extends AbstractRoutingDataSource {
   }
 
   public static void main(String[] arguments) throws Exception {
-    System.setProperty("sun.net.httpserver.nodelay", "true");
-    var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
-    new Tenants(HttpServer.create(address, 0)).start();
-    System.out.println("listening on " + address);
+    new Tenants().start();
   }
 
-  private void start() {
+  void start() {
     var tm = TransactionGuard.of(new DataSourceTransactionManager(this));
     var tenants = new SpringTransactions(tm, this).tenants(TENANT::set, TENANT::remove);
     serve("trypact", new Participant(tenants, this::choose), call -> debit(tm, this, call));
@@ -80,6 +82,7 @@ public final class Tenants extends AbstractRoutingDataSource {
     get("stack", query -> serveStack(query.get("name")));
     server.setExecutor(Executors.newCachedThreadPool());
     server.start();
+    System.out.println("listening on " + server.getAddress());
   }
 
   private String choose(Call<?> call) {
@@ -198,7 +201,7 @@ public final class Tenants extends AbstractRoutingDataSource {
   }
 
   /** Adds a route that returns null, or the message of its exception. */
-  private void get(String path, Work<Map<String, String>> handler) {
+  void get(String path, Work<Map<String, String>> handler) {
     server.createContext(
         "/" + path,
         exchange -> {

@@ -1,0 +1,271 @@
+// The service of tests/integration/languages/abilities/participants.py.
+package main
+
+import (
+	"context"
+	"database/sql"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	_ "github.com/go-sql-driver/mysql"
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"trypact.example/trypact"
+)
+
+var (
+	client  = &trypact.Client{URL: os.Args[1]}
+	dialect = trypact.PostgreSQL
+)
+
+func insert(tx *sql.Tx, table string, row ...any) error {
+	marks := make([]string, len(row))
+	for i := range marks {
+		if marks[i] = "?"; dialect == trypact.PostgreSQL {
+			marks[i] = fmt.Sprint("$", i+1)
+		}
+	}
+	_, err := tx.Exec("INSERT INTO "+table+" VALUES ("+strings.Join(marks, ", ")+")", row...)
+	return err
+}
+
+func write(tx *sql.Tx, key trypact.Key, cents int64) error {
+	return insert(tx, "effects", key.Xid, key.Operation, key.Database, cents)
+}
+
+type order struct {
+	Cents         int64
+	SQL, On, Then string
+	Times         int `json:",omitempty"`
+}
+
+func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
+	o := call.Payload
+	context := []string{call.Metadata["note"], call.TraceParent}
+	result := map[string]any{"cents": o.Cents, "context": context}
+	if o.On == "" {
+		o.On = "try"
+	}
+	err := write(tx, call.Key, o.Cents)
+	if err != nil || call.Operation != o.On || 0 < o.Times && o.Times < call.Attempt {
+		return result, err
+	} else if o.SQL != "" {
+		_, err = tx.Exec(o.SQL)
+	}
+	switch o.Then {
+	case "refuse":
+		return nil, trypact.Refuse("DECLINED")
+	case "raise":
+		return nil, errors.New("a private text")
+	case "later":
+		return nil, trypact.RetryLater(time.Second)
+	case "sleep":
+		time.Sleep(600 * time.Millisecond)
+	case "false":
+		return false, nil
+	case "pend":
+		return nil, trypact.ErrPending
+	case "expire":
+		return trypact.Expiring{Result: result, At: time.Now().Add(time.Second)}, nil
+	}
+	return result, err
+}
+
+type values struct {
+	Amount  json.Number `json:"amount"`
+	ID      int64       `json:"id"`
+	Rate    float64     `json:"rate"`
+	Instant time.Time   `json:"instant"`
+	Due     string      `json:"due"`
+	UUID    string      `json:"uuid"`
+	Tip     *int64      `json:"tip"`
+}
+
+func store(tx *sql.Tx, call trypact.Call[values]) (any, error) {
+	var v values
+	if call.Operation == "try" {
+		branches := []trypact.Branch{{Action: "python.echo", Payload: call.Payload}}
+		request := trypact.Request{Name: "relay", Branches: branches}
+		echoed, err := client.Execute(context.Background(), request)
+		if err != nil {
+			return nil, err
+		}
+		return &v, echoed.Result("echo", &v)
+	} else if err := call.TryResult(&v); err != nil {
+		return nil, err
+	}
+	return nil, insert(tx, "seen", call.Xid, v.Amount, v.ID, v.Rate, v.Instant, v.Due, v.UUID, v.Tip)
+}
+
+type booking struct {
+	Amount json.Number `json:"amount"`
+	ID     int64       `json:"id"`
+	Text   string      `json:"text"`
+}
+
+func read(tx *sql.Tx, call trypact.Call[[]string]) (any, error) {
+	for _, step := range call.Payload {
+		var b booking
+		err := call.ResultOf(step, &b)
+		if call.Decision == "cancel" && errors.Is(err, trypact.ErrNoResult) {
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		text := hex.EncodeToString([]byte(b.Text))
+		err = insert(tx, "received", call.Xid, call.Operation, step, b.Amount, b.ID, text)
+		if err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
+}
+
+func initiate(_ *sql.Tx, call trypact.Call[booking]) (any, error) {
+	ctx, after := context.Background(), []string{"echo"}
+	steps := []trypact.Branch{
+		{Action: "python.echo", Kind: "saga", Payload: call.Payload, ShareResult: true},
+		{Action: "library.read", Kind: "saga", Payload: after, After: after},
+	}
+	must(client.Execute(ctx, trypact.Request{Xid: "one-shot", Name: "trip", Branches: steps}))
+	tx := must(client.Begin(ctx, trypact.Request{Xid: "interactive", Name: "trip"}))
+	for _, step := range steps {
+		if err := tx.Try(ctx, step, nil); err != nil {
+			return nil, err
+		}
+	}
+	return tx.Commit(ctx)
+}
+
+type added struct {
+	Cents int64
+	Tip   int64 `json:",omitempty"` // the default is 0
+	Fee   *int64
+}
+
+func withFee(tx *sql.Tx, call trypact.Call[added]) (any, error) {
+	fee := int64(1)
+	if call.Payload.Fee != nil {
+		fee = *call.Payload.Fee
+	}
+	return nil, write(tx, call.Key, call.Payload.Cents+call.Payload.Tip+fee)
+}
+
+type renamed struct{ Amount int64 }
+
+func withAmount(tx *sql.Tx, call trypact.Call[renamed]) (any, error) {
+	return nil, write(tx, call.Key, call.Payload.Amount)
+}
+
+func withResult(tx *sql.Tx, call trypact.Call[order]) (any, error) {
+	var held renamed
+	if err := call.TryResult(&held); err != nil {
+		return nil, err
+	}
+	return nil, write(tx, call.Key, held.Amount)
+}
+
+func serve[P any](
+	p *trypact.Participant[*sql.Tx], action string, handle func(*sql.Tx, trypact.Call[P]) (any, error),
+) {
+	try := func(_ context.Context, tx *sql.Tx, call trypact.Call[P]) (any, error) {
+		return handle(tx, call)
+	}
+	finish := func(_ context.Context, tx *sql.Tx, call trypact.Call[P]) error {
+		_, err := handle(tx, call)
+		return err
+	}
+	trypact.TCC(p, action, try, finish, finish)
+	trypact.Saga(p, action, try, finish)
+	trypact.Message(p, action, finish)
+}
+
+func open(address string, connections int) *sql.DB {
+	driver := "pgx"
+	if u := must(url.Parse(address)); u.Scheme != "postgresql" {
+		dialect, driver, address = trypact.MySQL, "mysql", fmt.Sprintf("%s@tcp(%s)%s", u.User, u.Host, u.Path)
+	}
+	db := must(sql.Open(driver, address))
+	db.SetMaxOpenConns(connections)
+	return db
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func serveLibrary(secret string) {
+	db := open(os.Getenv("DATABASE_URL"), 4)
+	library := must(trypact.NewParticipant(db, dialect, secret))
+	library.Client = client
+	serve(library, "library.store", store)
+	serve(library, "library.read", read)
+	serve(library, "library.initiate", initiate)
+	verbs := []string{"work", "hurried", "locking"}
+	if os.Args[2] == "2" {
+		serve(library, "library.added", withFee)
+		serve(library, "library.renamed", withAmount)
+		serve(library, "library.result", withResult)
+	} else {
+		verbs = append(verbs, "added", "renamed", "result")
+	}
+	for _, verb := range verbs {
+		serve(library, "library."+verb, work)
+	}
+	http.Handle("/library", library)
+	http.HandleFunc("/complete", func(w http.ResponseWriter, r *http.Request) {
+		key := trypact.Key{Xid: r.FormValue("xid"), BranchID: "work", Operation: r.FormValue("operation")}
+		var result any
+		if reason := r.FormValue("refuse"); reason != "" {
+			result = trypact.Refuse(reason)
+		}
+		fmt.Fprint(w, map[error]string{
+			nil:                         "null",
+			trypact.ErrTooEarly:         `"CompletionTooEarly"`,
+			trypact.ErrAlreadyCompleted: `"AlreadyCompleted"`,
+			trypact.ErrCancelled:        `"Cancelled"`,
+		}[library.Complete(r.Context(), key, result, nil)])
+	})
+}
+
+func serveBank(secret string) {
+	var databases trypact.Databases[*sql.Tx]
+	var moved sync.Map
+	database := func(_ context.Context, call trypact.Call[order]) (string, error) {
+		if name, isMoved := moved.Load(call.Metadata["tenant"]); isMoved {
+			return name.(string), nil
+		}
+		return call.Metadata["tenant"], nil
+	}
+	bank := must(trypact.NewParticipantOf(&databases, database, secret))
+	serve(bank, "bank.debit", work)
+	http.Handle("/trypact", bank)
+	http.HandleFunc("/add", func(w http.ResponseWriter, r *http.Request) {
+		transactions := trypact.SQLTransactions(open(r.FormValue("url"), 2), dialect)
+		fmt.Fprint(w, must("null", databases.Set(r.FormValue("name"), transactions)))
+	})
+	http.HandleFunc("/move", func(w http.ResponseWriter, r *http.Request) {
+		moved.Store(r.FormValue("tenant"), r.FormValue("name"))
+		fmt.Fprint(w, "null")
+	})
+}
+
+func main() {
+	serveLibrary(os.Getenv("TRYPACT_SIGNING_SECRET"))
+	serveBank(os.Getenv("TRYPACT_SIGNING_SECRET"))
+	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
+	log.Print("listening on ", listener.Addr())
+	log.Fatal(http.Serve(listener, nil))
+}

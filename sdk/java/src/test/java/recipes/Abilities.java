@@ -1,0 +1,197 @@
+package recipes;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.math.BigDecimal;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.LocalDate;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.UUID;
+import trypact.Branch;
+import trypact.Call;
+import trypact.Client;
+import trypact.Handler;
+import trypact.Key;
+import trypact.Participant;
+import trypact.Refusal;
+import trypact.RetryLater;
+import trypact.Transactions;
+
+/** The service of tests/integration/languages/abilities/participants.py. */
+public final class Abilities {
+  public static class Order {
+    public long cents;
+    public String sql = "";
+    public String on = "try";
+    public String then = "";
+    public Integer times = Integer.MAX_VALUE;
+  }
+
+  public static class Added {
+    public long cents;
+    public Long tip = 0L;
+    public long fee = 1;
+  }
+
+  public static class Renamed {
+    public long amount;
+  }
+
+  public record Values(
+      BigDecimal amount,
+      long id,
+      double rate,
+      Instant instant,
+      LocalDate due,
+      UUID uuid,
+      Long tip) {
+    public Values {
+      Objects.requireNonNull(amount);
+      Objects.requireNonNull(instant);
+      Objects.requireNonNull(due);
+      Objects.requireNonNull(uuid);
+    }
+  }
+
+  public record Booking(BigDecimal amount, long id, String text) {}
+
+  private static Client client;
+
+  private static Call.Accepted work(Call<Order> call) throws Exception {
+    Order order = call.payload();
+    write(call, order.cents);
+    var context = List.of(call.field("metadata").path("note"), call.field("traceparent"));
+    var done = call.result(Map.of("cents", order.cents, "context", context));
+    if (!call.key().operation().equals(order.on) || order.times < call.field("attempt").asInt()) {
+      return done;
+    }
+    if (!order.sql.isEmpty()) {
+      try (var statement = call.connection().createStatement()) {
+        statement.execute(order.sql);
+      }
+    }
+    switch (order.then) {
+      case "refuse" -> throw new Refusal("DECLINED");
+      case "raise" -> throw new ArithmeticException("a private text");
+      case "later" -> throw new RetryLater(Duration.ofSeconds(1));
+      case "sleep" -> Thread.sleep(600);
+      case "false" -> call.result(false);
+      case "pend" -> call.pending();
+      case "expire" -> call.expiresAt(Instant.now().plusSeconds(1));
+      default -> {}
+    }
+    return done;
+  }
+
+  private static Call.Accepted store(Call<Values> call) throws Exception {
+    if (call.key().operation().equals("try")) {
+      var echoed = client.transaction("relay").execute(Branch.tcc("python.echo", call.payload()));
+      return call.result(echoed.result("echo", Values.class));
+    }
+    Values v = call.tryResult(Values.class);
+    return insert(
+        call,
+        "seen",
+        call.xid(),
+        v.amount,
+        v.id,
+        v.rate,
+        "" + v.instant,
+        v.due,
+        "" + v.uuid,
+        v.tip);
+  }
+
+  private static Call.Accepted read(Call<String[]> call) throws Exception {
+    for (String step : call.payload()) {
+      if (call.field("decision").asText().equals("cancel") && !call.hasResultOf(step)) {
+        continue;
+      }
+      Booking b = call.resultOf(step, Booking.class);
+      String text = HexFormat.of().formatHex(b.text.getBytes(UTF_8));
+      insert(call, "received", call.xid(), call.key().operation(), step, b.amount, b.id, text);
+    }
+    return call.ok();
+  }
+
+  private static Call.Accepted initiate(Call<Booking> call) {
+    Branch echo = Branch.saga("python.echo", call.payload()).shareResult();
+    Branch read = Branch.saga("library.read", List.of("echo")).with("after", List.of("echo"));
+    client.transaction("trip", "one-shot").execute(echo, read);
+    try (var tx = client.transaction("trip", "interactive")) {
+      tx.add(echo, Object.class);
+      tx.add(read, Object.class);
+      tx.commit();
+    }
+    return call.ok();
+  }
+
+  private static Call.Accepted write(Call<?> call, long cents) throws Exception {
+    return insert(call, "effects", call.xid(), call.key().operation(), "", cents);
+  }
+
+  private static Call.Accepted insert(Call<?> call, String table, Object... row) throws Exception {
+    String marks = String.join(", ", Collections.nCopies(row.length, "?"));
+    String sql = "INSERT INTO " + table + " VALUES (" + marks + ")";
+    try (var insert = call.connection().prepareStatement(sql)) {
+      for (int i = 0; i < row.length; i++) {
+        insert.setObject(i + 1, row[i]);
+      }
+      insert.execute();
+    }
+    return call.ok();
+  }
+
+  private static <P> void serve(Participant library, String verb, Class<P> type, Handler<P> run) {
+    String action = "library." + verb;
+    library
+        .tcc(action, type, run, run, run)
+        .saga(action, type, run, run)
+        .message(action, type, run);
+  }
+
+  public static void main(String[] arguments) throws Exception {
+    client = new Client(arguments[0], null, Duration.ofSeconds(60));
+    var pool = new HikariDataSource();
+    pool.setJdbcUrl(System.getProperty("database"));
+    pool.setMaximumPoolSize(4);
+    pool.addDataSourceProperty("stringtype", "unspecified");
+    var library = new Participant(Transactions.jdbc(pool));
+    serve(library, "store", Values.class, Abilities::store);
+    serve(library, "read", String[].class, Abilities::read);
+    serve(library, "initiate", Booking.class, Abilities::initiate);
+    var verbs = new ArrayList<>(List.of("work", "hurried", "locking"));
+    if (arguments[1].equals("2")) {
+      serve(
+          library,
+          "added",
+          Added.class,
+          c -> write(c, c.payload().cents + c.payload().tip + c.payload().fee));
+      serve(library, "renamed", Renamed.class, call -> write(call, call.payload().amount));
+      serve(library, "result", Order.class, c -> write(c, c.tryResult(Renamed.class).amount));
+    } else {
+      verbs.addAll(List.of("added", "renamed", "result"));
+    }
+    verbs.forEach(verb -> serve(library, verb, Order.class, Abilities::work));
+    var service = new Tenants();
+    Shop.mount(service.server, "library", library);
+    service.get(
+        "complete",
+        query -> {
+          var key = new Key(query.get("xid"), "work", query.get("operation"), null);
+          if (query.containsKey("refuse")) {
+            library.refuse(client, key, query.get("refuse"), connection -> true);
+          } else {
+            library.complete(client, key, null, connection -> true);
+          }
+        });
+    service.start();
+  }
+}

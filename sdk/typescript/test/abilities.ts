@@ -1,0 +1,148 @@
+// The service of tests/integration/languages/abilities/participants.py.
+
+import { createServer } from "node:http";
+import { setTimeout } from "node:timers/promises";
+
+import mysql from "mysql2/promise";
+import pg from "pg";
+
+import {
+  type Branch,
+  type Call,
+  Client,
+  ExactDecimal,
+  type Handler,
+  type Key,
+} from "../src/index.js";
+import { Expiring, Participant, PENDING, Refuse, RetryLater } from "../src/index.js";
+
+const [coordinator, release] = process.argv.slice(2);
+const client = new Client({ url: coordinator });
+const isPostgres = process.env.DATABASE_URL!.startsWith("postgresql");
+
+function open(url: string, max: number): any {
+  if (isPostgres) return new pg.Pool({ connectionString: url, max });
+  return mysql.createPool({ uri: url, connectionLimit: max });
+}
+
+async function insert(db: any, table: string, ...row: unknown[]) {
+  const marks = row.map((value, index) => {
+    // On MySQL, the sum would round an amount that arrives as a string.
+    return isPostgres ? `$${index + 1}` : value instanceof ExactDecimal ? "0 + ?" : "?";
+  });
+  await db[isPostgres ? "query" : "execute"](`INSERT INTO ${table} VALUES (${marks})`, row);
+}
+
+function write(db: any, { xid, operation, database }: Key, cents: number) {
+  return insert(db, "effects", xid, operation, database ?? "", cents);
+}
+
+function integer(value: unknown): number {
+  if (!Number.isSafeInteger(value)) throw new TypeError(`${value} is no integer`);
+  return value as number;
+}
+
+function order({ cents, sql = "", on = "try", then = "", times = Infinity }: any) {
+  return { cents: integer(cents), sql, on, then, times };
+}
+
+async function work(db: any, call: Call<ReturnType<typeof order>>) {
+  const { cents, sql, on, then, times } = call.payload;
+  await write(db, call, cents);
+  const result = { cents, context: [call.metadata.note, call.traceparent] };
+  if (call.operation !== on || times < call.attempt) return result;
+  if (sql) await db.query(sql);
+  if (then === "refuse") throw new Refuse("DECLINED");
+  if (then === "raise") throw new RangeError("a private text");
+  if (then === "later") throw new RetryLater(1);
+  if (then === "sleep") await setTimeout(600);
+  if (then === "expire") return new Expiring(result, new Date(Date.now() + 1000));
+  return then === "pend" ? PENDING : then === "false" ? false : result;
+}
+
+function values(json: any) {
+  const { id, rate, instant, due, uuid, tip = null } = json;
+  if (typeof id !== "bigint") integer(id);
+  if (typeof rate !== "number") throw new Error("rate is no number");
+  return { amount: ExactDecimal.field(json, "amount"), id, rate, instant, due, uuid, tip };
+}
+
+async function store(db: any, { xid, operation, payload, tryResult }: Call<unknown>) {
+  if (operation !== "try")
+    return insert(db, "seen", xid, ...Object.values(await tryResult(values)));
+  const echoed = await client.execute("relay", [{ action: "python.echo", payload }]);
+  return values(echoed.branches[0]!.result);
+}
+
+async function read(db: any, call: Call<string[]>) {
+  for (const step of call.payload) {
+    if (call.decision === "cancel" && !call.hasResultOf(step)) continue;
+    const row = call.resultOf(step, (json) => [
+      ExactDecimal.field(json, "amount").text,
+      BigInt(json.id),
+      Buffer.from(json.text).toString("hex"),
+    ]);
+    await insert(db, "received", call.xid, call.operation, step, ...row);
+  }
+}
+
+async function initiate(_: unknown, { payload }: Call<unknown>) {
+  const steps: Branch[] = [
+    { action: "python.echo", kind: "saga", payload, share_result: true },
+    { action: "library.read", kind: "saga", payload: ["echo"], after: ["echo"] },
+  ];
+  await client.execute("trip", steps, { xid: "one-shot" });
+  const tx = await client.begin("trip", { xid: "interactive" });
+  for (const step of steps) await tx.try(step);
+  await tx.commit();
+}
+
+function serve<P>(
+  at: Participant<any>,
+  name: string,
+  run: Handler<any, P>,
+  parse?: (json: any) => P,
+) {
+  at.tcc(name, { parse, try: run, confirm: run, cancel: run });
+  at.saga(name, { parse, try: run, cancel: run });
+  at.message(name, { parse, deliver: run });
+}
+
+const library = new Participant(open(process.env.DATABASE_URL!, 4), { client });
+serve(library, "library.store", store, values);
+serve(library, "library.read", read);
+serve(library, "library.initiate", initiate);
+const verbs = ["work", "hurried", "locking"];
+if (release === "2") {
+  const added = ({ cents, tip = 0, fee = 1 }: any) => integer(cents) + integer(tip) + integer(fee);
+  const renamed = ({ amount }: any) => integer(amount);
+  serve(library, "library.added", (db, call) => write(db, call, call.payload), added);
+  serve(library, "library.renamed", (db, call) => write(db, call, call.payload), renamed);
+  serve(library, "library.result", async (db, call) =>
+    write(db, call, await call.tryResult(renamed)),
+  );
+} else verbs.push("added", "renamed", "result");
+for (const verb of verbs) serve(library, `library.${verb}`, work, order);
+
+const databases = new Map<string, pg.Pool>();
+const moved = new Map<unknown, string>();
+const bank = new Participant(databases, {
+  database: ({ metadata }) => moved.get(metadata.tenant) ?? metadata.tenant,
+});
+serve(bank, "bank.debit", work, order);
+
+async function control(path: string, { name, url, tenant, xid, operation, refuse }: any) {
+  if (path === "/add") databases.set(name, open(url, 2));
+  else if (path === "/move") moved.set(tenant, name);
+  else await library.complete({ xid, branch_id: "work", operation }, refuse && new Refuse(refuse));
+  return null;
+}
+
+const port = Number(process.env.PORT);
+createServer(async (request, response) => {
+  const { pathname, searchParams } = new URL(request.url!, "http://service");
+  if (pathname === "/library") return library.listener(request, response);
+  if (pathname === "/trypact") return bank.listener(request, response);
+  const answer = control(pathname, Object.fromEntries(searchParams));
+  response.end(JSON.stringify(await answer.catch((error) => error.constructor.name)));
+}).listen(port, "127.0.0.1", () => console.log("listening on", port));
