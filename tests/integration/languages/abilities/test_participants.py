@@ -20,7 +20,8 @@ from tests.integration.languages.abilities.participants import GRPC, HTTP, Parti
 from tests.integration.languages.abilities.table import read_table
 from tests.integration.languages.values import Values, cases_with_strings, check_values
 from tests.servers.process import free_port
-from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute
+from tests.support import cli
+from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute, install_fence
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
@@ -441,6 +442,64 @@ async def test_participant_continues_when_its_connections_are_lost(
     xid = await run(client, tcc(WORK, lose), timeout=SECONDS_MAX)
 
     assert library.effects(xid) == CONFIRMED
+
+
+async def stuck_causes(library: Participants, transactions: int) -> list[Any]:
+    """Return the rows of `trypact tx causes` when so many transactions are stuck."""
+
+    async def causes() -> list[Any]:
+        shown = await cli.run("tx", "causes", "-o", "json", server=library.fronts.grpc)
+        return list(json.loads(shown.out))
+
+    async def are_stuck() -> bool:
+        return sum(int(cause["transactions"]) for cause in await causes()) == transactions
+
+    await until(are_stuck, period_s=0.1)
+    return await causes()
+
+
+@ability("the class of an exception separates the causes of stuck transactions", on_mysql=True)
+async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
+    library: Participants, client: trypact.Client
+) -> None:
+    faults = [
+        {"then": "raise"},
+        {"sql": "INSERT INTO counter VALUES (1, 0)"},
+        {"sql": "DELETE FROM private_table"},
+        {"sql": "DELETE FROM another_private_table"},
+    ]
+    for fault in faults:
+        await client.execute("scenario", [message(WORK, work(on="deliver", **fault))])
+
+    causes = await stuck_causes(library, len(faults))
+    skip = ("tx", "bulk", "skip-branch", "--filter", "stuck=true", "--reason", "test", "--yes")
+    assert (await cli.run(*skip, server=library.fronts.grpc)).code == 0
+
+    assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
+    assert "the handler raised" in causes[0]["reason"]
+    assert "private" not in str(causes)
+
+
+@ability("missing or outdated SQL routines are reported with their remedy", on_mysql=True)
+async def test_ping_and_cause_name_the_command_that_installs_the_routines(
+    library: Participants, client: trypact.Client
+) -> None:
+    routine = "FUNCTION" if library.url.startswith("postgresql") else "PROCEDURE"
+    try:
+        # The routines of release 0.2 lack this one.
+        library.query(f"DROP {routine} trypact_require")
+        ping = await cli.run("participant", "ping", "library", server=library.fronts.grpc)
+        assert (ping.code, "`trypact fence sql`" in ping.out) == (1, True), ping
+        assert library.effects(await run(client, tcc(WORK, work()))) == CONFIRMED
+
+        library.query(f"DROP {routine} trypact_enter")
+        xid = (await client.execute("scenario", [message(WORK, work())])).xid
+        (cause,) = await stuck_causes(library, 1)
+        assert "`trypact fence sql`" in cause["reason"]
+    finally:
+        install_fence(library.url)
+
+    assert library.effects(await closed(client, xid)) == ["deliver 5"]
 
 
 @ability("rotation of the signing secret")
