@@ -160,6 +160,39 @@ def test_messages_to_many_tenants_that_are_down_leave_memory_for_new_transaction
     run(scenario, participant("down", has_tenants=True), SMALL)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["down", "hangs", "overloaded"])
+def test_sweeper_resumes_delayed_messages_on_time_beside_the_backlog_of_a_neighbour(
+    fault: str,
+) -> None:
+    # The delay is long enough for a transaction to leave memory.
+    delayed, backlog = replace(NOTE, delay_ms=15_000), replace(NOTE, action="other.note")
+    neighbour = participant(fault, has_tenants=False)
+    due_at: dict[str, float] = {}
+    late_s: list[float] = []
+
+    async def answer(call: Call) -> Answer:
+        if call.xid not in due_at:
+            return await neighbour(call)
+        late_s.append(now() - due_at[call.xid])
+        return Ok()
+
+    async def scenario(coordinator: Coordinator) -> None:
+        for number in range(2 * SMALL.max_active_transactions):
+            spec = Spec(f"a/{number}", "order", 60_000, b"content")
+            branch = backlog if number % 20 else delayed
+            await coordinator.initiators.execute(spec, (branch,), WaitUntil.DECIDED)
+            if branch is delayed:
+                due_at[spec.xid] = now() + 15
+            await asyncio.sleep(0.03)
+        await asyncio.sleep(20)
+
+    run(scenario, answer, SMALL)
+
+    assert len(late_s) == len(due_at)
+    assert max(late_s) < 1.5
+
+
 @pytest.mark.parametrize(
     "actions",
     [["other.pay"], ["bank.pay", "other.pay"], ["bank.pay", "other.pay", "other.pay"]],
