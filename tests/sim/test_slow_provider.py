@@ -122,10 +122,14 @@ def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) ->
     assert {each.outcome for each in payments.since(105)} == {"CONFIRM"}
 
 
-@pytest.mark.parametrize("seconds", [1.5, 3])
-def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(seconds: float) -> None:
-    participant = SlowInstance(8, returns_queued=True)
-    participant.seconds, capacity = seconds, 8 / seconds
+@pytest.mark.parametrize(
+    ("workers", "seconds"), [(8, 1.5), (8, 3), (32, 3), pytest.param(64, 4, marks=pytest.mark.long)]
+)
+def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(
+    workers: int, seconds: float
+) -> None:
+    participant = SlowInstance(workers, returns_queued=True)
+    participant.seconds, capacity = seconds, workers / seconds
     payments = Arrivals("pay", PAY, 3 * capacity)
 
     offer(participant, [payments], 120)

@@ -69,7 +69,7 @@ class InFlightLimit:
         self._position += (position - self._position) * _WEIGHT
 
     def on_failure(self, sent_at: int, now: int, in_flight: int, *, is_overload: bool) -> None:
-        """Halve the limit if failures are the rule, once for each round of calls.
+        """Lower the limit if failures are the rule, once for each round of calls.
 
         Args:
             sent_at: when the call was sent.
@@ -89,5 +89,7 @@ class InFlightLimit:
         # time out together by chance, so the limit does not fall to its minimum at once.
         fitting = in_flight if is_overload else min(in_flight, self._proven_calls)
         used = min(self.calls, max(fitting, self.calls / 8)) if was_queued else self.calls
-        self.calls = max(used / 2, self._calls_min)
+        # A short queue already makes slow calls late, so halving would leave workers idle.
+        is_slow = self._timeout_share > 3 / 4 and self._failures < FAILURES_MIN
+        self.calls = max(used / 2, 0.9 * used - CALLS_MIN if is_slow else 0, self._calls_min)
         self._reduced_at, self._was_down = now, not (was_queued or is_overload)
