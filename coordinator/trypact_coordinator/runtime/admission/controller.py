@@ -85,22 +85,17 @@ class AdmissionController:
             return True
         return False
 
-    def check_participants(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> None:
-        """Raise Overloaded if a Try of a new transaction would wait too long."""
+    def check_participants(
+        self, spec: Spec, branches: tuple[BranchSpec, ...], tx: Transaction | None = None
+    ) -> None:
+        """Raise Overloaded if a Try would wait too long: of a new transaction, or added to `tx`."""
         # The dispatcher moves a backlog of deliveries to the journal.
         actions = [branch.action for branch in branches if not branch.is_delivery]
-        self._check_actions(actions, spec, WAIT_MS_MAX, "transaction")
-
-    def check_added(self, tx: Transaction, branch: BranchSpec) -> None:
-        """Raise Overloaded if a Try that is added to a transaction would wait too long."""
-        is_further = any(each.spec.participant == branch.participant for each in tx.branches)
+        is_further = tx and any(b.spec.participant == branches[0].participant for b in tx.branches)
         wait_ms = FURTHER_WAIT_MS_MAX if is_further else WAIT_MS_MAX
-        self._check_actions([branch.action], tx.spec, wait_ms, "branch")
-
-    def _check_actions(self, actions: list[str], spec: Spec, wait_ms: int, what: str) -> None:
         if action := self._dispatcher.overloaded_action(actions, spec.metadata, wait_ms):
             reason = f"Calls wait over {wait_ms} ms for {action}, which is overloaded or down"
-            raise self._rejection(reason, WAIT_MS_MAX // 2, what)
+            raise self._rejection(reason, WAIT_MS_MAX // 2, "branch" if tx else "transaction")
 
     def _rejection(self, reason: str, retry_after_ms: int, what: str = "transaction") -> Overloaded:
         if (now := self._elapsed()) >= self._logged_at + LOG_INTERVAL_S:

@@ -161,7 +161,7 @@ class Initiators:
             rights.require_branches((branch,))
         if is_new:
             await self._registry_exchange.check_registered(lambda: self._registry.check((branch,)))
-            self._admission.check_added(tx, branch)
+            self._admission.check_participants(tx.spec, (branch,), tx)
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.initiator_request(
             xid, Registered(branch, new, rights.name if call else "")
