@@ -54,7 +54,7 @@ paths:
     put:
       operationId: tryBranch
       summary: Add a branch to an interactive transaction, and call its Try
-      description: Starts the transaction if it does not exist.
+      description: Starts the transaction if it does not exist, unless the body has a call_id.
       parameters:
         - $ref: "#/components/parameters/prefer"
         - $ref: "#/components/parameters/traceparent"
@@ -82,6 +82,49 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/transactions/{xid}/calls/{call_id}/end:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+      - name: call_id
+        in: path
+        required: true
+        description: The header trypact-call of the request that the service has received.
+        schema: {$ref: "#/components/schemas/BranchId"}
+        example: call
+    post:
+      operationId: endCall
+      summary: End the incoming call of a joined service, before its response
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              description: Has branches or a failure.
+              additionalProperties: false
+              properties:
+                branches: {$ref: "#/components/schemas/BranchIds"}
+                calls: {$ref: "#/components/schemas/CallIds"}
+                secret: {$ref: "#/components/schemas/CallSecret"}
+                failure:
+                  type: string
+                  maxLength: 1024
+                  description: Why the call has failed. It cancels the transaction.
+            example: {branches: [call/fee]}
+      responses:
+        "200":
+          description: The call has ended.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ended]
+                properties:
+                  ended: {const: true}
+        "422": {$ref: "#/components/responses/OtherContent"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/transactions/{xid}/commit:
     parameters:
       - $ref: "#/components/parameters/xid"
@@ -101,6 +144,7 @@ paths:
               required: [branches]
               properties:
                 branches: {$ref: "#/components/schemas/BranchIds"}
+                calls: {$ref: "#/components/schemas/CallIds"}
                 deliveries: {$ref: "#/components/schemas/Deliveries"}
             example: {branches: [fee]}
       responses:
@@ -421,6 +465,14 @@ components:
       type: array
       maxItems: 256
       items: {$ref: "#/components/schemas/BranchId"}
+    CallIds:
+      type: array
+      description: The successful calls to services that may have joined.
+      maxItems: 256
+      items: {$ref: "#/components/schemas/BranchId"}
+    CallSecret:
+      type: string
+      description: The header trypact-secret of the request that a joined service has received.
     Kind: {type: string, enum: [tcc, saga, message, notice]}
     Operation: {type: string, enum: [try, confirm, cancel, deliver]}
     Decision: {type: string, enum: [undecided, confirm, cancel]}
@@ -446,6 +498,7 @@ components:
           minItems: 1
           maxItems: 256
           items: {$ref: "#/components/schemas/Branch"}
+        deliveries: {$ref: "#/components/schemas/Deliveries"}
         timeout_ms:
           type: integer
           format: int64
@@ -491,6 +544,8 @@ components:
         retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
         share_result: {$ref: "#/components/schemas/ShareResult"}
         deliveries: {$ref: "#/components/schemas/Deliveries"}
+        call_id: {$ref: "#/components/schemas/BranchId"}
+        secret: {$ref: "#/components/schemas/CallSecret"}
 
     Transaction:
       type: object
@@ -506,6 +561,9 @@ components:
         branches:
           type: array
           items: {$ref: "#/components/schemas/BranchOutcome"}
+        secret:
+          type: string
+          description: Lets services join. Only the start of a transaction with a token returns it.
     BranchOutcome:
       type: object
       required: [id, kind, action, state, result, reason]

@@ -89,9 +89,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.BeginRequest, context: object
     ) -> initiator_pb2.BeginResponse:
         """Start an interactive transaction."""
-        tx = await self._coordinator.initiators.begin(
-            self._interactive_spec(request.begin), _rights()
-        )
+        spec = self._interactive_spec(request.begin)
+        deliveries = wire.branch_specs(request.deliveries, "deliveries")
+        tx = await self._coordinator.initiators.begin(spec, _rights(), deliveries)
         return initiator_pb2.BeginResponse(
             outcome=wire.transaction_outcome(tx), secret=tx.spec.secret
         )

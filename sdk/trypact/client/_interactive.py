@@ -239,6 +239,8 @@ class InitiatedTransaction(BranchRegistrar):
         # The ids of branches and deliveries that were sent with a Try.
         self._registered: set[str] = set()
         self._deliveries: list[Branch] = []
+        # The deliveries that the coordinator has accepted with a Begin.
+        self._begun_with: list[Branch] = []
 
     def _begin_now(self) -> Any:
         """Begin the transaction at the coordinator, before a call propagates it."""
@@ -280,8 +282,8 @@ class InitiatedTransaction(BranchRegistrar):
         """Add a message that is delivered after the decision; return its branch id.
 
         Takes the same arguments as `trypact.message`. A message with `on="cancel"` or `on="any"` is
-        sent to the coordinator with the next Try, so that it is also delivered if a refusal or the
-        deadline cancels the transaction. Other messages are sent with the commit.
+        sent to the coordinator with the next Try or propagating call, so that it is also delivered
+        if a refusal or the deadline cancels the transaction. Others are sent with the commit.
         """
         return self._add_delivery(
             message(action, payload, topic=topic, id=id, after=after, on=on, delay=delay)
@@ -323,21 +325,21 @@ class InitiatedTransaction(BranchRegistrar):
         return branch.id
 
     def _register(self, branch: Branch) -> RpcSteps[BranchOutcome]:
+        self._registered.add(branch.id)
         request = initiator_pb2.TransactionServiceTryRequest(
             xid=self.xid,
             begin=None if self._begun else self._begin,
             branch=to_wire(branch),
-            deliveries=[to_wire(delivery) for delivery in self._deliveries_for_try(branch)],
+            deliveries=[to_wire(delivery) for delivery in self._early_deliveries()],
         )
         reply = yield from self._call_and_begin(_rpc.TRY, request)
         return self._read_branch(reply)
 
-    def _deliveries_for_try(self, branch: Branch) -> list[Branch]:
-        """Return the deliveries to send with a Try: those for a Cancel whose `after` is complete.
+    def _early_deliveries(self) -> list[Branch]:
+        """Return the deliveries that precede the commit: those for a Cancel whose `after` is sent.
 
         The coordinator ignores those that it has already.
         """
-        self._registered.add(branch.id)
         deliveries = []
         for delivery in self._deliveries:
             if delivery.on is not DeliverOn.CONFIRM and self._registered.issuperset(delivery.after):
@@ -369,10 +371,14 @@ class InitiatedTransaction(BranchRegistrar):
         return reply
 
     def _ensure_begun(self) -> RpcSteps[None]:
-        """Send Begin if no Try has begun the transaction, so that another service can join it."""
-        if not self._begun:
-            begin = initiator_pb2.BeginRequest(begin=self._begin)
+        """Send Begin, so that another service can join, and a Cancel has its deliveries."""
+        deliveries = self._early_deliveries()
+        if not self._begun or deliveries != self._begun_with:
+            begin = initiator_pb2.BeginRequest(
+                begin=self._begin, deliveries=map(to_wire, deliveries)
+            )
             yield from self._call_and_begin(_rpc.BEGIN, begin)
+            self._begun_with = deliveries
 
     def _commit(self) -> RpcSteps[None]:
         """Send Commit. Does nothing for a block without branches and deliveries."""
@@ -390,7 +396,8 @@ class InitiatedTransaction(BranchRegistrar):
             call_ids=self._context.call_ids,
         )
         try:
-            yield from self._ensure_begun()
+            if not self._begun:
+                yield from self._ensure_begun()
             outcome = yield from self._rpc_client.call_for_outcome(_rpc.COMMIT, request, self.xid)
         except errors.AlreadyCancelled as error:
             raise (yield from self._cancellation_error(error)) from error

@@ -214,6 +214,17 @@ def extract(metadata: Metadata | None) -> TransactionContext | None:
     return TransactionContext(str(xid), str(call_id), str(found.get(SECRET_KEY, "")))
 
 
+def reject_in_handler() -> None:
+    """Raise NoTransaction if the running code belongs to the handler of a participant."""
+    running = current()
+    if running is not None and running.operation is not None:
+        raise NoTransaction(
+            "a participant's handler cannot add branches to its transaction; add them in the "
+            "initiator, or in the service method that joins the transaction. For a call that needs "
+            "no transaction, use a channel without the interceptor"
+        )
+
+
 def require_incoming(metadata: Metadata | None) -> TransactionContext:
     """Return the transaction in the metadata, or the current one if there is no metadata.
 
@@ -222,12 +233,7 @@ def require_incoming(metadata: Metadata | None) -> TransactionContext:
     outer = current_transaction()
     transaction = outer if metadata is None else extract(metadata)
     if transaction is None:
-        running = current()
-        if running is not None and running.operation is not None:
-            raise NoTransaction(
-                "a participant's handler cannot add branches to its transaction; add them in the "
-                "initiator, or in the service method that joins the transaction"
-            )
+        reject_in_handler()
         raise NoTransaction
     if not transaction.call_id:
         raise InvalidRequest(

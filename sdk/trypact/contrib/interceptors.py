@@ -11,7 +11,7 @@ Inside a transaction's block, the client interceptors add the metadata `trypact-
 lets the called service join. To make a call repeatable, pass your own id:
 `stub.Reserve(request, metadata=[("trypact-call", "first")])`. After UNAVAILABLE, DEADLINE_EXCEEDED
 and other ambiguous statuses the block does not commit unless the call is repeated successfully.
-Calls outside of a block are not changed.
+Calls outside of a block are not changed, but in a participant's handler they raise NoTransaction.
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from trypact.client._propagation import (
     Metadata,
     TransactionContext,
     current_transaction,
+    reject_in_handler,
 )
 from trypact.contrib.joining import bind_incoming
 from trypact.errors import InvalidRequest
@@ -48,6 +49,7 @@ class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[t
         """Send one call with the transaction's metadata."""
         transaction = current_transaction()
         if transaction is None:
+            reject_in_handler()
             return await continuation(client_call_details, request)
         # Before Begin, whose replies come in any order: each run must give a call the same id.
         call_id = _register_call(transaction, client_call_details)
@@ -76,6 +78,7 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
         """Send one call with the transaction's metadata."""
         transaction = current_transaction()
         if transaction is None:
+            reject_in_handler()
             return continuation(client_call_details, request)
         call_id = _register_call(transaction, client_call_details)
         _begin(transaction)

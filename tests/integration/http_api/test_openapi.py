@@ -57,6 +57,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "fence_id",
         "replay",
         "database",
+        "secret",
     }
     described = set(document["components"]["schemas"][name]["properties"])
     assert set(value) == described - optional
@@ -97,7 +98,7 @@ async def test_server_responds_to_generated_requests_as_described(
     output = (await process.communicate())[0].decode()
 
     assert process.returncode == 0, output
-    assert "Tested: 7" in output, output
+    assert "Tested: 8" in output, output
 
 
 def test_examples_of_the_reference_have_the_described_fields(document: Any) -> None:

@@ -112,6 +112,20 @@ async def test_interactive_transaction_can_be_repeated(
     assert problem(other) == (422, "BRANCH_CONFLICT")
 
 
+async def test_commit_covers_only_listed_and_ended_calls(http: httpx.AsyncClient) -> None:
+    joined, commit = {**RESERVE, "call_id": "c"}, {"branches": [], "calls": ["c"]}
+    unknown = await http.put("t/branches/c%2Fb", json=joined)
+    assert problem(unknown) == problem(await http.get("t")) == (404, "UNKNOWN_TRANSACTION")
+
+    await http.put("t", json={"name": "order"})
+    assert (await http.put("t/branches/c%2Fb", json=joined)).status_code == 200
+    assert problem(await http.post("t/commit", json=commit)) == (422, "XID_CONFLICT")
+    assert problem(await http.post("t/calls/c/end", json={})) == (400, "INVALID_ARGUMENT")
+    assert (await http.post("t/calls/c/end", json={"branches": ["c/b"]})).json() == {"ended": True}
+    assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
+    assert (await http.post("t/commit", json=commit)).json()["state"] == "confirmed"
+
+
 async def test_steps_of_http_and_joined_calls_are_compensated_in_reverse_order(
     harness: Harness, http: httpx.AsyncClient
 ) -> None:

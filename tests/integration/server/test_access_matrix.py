@@ -8,6 +8,7 @@ import itertools
 import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import grpc
 import httpx
@@ -126,6 +127,7 @@ ROWS = [
     Row("Begin", "new", INITIATORS, lambda c: begin(c.new)),
     Row("Begin", "reserved xid", OWNER | ADMIN, lambda c: begin(f"order-{c.new}")),
     Row("Begin", "repeated", OWNER, lambda c: begin(c.xid)),
+    Row("Begin", "foreign", set(), lambda c: {**begin(c.xid), "deliveries": FOREIGN}),
     Row("Try", "first", OWNER | BROAD, lambda c: try_(c, "c", **begin(c.new), xid=c.new)),
     Row("Try", "further", OWNER, lambda c: try_(c, "c")),
     Row("Try", "repeated", OWNER, lambda c: try_(c, "b")),
@@ -239,7 +241,7 @@ IN_STREAM = {
 
 
 def as_json(sent: transaction_pb2.Branch) -> dict[str, Any]:
-    fields = {"id": sent.id, "action": sent.action, "topic": sent.topic}
+    fields = {"id": sent.id, "action": sent.action, "topic": sent.topic, "after": [*sent.after]}
     kind = "tcc" if sent.kind == TCC else "message"
     return {**fields, "kind": kind, "payload": json.loads(sent.payload or "null")}
 
@@ -248,24 +250,27 @@ def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | 
     """Return the HTTP method, the path and the body of a request; None if HTTP lacks it."""
     path = fields.get("xid") or fields.get("begin", {}).get("xid")
     deliveries = {"deliveries": [as_json(each) for each in fields.get("deliveries", ())]}
+    joined = {name: fields[name] for name in ("call_id", "secret", "failure") if name in fields}
     match method:
-        case _ if "call_id" in fields:
-            request = None
+        case "EndCall":
+            call_id = joined.pop("call_id")
+            request = "POST", f"{path}/calls/{call_id}/end", {"branches": [], **joined}
         case "Execute":
             branches = [as_json(each) for each in fields["branches"]]
             request = "PUT", f"{path}?until=decided", {"name": "test", "branches": branches}
         case "Begin":
-            request = "PUT", path, {"name": "test"}
+            request = "PUT", path, {"name": "test", **deliveries}
         case "Try":
             sent = as_json(fields["branch"])
-            request = "PUT", f"{path}/branches/{sent.pop('id')}", sent | deliveries
+            branch_id = quote(sent.pop("id"), safe="")
+            request = "PUT", f"{path}/branches/{branch_id}", sent | deliveries | joined
         case "Commit":
             request = "POST", f"{path}/commit", {"branches": fields["branch_ids"], **deliveries}
         case "Rollback":
             request = "POST", f"{path}/rollback", deliveries
         case "CancelDelivery":
             request = "POST", f"{path}/branches/{fields['branch_id']}/cancel", {}
-        case "Get":
+        case "Get" if not joined:
             request = "GET", path, None
         case "ReportBranch":
             answer = {"operation": "try", "ok": None}

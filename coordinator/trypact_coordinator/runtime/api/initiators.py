@@ -5,12 +5,14 @@ or to something that the request names.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 
 from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
 
 from trypact_coordinator.core.errors import (
+    AlreadyCancelled,
     InvalidArgument,
     LimitExceeded,
     UnknownBranch,
@@ -114,9 +116,20 @@ class Initiators:
             spec, branches, settled_or_conflicting(spec, branches, until, rights), rights
         )
 
-    async def begin(self, spec: Spec, rights: Rights = UNRESTRICTED) -> Transaction:
-        """Start an interactive transaction, or join the existing one with the same content."""
-        return await self._starter.submit_and_wait(spec, (), exists, rights)
+    async def begin(
+        self, spec: Spec, rights: Rights = UNRESTRICTED, deliveries: tuple[BranchSpec, ...] = ()
+    ) -> Transaction:
+        """Start an interactive transaction, or join the existing one with the same content.
+
+        The deliveries are registered durably, unless the transaction is already cancelled.
+        """
+        check_deliveries(deliveries)
+        tx = await self._starter.submit_and_wait(spec, deliveries, exists, rights)
+        if new := await self._new_deliveries(tx.xid, deliveries, rights):
+            with suppress(AlreadyCancelled):
+                await self._driver.initiator_request(tx.xid, Registered(new[0], new[1:]))
+            return await self._find(tx.xid)
+        return tx
 
     async def try_branch(
         self,

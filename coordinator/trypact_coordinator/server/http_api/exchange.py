@@ -65,6 +65,8 @@ class Exchange:
         self._headers = headers
         self._peer = peer
         self._until = until
+        # The call of a joined service, which needs it to read the transaction.
+        self._joined: dict[str, str] = {}
         token = headers.get(b"authorization")
         self._metadata = ((AUTHORIZATION, _printable(token)),) if token else ()
 
@@ -101,15 +103,16 @@ class Exchange:
         if isinstance(request, initiator_pb2.ExecuteRequest):
             return await self._confirm("Execute", request, request.begin.xid)
         try:
-            outcome = (await self._call_in_time("Begin", request)).outcome
+            reply = await self._call_in_time("Begin", request)
         except Problem as problem:
             raise await self._explained(problem, request.begin.xid) from None
-        if outcome.decision == transaction_pb2.DECISION_CANCEL:
-            raise responses.cancellation(outcome)
-        return responses.transaction(outcome)
+        if reply.outcome.decision == transaction_pb2.DECISION_CANCEL:
+            raise responses.cancellation(reply.outcome)
+        return responses.transaction(reply.outcome, secret=reply.secret)
 
     async def try_branch(self, request: Any) -> Response:
         """Add a branch, and return the result of its Try."""
+        self._joined = {"call_id": request.call_id, "secret": request.secret}
         try:
             async with asyncio.timeout(self._wait_seconds()):
                 branch = (await self._try_or_start(request)).branch
@@ -120,6 +123,11 @@ class Exchange:
         if branch.state == transaction_pb2.BRANCH_STATE_REFUSED:
             raise responses.cancellation(await self._state(request.xid))
         return responses.result(branch)
+
+    async def end_call(self, request: Any) -> Response:
+        """End the incoming call of a joined service; with a failure, decide Cancel."""
+        await self._call_in_time("EndCall", request)
+        return responses.ended_call()
 
     async def commit(self, request: Any) -> Response:
         """Decide Confirm."""
@@ -158,7 +166,7 @@ class Exchange:
         try:
             return await self._call("Try", request)
         except Problem as problem:
-            if problem.code != UnknownTransaction.reason:
+            if problem.code != UnknownTransaction.reason or request.call_id:
                 raise
         begin = request.begin
         begin.xid, begin.name, begin.trace_parent = request.xid, IMPLICIT_NAME, self._trace_parent()
@@ -209,7 +217,8 @@ class Exchange:
         return responses.cancellation(await self._state(xid))
 
     async def _state(self, xid: str) -> Any:
-        return (await self._follow_up("Get", initiator_pb2.GetRequest(xid=xid))).outcome
+        request = initiator_pb2.GetRequest(xid=xid, **self._joined)
+        return (await self._follow_up("Get", request)).outcome
 
     async def _follow_up(self, name: str, request: Any) -> Any:
         """Make a further call. Its error must not claim that the request had no effect."""

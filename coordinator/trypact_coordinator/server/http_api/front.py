@@ -67,6 +67,9 @@ _ROUTES: Mapping[tuple[bytes, ...], Mapping[str, _Route]] = {
     (b"transactions", b"branches", b""): {
         "PUT": _Route("Try", requests.try_branch, Exchange.try_branch)
     },
+    (b"transactions", b"calls", b"", b"end"): {
+        "POST": _Route("EndCall", requests.end_call, Exchange.end_call)
+    },
     (b"transactions", b"commit"): {
         "POST": _Route("Commit", requests.commit, Exchange.commit, has_until=True)
     },
@@ -238,8 +241,8 @@ def _route_of(method: str, path: bytes) -> tuple[_Route, list[str]]:
             404,
             _INVALID,
             "There is no such path. Use /v1/transactions/XID, optionally followed by /commit, "
-            "/rollback, /branches/ID, /branches/ID/cancel or /branches/ID/report, and write a "
-            "slash in an id as %2F.",
+            "/rollback, /branches/ID, /branches/ID/cancel, /branches/ID/report or /calls/ID/end, "
+            "and write a slash in an id as %2F.",
         )
     if method not in routes:
         allowed = ", ".join(routes)

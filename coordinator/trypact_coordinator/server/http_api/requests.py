@@ -133,14 +133,17 @@ _TRANSACTION = _object(
     {
         "name": _text,
         "branches": _BRANCHES,
+        "deliveries": _BRANCHES,
         "timeout_ms": _integer(64),
         "labels": _texts,
         "metadata": _texts,
     },
     "name",
 )
-_TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES})
-_COMMIT = _object({"branches": _array(_text), "deliveries": _BRANCHES}, "branches")
+_IDS = _array(_text)
+_TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES, "call_id": _text, "secret": _text})
+_END_CALL = _object({"branches": _IDS, "calls": _IDS, "secret": _text, "failure": _text})
+_COMMIT = _object({"branches": _IDS, "calls": _IDS, "deliveries": _BRANCHES}, "branches")
 _ROLLBACK = _object({"reason": _text, "deliveries": _BRANCHES})
 _REPORT = _object(
     {
@@ -179,7 +182,9 @@ def start(body: Any, xid: str) -> initiator_pb2.ExecuteRequest | initiator_pb2.B
     begin = _TRANSACTION(body, "")
     begin["xid"] = xid
     if "branches" not in begin:
-        return initiator_pb2.BeginRequest(begin=begin)
+        return initiator_pb2.BeginRequest(deliveries=_deliveries(begin), begin=begin)
+    if "deliveries" in begin:
+        raise InvalidArgument("deliveries", "is set together with branches", "messages in branches")
     branches: Any = _with_defaults(begin.pop("branches"), Kind.TCC)
     return initiator_pb2.ExecuteRequest(begin=begin, branches=branches)
 
@@ -188,15 +193,31 @@ def try_branch(body: Any, xid: str, branch_id: str) -> initiator_pb2.Transaction
     """Return the request that adds a branch to an existing transaction."""
     fields = _TRY(body, "")
     deliveries = _deliveries(fields, (branch_id,))
+    call = {name: fields.pop(name, "") for name in ("call_id", "secret")}
     branch: Any = {"id": branch_id, "kind": Kind.TCC.value, **fields}
-    return initiator_pb2.TransactionServiceTryRequest(xid=xid, branch=branch, deliveries=deliveries)
+    return initiator_pb2.TransactionServiceTryRequest(
+        xid=xid, branch=branch, deliveries=deliveries, **call
+    )
+
+
+def end_call(body: Any, xid: str, call_id: str) -> initiator_pb2.EndCallRequest:
+    """Return the request with which a joined service ends its incoming call."""
+    fields = _END_CALL(body, "")
+    if "branches" not in fields and not fields.get("failure"):
+        raise InvalidArgument("branches, failure", "are both missing", "one of them")
+    branch_ids, call_ids = fields.pop("branches", ()), fields.pop("calls", ())
+    return initiator_pb2.EndCallRequest(
+        xid=xid, call_id=call_id, branch_ids=branch_ids, call_ids=call_ids, **fields
+    )
 
 
 def commit(body: Any, xid: str) -> initiator_pb2.CommitRequest:
     """Return the request that decides Confirm."""
     fields = _COMMIT(body, "")
     ids = fields["branches"]
-    return initiator_pb2.CommitRequest(xid=xid, branch_ids=ids, deliveries=_deliveries(fields, ids))
+    return initiator_pb2.CommitRequest(
+        xid=xid, branch_ids=ids, call_ids=fields.get("calls"), deliveries=_deliveries(fields, ids)
+    )
 
 
 def rollback(body: Any, xid: str) -> initiator_pb2.RollbackRequest:

@@ -128,9 +128,16 @@ def cancellation(outcome: transaction_pb2.TransactionOutcome) -> Problem:
     return Problem(status, code, detail, reason=outcome.reason, transaction=_transaction(outcome))
 
 
-def transaction(outcome: transaction_pb2.TransactionOutcome, status: int = 200) -> Response:
-    """Return the response with the state of a transaction."""
-    return Response(status, _encode(_transaction(outcome)))
+def transaction(
+    outcome: transaction_pb2.TransactionOutcome, status: int = 200, secret: str = ""
+) -> Response:
+    """Return the response with the state of a transaction, and its secret if there is one."""
+    return Response(status, _encode(_transaction(outcome) | ({"secret": secret} if secret else {})))
+
+
+def ended_call() -> Response:
+    """Return the response to the end of a joined service's call."""
+    return Response(200, _encode({"ended": True}))
 
 
 def result(branch: transaction_pb2.BranchOutcome) -> Response:
