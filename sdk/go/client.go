@@ -21,6 +21,8 @@ import (
 
 const (
 	defaultDeadline = time.Minute
+	// For a request that only saves time, and should not delay its caller.
+	briefTimeout = 5 * time.Second
 	// The coordinator responds within 30 s, so a longer silence means a dead connection.
 	attemptTimeout = 35 * time.Second
 	// Above the 256 results of 64 KiB that a transaction can have.
@@ -31,9 +33,10 @@ const (
 // context ends, for one minute if the context has no deadline. A failed request returns an [Error]
 // or an [UnknownOutcomeError]. A Client is safe for concurrent use.
 type Client struct {
-	URL   string // the coordinator's HTTP address
-	Token string
-	HTTP  *http.Client // nil for http.DefaultClient, with more idle connections
+	URL       string // the coordinator's HTTP address
+	Token     string
+	TokenFile string       // read for each request if Token is empty, so that it can be replaced
+	HTTP      *http.Client // nil for http.DefaultClient, with more idle connections
 }
 
 // The standard transport keeps two idle connections, so most concurrent requests would open a new
@@ -47,9 +50,13 @@ var (
 	})
 )
 
-// NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and TRYPACT_TOKEN.
+// NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and for
+// TRYPACT_TOKEN_FILE or else TRYPACT_TOKEN.
 func NewClient() *Client {
-	client := &Client{URL: os.Getenv("TRYPACT_URL"), Token: os.Getenv("TRYPACT_TOKEN")}
+	client := &Client{URL: os.Getenv("TRYPACT_URL"), TokenFile: os.Getenv("TRYPACT_TOKEN_FILE")}
+	if client.TokenFile == "" {
+		client.Token = os.Getenv("TRYPACT_TOKEN")
+	}
 	if client.URL == "" {
 		client.URL = "http://127.0.0.1:7080"
 	}
@@ -64,6 +71,8 @@ type Request struct {
 	TimeoutMs int64             `json:"timeout_ms,omitempty"`
 	Labels    map[string]string `json:"labels,omitempty"`
 	Metadata  map[string]string `json:"metadata,omitempty"`
+	// The W3C traceparent for the participants; by default that of the joined or handled call.
+	TraceParent string `json:"-"`
 }
 
 // Branch describes a branch, which needs an Action or a Topic.
@@ -133,6 +142,7 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if len(request.Branches) == 0 {
 		return nil, errors.New("trypact: Execute needs at least one branch")
 	}
+	ctx = withTraceParent(ctx, request.TraceParent)
 	return c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
 }
 
@@ -141,68 +151,17 @@ func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
 	return c.transaction(ctx, "GET", xid, "", nil)
 }
 
-// Interactive is a transaction whose branches are added one by one. It is safe for concurrent use.
-type Interactive struct {
-	Xid    string
-	client *Client
-	tried  sync.Map // the id of each branch -> whether its Try has succeeded
-}
-
-// Begin starts an interactive transaction, which is cancelled unless it is committed in time.
-func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, error) {
-	if len(request.Branches) > 0 {
-		return nil, errors.New("trypact: Begin takes no branches; add them with Try")
+// Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
+// key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
+func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
+	for xid, number := key, 2; ; xid, number = fmt.Sprintf("%s~%d", key, number), number+1 {
+		found, err := c.Get(ctx, xid)
+		if problem, _ := err.(*Error); problem != nil && problem.Code == "UNKNOWN_TRANSACTION" {
+			return xid, nil
+		} else if err != nil || found.Decision != "cancel" {
+			return xid, err
+		}
 	}
-	begun, err := c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
-	if err != nil {
-		return nil, err
-	}
-	return &Interactive{Xid: begun.Xid, client: c}, nil
-}
-
-// Try adds a branch, and decodes the result of its Try into result, unless that is nil. The same
-// branch can be tried again only after an error.
-func (t *Interactive) Try(ctx context.Context, branch Branch, result any) error {
-	id := branch.ID
-	if id == "" {
-		_, id, _ = strings.Cut(branch.Action, ".")
-	}
-	// The coordinator would take an equal branch for a repetition, and run only the first.
-	if done, found := t.tried.Swap(id, true); found && done == true {
-		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
-	}
-	branch.ID = ""
-	body, err := t.client.send(ctx, "PUT", t.Xid, branchPath(id), branch, "result")
-	if err != nil {
-		t.tried.Store(id, false)
-		return err
-	} else if result == nil {
-		return nil
-	}
-	var answer struct{ Result json.RawMessage }
-	if err := json.Unmarshal(body, &answer); err != nil {
-		return err
-	}
-	return decode(answer.Result, result)
-}
-
-// Commit decides Confirm, and adds messages or notices. Without an error, it is confirmed.
-func (t *Interactive) Commit(ctx context.Context, deliveries ...Branch) (*Transaction, error) {
-	// With the branches whose Try has failed, so that the transaction cannot commit without them.
-	ids := []any{}
-	t.tried.Range(func(id, _ any) bool {
-		ids = append(ids, id)
-		return true
-	})
-	body := map[string]any{"branches": ids, "deliveries": append([]Branch{}, deliveries...)}
-	return t.client.transaction(ctx, "POST", t.Xid, "/commit", body)
-}
-
-// Rollback decides Cancel, and adds messages or notices. It fails if the decision is Confirm.
-func (t *Interactive) Rollback(ctx context.Context, reason string, deliveries ...Branch) error {
-	body := map[string]any{"reason": reason, "deliveries": append([]Branch{}, deliveries...)}
-	_, err := t.client.transaction(ctx, "POST", t.Xid, "/rollback", body)
-	return err
 }
 
 func orNewXid(xid string) string {
@@ -241,6 +200,10 @@ func (c *Client) send(
 	if err != nil {
 		return nil, err
 	}
+	if traceParent := scopeOf(ctx).traceParent; traceParent != "" {
+		request.Header.Set("traceparent", traceParent)
+	}
+	ctx = scope{}.bind(ctx) // for an HTTP client with a Transport, this request is no call
 	unknown := func(err error) error {
 		return &UnknownOutcomeError{xid, fmt.Sprintf("the coordinator at %s: %v", request.URL.Host, err)}
 	}
@@ -289,8 +252,14 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 		return nil, errors.New("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST")
 	}
 	request.Header.Set("Content-Type", "application/json")
-	if c.Token != "" {
-		request.Header.Set("Authorization", "Bearer "+c.Token)
+	token := []byte(c.Token)
+	if c.Token == "" && c.TokenFile != "" {
+		if token, err = os.ReadFile(c.TokenFile); err != nil {
+			return nil, fmt.Errorf("trypact: TRYPACT_TOKEN_FILE: %w; allowed: a readable file", err)
+		}
+	}
+	if token = bytes.TrimSpace(token); len(token) > 0 {
+		request.Header.Set("Authorization", "Bearer "+string(token))
 	}
 	return request, nil
 }

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"net/http"
 
 	"trypact.example/trypact"
 )
@@ -42,4 +43,35 @@ func ExampleClient_Execute() {
 	default:
 		fmt.Println(err) // rejected, or the outcome is unknown: keep the xid
 	}
+}
+
+func ExampleClient_Run() {
+	ctx, client := context.Background(), trypact.NewClient()
+	services := &http.Client{Transport: trypact.Transport{}}
+	order := trypact.Request{Xid: "order-17", Name: "order", TimeoutMs: 10_000}
+	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+		request, _ := http.NewRequestWithContext(ctx, "POST", "http://storage/sales", nil)
+		response, err := services.Do(request)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close()
+		if response.StatusCode != http.StatusOK {
+			return errors.New(response.Status)
+		}
+		return tx.Send(ctx, trypact.Branch{Action: "mail.thank", Payload: "ada"})
+	})
+	fmt.Println(err)
+}
+
+func ExampleClient_Join() {
+	client, item := trypact.NewClient(), map[string]any{"SKU": "tea"}
+	http.HandleFunc("/sales", func(w http.ResponseWriter, r *http.Request) {
+		err := client.Join(r, func(ctx context.Context, tx *trypact.ActiveTransaction) error {
+			return tx.Try(ctx, trypact.Branch{Action: "stock.reserve", Payload: item}, nil)
+		})
+		if err != nil {
+			http.Error(w, "not reserved", http.StatusConflict)
+		}
+	})
 }

@@ -16,8 +16,7 @@ import (
 
 const (
 	// Above the largest call, with its payload and the results of earlier steps.
-	bodyBytesMax  = 2 << 20
-	reportTimeout = 5 * time.Second
+	bodyBytesMax = 2 << 20
 	// The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
 	ping = "{}"
 )
@@ -184,7 +183,7 @@ func (p *Participant[Tx]) run(
 	handler TryHandler[Tx, json.RawMessage], call Envelope, body string,
 ) (string, error) {
 	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", body) }
-	result, err := handler(ctx, tx, call)
+	result, err := handler(scope{isHandler: true, traceParent: call.TraceParent}.bind(ctx), tx, call)
 	if call.Operation == "try" {
 		err = p.orRefusal(err)
 	}
@@ -329,7 +328,7 @@ func (p *Participant[Tx]) Complete(
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	ctx, cancel := context.WithTimeout(ctx, briefTimeout)
 	defer cancel()
 	answer["operation"] = key.Operation
 	path := branchPath(key.BranchID) + "/report"

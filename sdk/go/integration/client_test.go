@@ -185,9 +185,9 @@ func (cancel cancelAfterRejection) RoundTrip(r *http.Request) (*http.Response, e
 	return response, err
 }
 
-func TestInteractiveTransactionCommitsAndRollsBack(t *testing.T) {
-	b, client := serveBank(t), trypact.NewClient()
-	tx := must(client.Begin(background, trypact.Request{Xid: b.xid, Name: "pay"}))
+func TestInteractiveTransactionRejectsARepeatedIDAndRollsBack(t *testing.T) {
+	b := serveBank(t)
+	tx := must(trypact.NewClient().Begin(background, trypact.Request{Xid: b.xid, Name: "pay"}))
 	var result amount
 	if err := tx.Try(background, debit, &result); err != nil || result != debit.Payload {
 		t.Fatal(result, err)
@@ -195,10 +195,6 @@ func TestInteractiveTransactionCommitsAndRollsBack(t *testing.T) {
 	if tx.Try(background, debit, nil) == nil {
 		t.Fatal("a second branch with the same id is accepted")
 	}
-	must(tx.Commit(background))
-	b.expectEffects("confirm9007199254740993 try")
-
-	tx = must(client.Begin(background, trypact.Request{Name: "pay"}))
 	must(0, tx.Rollback(background, "changed my mind"))
 	if _, err := tx.Commit(background); expectCode(t, err, "TRANSACTION_CANCELLED").Xid != tx.Xid {
 		t.Fatal(err)

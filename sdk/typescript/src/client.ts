@@ -1,12 +1,17 @@
 import { randomUUID } from "node:crypto";
+import { readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { OutcomeUnknown, TrypactError } from "./errors.js";
+import { type ActiveTransaction, Interactive, JoinedCall, scope } from "./interactive.js";
+import type { Send } from "./interactive.js";
 import { parse, stringify } from "./json.js";
 import type { Key } from "./participant.js";
 
 const DEFAULT_DEADLINE_MS = 60_000;
 // The coordinator responds within 30 s, so a longer silence means a dead connection.
 const ATTEMPT_TIMEOUT_MS = 35_000;
+const JOINED_HEADERS = ["trypact-xid", "trypact-call", "trypact-secret", "traceparent"];
 
 /** A branch, which needs an `action` or a `topic`. */
 export interface Branch {
@@ -37,11 +42,14 @@ export interface TransactionOptions extends RequestOptions {
   timeout_ms?: number;
   labels?: Record<string, string>;
   metadata?: Record<string, string>;
+  /** The W3C traceparent for the participants; by default that of the joined or handled call. */
+  traceparent?: string;
 }
 
-export interface DecisionOptions extends RequestOptions {
-  /** Messages and notices. */
-  deliveries?: Branch[];
+/** A request of node:http, Express, Fastify or the Fetch API. */
+export interface IncomingRequest {
+  headers: Headers | Record<string, string | string[] | undefined>;
+  res?: { headersSent: boolean };
 }
 
 /** The state of a transaction. */
@@ -56,120 +64,120 @@ export interface Transaction {
   branches: ({ result: unknown } & Record<"id" | "kind" | "action" | "state" | "reason", string>)[];
 }
 
-/** A transaction whose branches are added one by one. */
-export interface Interactive {
-  xid: string;
-  /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */
-  try(branch: Branch, options?: RequestOptions): Promise<unknown>;
-  /** Decides Confirm, and returns the confirmed transaction. */
-  commit(options?: DecisionOptions): Promise<Transaction>;
-  /** Decides Cancel. Throws if the decision is Confirm. */
-  rollback(reason?: string, options?: DecisionOptions): Promise<Transaction>;
-}
-
-/**
- * A final response of the coordinator. Only an error with a `transaction` means that the
- * transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
- */
-export class TrypactError extends Error {
-  override readonly name = "TrypactError";
-
-  constructor(
-    readonly xid: string,
-    readonly status: number,
-    /** Such as BRANCH_REFUSED; `trypact explain CODE` describes it. */
-    readonly code: string,
-    detail: string,
-    /** The reason of the refusal. */
-    readonly reason?: string,
-    /** Set if the transaction is cancelled. */
-    readonly transaction?: Transaction,
-  ) {
-    super(`${code}: ${detail}`);
-  }
-}
-
-/** The request may have had its effect, or may still have it. Repeat it with this xid. */
-export class OutcomeUnknown extends Error {
-  override readonly name = "OutcomeUnknown";
-
-  constructor(
-    readonly xid: string,
-    address: string,
-    cause: unknown,
-  ) {
-    // The message of fetch is only "fetch failed".
-    const inner = (cause as { cause?: { code?: string } } | undefined)?.cause;
-    const why = `the coordinator at ${address}: ${inner?.code ?? inner ?? cause}`;
-    super(`the outcome of ${xid} is unknown (${why}); repeat the request with this xid`, { cause });
-  }
-}
-
 /**
  * Starts transactions. Its methods repeat their request until the outcome is known or their signal
  * aborts. A failed request throws a TrypactError or an OutcomeUnknown.
  */
 export class Client {
   readonly #url: string;
-  readonly #headers = new Headers({ "content-type": "application/json" });
+  readonly #token: string;
+  readonly #tokenFile: string | undefined;
 
-  /** The defaults are TRYPACT_URL, or else the address of `trypact dev`, and TRYPACT_TOKEN. */
-  constructor({ url = process.env.TRYPACT_URL, token = process.env.TRYPACT_TOKEN } = {}) {
+  /**
+   * The defaults are TRYPACT_URL, or else the address of `trypact dev`, and TRYPACT_TOKEN_FILE or
+   * else TRYPACT_TOKEN. The file is read for each request, so that it can be replaced.
+   */
+  constructor({ url = process.env.TRYPACT_URL, token }: { url?: string; token?: string } = {}) {
     this.#url = (url || "http://127.0.0.1:7080").replace(/\/$/, "");
     if (!/^https?:\/\/[^@/]+(\/|$)/.test(this.#url)) {
       throw new TypeError("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST");
     }
-    if (token) this.#headers.set("authorization", `Bearer ${token}`);
+    this.#token = token ?? process.env.TRYPACT_TOKEN ?? "";
+    this.#tokenFile = token === undefined ? process.env.TRYPACT_TOKEN_FILE : undefined;
   }
 
   /** Runs a one-shot transaction, and returns it when it is confirmed. */
   async execute(name: string, branches: Branch[], options: TransactionOptions = {}) {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
-    const { xid = randomUUID(), signal, ...fields } = options;
-    return this.#send("PUT", [xid], { ...fields, name, branches }, signal);
+    const { xid = randomUUID(), signal, traceparent, ...fields } = options;
+    return this.#send("PUT", [xid], { ...fields, name, branches }, { signal, traceparent });
+  }
+
+  /**
+   * Runs a block in an interactive transaction, which a `propagating` fetch passes on. It commits
+   * if the block returns, and rolls back if the block throws. The block's value is returned only if
+   * the transaction is confirmed.
+   */
+  async run<R>(name: string, options: TransactionOptions, block: (tx: Interactive) => Promise<R>) {
+    return (await this.begin(name, options)).run(block, options);
   }
 
   /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
   async begin(name: string, options: TransactionOptions = {}): Promise<Interactive> {
-    const { xid = randomUUID(), signal, ...fields } = options;
-    await this.#send("PUT", [xid], { ...fields, name }, signal);
-    // The id of each branch -> whether its Try has failed. The commit names these branches too, so
-    // that the transaction cannot commit without them.
-    const failed = new Map<string, boolean>();
-    return {
-      xid,
-      try: async ({ id: given, ...branch }, { signal } = {}) => {
-        const id = given ?? branch.action?.split(".")[1] ?? "";
-        // The coordinator would take an equal branch for a repetition, and run only the first.
-        if (failed.get(id) === false) {
-          throw new TypeError(`trypact: the branch ${id} exists; give each branch its own id`);
-        }
-        failed.set(id, false);
-        try {
-          const path: Path = [xid, "branches", id];
-          const body = await this.#send<{ result: unknown }>("PUT", path, branch, signal, "result");
-          return body.result;
-        } catch (error) {
-          failed.set(id, true);
-          throw error;
-        }
-      },
-      commit: ({ deliveries, signal } = {}) =>
-        this.#send("POST", [xid, "commit"], { branches: [...failed.keys()], deliveries }, signal),
-      rollback: (reason, { deliveries, signal } = {}) =>
-        this.#send("POST", [xid, "rollback"], { reason, deliveries }, signal),
-    };
+    const { xid = randomUUID(), signal, traceparent: given, ...fields } = options;
+    const traceparent = given ?? scope.getStore()?.traceparent;
+    const start = { ...fields, name };
+    const begun = await this.#send<{ secret?: string }>("PUT", [xid], start, {
+      signal,
+      traceparent,
+    });
+    return new Interactive(xid, this.#sender(xid), start, begun.secret, traceparent);
+  }
+
+  /**
+   * Runs a block in the transaction of an incoming request, or throws NO_TRANSACTION. An exception
+   * cancels the transaction if the block has added to it, even if the caller ignores the response.
+   * Respond only after this method has returned.
+   */
+  async join<R>(request: IncomingRequest, block: (tx: ActiveTransaction) => Promise<R>) {
+    const { headers } = request;
+    const [xid, id, secret, traceparent] = JOINED_HEADERS.map((name) =>
+      (typeof headers.get === "function" ? headers.get(name) : (headers as any)[name])?.toString(),
+    );
+    if (!xid || !id) {
+      const detail = "the request has no transaction; the caller must propagate one";
+      throw new TrypactError(xid ?? "", 0, "NO_TRANSACTION", detail);
+    }
+    return new JoinedCall(xid, this.#sender(xid), id, secret, traceparent).run(async (tx) => {
+      const value = await block(tx);
+      // The caller could commit before the end of the call, and would then fail only sometimes.
+      if (request.res?.headersSent) throw new TypeError("trypact: respond after join, not in it");
+      return value;
+    });
   }
 
   /** Returns the state of a transaction. */
   get(xid: string, { signal }: RequestOptions = {}): Promise<Transaction> {
-    return this.#send("GET", [xid], undefined, signal);
+    return this.#send("GET", [xid], undefined, { signal });
+  }
+
+  /**
+   * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
+   * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   */
+  async attempt(key: string, options?: RequestOptions): Promise<string> {
+    let xid = key;
+    try {
+      for (let number = 2; (await this.get(xid, options)).decision === "cancel"; number++) {
+        xid = `${key}~${number}`;
+      }
+    } catch (error) {
+      if ((error as TrypactError).code !== "UNKNOWN_TRANSACTION") throw error;
+    }
+    return xid;
   }
 
   /** Reports the answer of a pending operation. `Participant.complete` calls this method. */
   async report(key: Key, answer: object, { signal }: RequestOptions = {}): Promise<void> {
     const path: Path = [key.xid, "branches", key.branch_id, "report"];
-    await this.#send("POST", path, { ...answer, operation: key.operation }, signal, "accepted");
+    const body = { ...answer, operation: key.operation };
+    await this.#send("POST", path, body, { signal, field: "accepted" });
+  }
+
+  #sender(xid: string): Send {
+    return (method, path, body, options) => this.#send(method, [xid, ...path], body, options);
+  }
+
+  async #headers(traceparent = scope.getStore()?.traceparent): Promise<Headers> {
+    const headers = new Headers({ "content-type": "application/json" });
+    const token = this.#tokenFile
+      ? await readFile(this.#tokenFile, "utf8").catch((cause) => {
+          throw new Error(`trypact: TRYPACT_TOKEN_FILE: ${cause}; allowed: a readable file`);
+        })
+      : this.#token;
+    if (token.trim()) headers.set("authorization", `Bearer ${token.trim()}`);
+    if (traceparent) headers.set("traceparent", traceparent);
+    return headers;
   }
 
   /** Repeats a request until its outcome is known. The body of a success has the field `field`. */
@@ -177,12 +185,13 @@ export class Client {
     method: string,
     path: Path,
     value: unknown,
-    signal = AbortSignal.timeout(DEFAULT_DEADLINE_MS),
-    field = "decision",
+    options: RequestOptions & { field?: string; traceparent?: string } = {},
   ): Promise<T> {
+    const { signal = AbortSignal.timeout(DEFAULT_DEADLINE_MS), field = "decision" } = options;
     const [xid] = path;
     const url = `${this.#url}/v1/transactions/${path.map(encodeURIComponent).join("/")}`;
-    const request = { method, body: value === undefined ? null : stringify(value) };
+    const text = value === undefined ? null : stringify(value);
+    const request = { method, body: text, headers: await this.#headers(options.traceparent) };
     const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.#url, cause);
     let mayHaveEffect = false;
     for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
@@ -213,8 +222,9 @@ export class Client {
     const attempt: Attempt = { status: 0, retryAfterMs: 0 };
     try {
       // A redirect could turn the request into a GET, whose status 200 confirms nothing.
-      const fixed = { headers: this.#headers, redirect: "manual" } as const;
-      const response = await fetch(url, { ...request, ...fixed, signal: controller.signal });
+      const init = { ...request, redirect: "manual", signal: controller.signal } as const;
+      // If the global fetch is a propagating one, this request must not count as a call.
+      const response = await scope.run({}, fetch, url, init);
       const status = (attempt.status = response.status);
       attempt.type = response.headers.get("content-type")?.split(";")[0];
       attempt.retryAfterMs = 1000 * (Number(response.headers.get("retry-after")) || 0);

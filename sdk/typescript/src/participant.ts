@@ -4,6 +4,7 @@ import { Client } from "./client.js";
 import { type Database, Databases } from "./databases.js";
 import { failureOf, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
 import { ROUTINES_VERSION, type Session } from "./fence.js";
+import { scope } from "./interactive.js";
 import { parse, stringify } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
@@ -321,9 +322,9 @@ export class Participant<C> {
     const run = async (session: Session<C>) => {
       const tryResult = async (convert = (result: any) => result) =>
         convert(parse(`${await session.call("trypact_try_result", body)}`));
-      handling = lend(session.transaction, async (db) =>
-        route.handle(db, await parsed(route, { ...call, tryResult })),
-      );
+      const handle = async (db: C) => route.handle(db, await parsed(route, { ...call, tryResult }));
+      const handler = { isHandler: true, traceparent: call.traceparent };
+      handling = lend(session.transaction, (db) => scope.run(handler, handle, db));
       const result = await handling;
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;

@@ -89,17 +89,18 @@ test("client reports an unknown outcome when its signal aborts", async (t) => {
   await assert.rejects(executed, /the coordinator at http:..127.0.0.1:\d+: /);
 });
 
-test("interactive transaction commits and rolls back", async (t) => {
-  const bank = await serveBank(t);
-  const tx = await new Client().begin("pay", { xid: bank.xid });
+test("interactive transaction rejects a repeated id, and rolls back", async (t) => {
+  const tx = await new Client().begin("pay", { xid: (await serveBank(t)).xid });
   assert.deepEqual(await tx.try(debit), debit.payload);
   await assert.rejects(tx.try(debit), /give each branch its own id/);
-  await tx.commit();
-  assert.deepEqual(await bank.effects(), CONFIRMED);
+  await tx.rollback("changed my mind");
+  await assert.rejects(tx.commit(), { code: "TRANSACTION_CANCELLED", xid: tx.xid });
+});
 
-  const other = await new Client().begin("pay");
-  await other.rollback("changed my mind");
-  await assert.rejects(other.commit(), { code: "TRANSACTION_CANCELLED", xid: other.xid });
+test("join rejects a block that has responded", async () => {
+  const headers = { "trypact-xid": "t-1", "trypact-call": "call" };
+  const joined = new Client().join({ headers, res: { headersSent: true } }, async () => {});
+  await assert.rejects(joined, /respond after join/);
 });
 
 test("completion is reported", async (t) => {

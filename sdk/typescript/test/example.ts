@@ -1,6 +1,6 @@
 // The initiator of the README, which is only compiled.
 
-import { Client, TrypactError } from "../src/index.js";
+import { Client, propagating, TrypactError } from "../src/index.js";
 
 const branches = [
   { action: "seats.book", payload: { show: "hamlet", count: 2 } },
@@ -12,4 +12,18 @@ try {
 } catch (error) {
   if (error instanceof TrypactError && error.transaction) console.log("cancelled:", error.reason);
   else throw error; // rejected, or the outcome is unknown: keep the xid
+}
+
+const client = new Client();
+const send = propagating(fetch);
+await client.run("order", { xid: "order-17", timeout_ms: 10_000 }, async (tx) => {
+  const response = await send("http://seats/bookings", { method: "POST" });
+  if (!response.ok) throw new Error(await response.text());
+  await tx.send({ action: "mail.thank", payload: "ada" });
+});
+
+export async function book(request: Request): Promise<Response> {
+  const payload = await request.json();
+  const seats = await client.join(request, (tx) => tx.try({ action: "seats.book", payload }));
+  return Response.json(seats);
 }

@@ -47,6 +47,11 @@ public final class Call<P> {
     return fields.path("branch_id").asText();
   }
 
+  /** Returns the transaction's decision in a message or notice: "confirm" or "cancel". */
+  public String decision() {
+    return fields.path("decision").textValue();
+  }
+
   /** Returns the name of the branch's database, or null unless the participant has several. */
   public String database() {
     return fields.path("database").textValue();

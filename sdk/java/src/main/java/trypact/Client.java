@@ -10,6 +10,8 @@ import java.net.URLEncoder;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
@@ -19,6 +21,8 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import java.util.function.UnaryOperator;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import trypact.TrypactException.Cancelled;
 
@@ -35,33 +39,57 @@ public final class Client {
   private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
 
   private final String url;
-  private final String token;
+  private final Supplier<String> token;
   private final Duration deadline;
   private final HttpClient http;
+  private final String traceParent;
 
-  /** Reads TRYPACT_URL (by default that of `trypact dev`) and TRYPACT_TOKEN; repeats for 60 s. */
+  /**
+   * Reads TRYPACT_URL (by default that of `trypact dev`), and TRYPACT_TOKEN_FILE or else
+   * TRYPACT_TOKEN; repeats for 60 s. The file is read for each request, so it can be replaced.
+   */
   public Client() {
     this(
         System.getenv().getOrDefault("TRYPACT_URL", "http://127.0.0.1:7080"),
-        System.getenv("TRYPACT_TOKEN"),
-        Duration.ofSeconds(60));
+        Client::tokenOfEnvironment,
+        Duration.ofSeconds(60),
+        HttpClient.newHttpClient(),
+        null);
   }
 
-  /** The token may be null. The deadline is the time for which each request is repeated. */
+  /** A null token is that of the environment. Each request is repeated until the deadline. */
   public Client(String url, String token, Duration deadline) {
     this(url, token, deadline, HttpClient.newHttpClient());
   }
 
   /** The HTTP client can set a proxy or the trusted certificates, but must follow no redirects. */
   public Client(String url, String token, Duration deadline, HttpClient http) {
+    this(url, token == null ? Client::tokenOfEnvironment : () -> token, deadline, http, null);
+  }
+
+  private Client(
+      String url, Supplier<String> token, Duration deadline, HttpClient http, String traceParent) {
     // A redirect could turn the request into a GET, whose status 200 confirms nothing.
     if (http.followRedirects() != HttpClient.Redirect.NEVER) {
       throw new IllegalArgumentException("the HttpClient follows redirects; use Redirect.NEVER");
     }
     this.url = url.replaceFirst("/+$", "");
-    this.token = token == null ? "" : token.strip();
+    this.token = token;
     this.deadline = deadline;
     this.http = http;
+    this.traceParent = traceParent;
+  }
+
+  private static String tokenOfEnvironment() {
+    String file = System.getenv().getOrDefault("TRYPACT_TOKEN_FILE", "");
+    try {
+      return file.isEmpty()
+          ? System.getenv().getOrDefault("TRYPACT_TOKEN", "")
+          : Files.readString(Path.of(file));
+    } catch (IOException error) {
+      throw new TrypactException(
+          "", "UNAUTHENTICATED", "TRYPACT_TOKEN_FILE: " + error + "; allowed: a readable file");
+    }
   }
 
   /** Returns a transaction with a random xid. Nothing is sent yet. */
@@ -77,6 +105,50 @@ public final class Client {
   /** Returns the current state of a transaction. */
   public Outcome get(String xid) {
     return new Outcome(repeat("GET", xid, "", null, "xid"));
+  }
+
+  /**
+   * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
+   * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
+   */
+  public String attempt(String key) {
+    String xid = key;
+    try {
+      for (int number = 2; get(xid).decision().equals("cancel"); number++) {
+        xid = key + "~" + number;
+      }
+    } catch (TrypactException error) {
+      if (!error.code().equals("UNKNOWN_TRANSACTION")) {
+        throw error;
+      }
+    }
+    return xid;
+  }
+
+  /**
+   * Runs a block in the transaction of an incoming request, for a server without {@link
+   * JoiningFilter}. An exception cancels the transaction if the block has added to it. Respond only
+   * after this method has returned.
+   *
+   * @param headers returns the value of a header, or null
+   * @throws TrypactException NO_TRANSACTION if the request carries none
+   */
+  public <R, E extends Exception> R join(
+      UnaryOperator<String> headers, ActiveTransaction.Block<R, E> block) throws E {
+    JoinedCall call = JoinedCall.of(this, headers);
+    if (call == null) {
+      throw new TrypactException(
+          "", "NO_TRANSACTION", "the request has no transaction; the caller must propagate one");
+    }
+    R value;
+    try {
+      value = call.within(block);
+    } catch (Exception error) {
+      call.fail(error.toString());
+      throw error;
+    }
+    call.complete();
+    return value;
   }
 
   /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
@@ -98,9 +170,23 @@ public final class Client {
   }
 
   void report(String xid, String branchId, JsonNode answer) {
+    brief().repeat("POST", xid, "/branches/" + escape(branchId) + "/report", answer, "accepted");
+  }
+
+  /** Returns a client for a request that only saves time, and should not delay its caller. */
+  Client brief() {
     Duration brief = Collections.min(List.of(deadline, Duration.ofSeconds(5)));
-    new Client(url, token, brief, http)
-        .repeat("POST", xid, "/branches/" + escape(branchId) + "/report", answer, "accepted");
+    return new Client(url, token, brief, http, null);
+  }
+
+  Client traced(String traceParent) {
+    return new Client(url, token, deadline, http, traceParent);
+  }
+
+  /** Cuts a reason to the coordinator's limit of 1 KiB, without characters that it rejects. */
+  static String shorten(String reason) {
+    String start = reason.substring(0, Math.min(reason.length(), 300));
+    return start.replaceAll("[\\x00\\p{Cs}]", "?");
   }
 
   /** Sends a request until it gets a final answer; a successful one has the expected field. */
@@ -129,7 +215,7 @@ public final class Client {
             throw error;
           }
           if (status < 500 && status != 429 && status != 408) {
-            throw mayHaveRun ? new OutcomeUnknown(xid, url, error) : error;
+            throw mayHaveRun && body != null ? new OutcomeUnknown(xid, url, error) : error;
           }
           mayHaveRun |= status >= 500;
           last = error;
@@ -154,8 +240,12 @@ public final class Client {
 
   private HttpRequest request(String method, String path, JsonNode body) {
     var request = HttpRequest.newBuilder(URI.create(url + "/v1/transactions/" + path));
-    if (!token.isEmpty()) {
-      request.header("authorization", "Bearer " + token);
+    String bearer = token.get().strip();
+    if (!bearer.isEmpty()) {
+      request.header("authorization", "Bearer " + bearer);
+    }
+    if (traceParent != null) {
+      request.header(ActiveTransaction.TRACE_PARENT, traceParent);
     }
     if (body != null) {
       request.header("content-type", "application/json");

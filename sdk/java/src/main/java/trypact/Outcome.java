@@ -13,6 +13,11 @@ public record Outcome(JsonNode fields) {
     return fields.path("decision").asText();
   }
 
+  /** Returns why the transaction is cancelled, such as the reason of a refusal; otherwise "". */
+  public String reason() {
+    return fields.path("reason").asText();
+  }
+
   /** Returns the result of a branch's Try. Throws IllegalArgumentException for an unknown id. */
   public <R> R result(String branchId, Class<R> type) {
     for (JsonNode branch : fields.path("branches")) {

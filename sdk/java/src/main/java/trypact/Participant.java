@@ -391,7 +391,8 @@ public final class Participant {
       hasEntered = true;
       P payload = decode(body, route.type);
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
-      try {
+      String traceParent = fields.path("traceparent").textValue();
+      try (var bound = new ThreadScope(null, true, traceParent).bind()) {
         Objects.requireNonNull(route.handler.run(call), "a handler returned null, not call.ok()");
         fence.transactions.flush();
       } catch (Exception error) {

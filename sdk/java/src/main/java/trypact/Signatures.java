@@ -56,11 +56,16 @@ final class Signatures {
   }
 
   String sign(String id, String timestamp, byte[] body) {
+    Mac mac = hmac(key.getEncoded());
+    mac.update((id + "." + timestamp + ".").getBytes(UTF_8));
+    return "v1," + Base64.getEncoder().encodeToString(mac.doFinal(body));
+  }
+
+  static Mac hmac(byte[] key) {
     try {
-      Mac mac = Mac.getInstance(key.getAlgorithm());
-      mac.init(key);
-      mac.update((id + "." + timestamp + ".").getBytes(UTF_8));
-      return "v1," + Base64.getEncoder().encodeToString(mac.doFinal(body));
+      Mac mac = Mac.getInstance("HmacSHA256");
+      mac.init(new SecretKeySpec(key, mac.getAlgorithm()));
+      return mac;
     } catch (GeneralSecurityException error) {
       throw new IllegalStateException(error);
     }

@@ -8,6 +8,7 @@ import static org.springframework.transaction.TransactionDefinition.PROPAGATION_
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Objects;
+import java.util.concurrent.Callable;
 import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -47,7 +48,7 @@ final class SpringScope {
   // The status of an open transaction that is separate from the fence's.
   private Object separate;
   private RuntimeException violation;
-  boolean permitsSeparate;
+  private boolean permitsSeparate;
 
   SpringScope(
       PlatformTransactionManager manager,
@@ -78,6 +79,16 @@ final class SpringScope {
       throw violation == null ? refusal : violation;
     } finally {
       CURRENT.remove();
+    }
+  }
+
+  <T> T permitSeparate(Callable<T> code) throws Exception {
+    boolean before = permitsSeparate;
+    permitsSeparate = true;
+    try {
+      return code.call();
+    } finally {
+      permitsSeparate = before;
     }
   }
 

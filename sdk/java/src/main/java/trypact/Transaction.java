@@ -1,104 +1,196 @@
 package trypact;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
-import java.util.LinkedHashSet;
-import java.util.Set;
+import java.util.List;
+import trypact.TrypactException.Cancelled;
 
-/**
- * A transaction of an initiator, for one thread: one-shot with {@link #execute}, or interactive
- * with {@link #add} and {@link #commit}. Its requests throw {@link TrypactException} or {@link
- * OutcomeUnknown}.
- */
-public final class Transaction implements AutoCloseable {
-  private final Client client;
-  private final String xid;
+/** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
+public final class Transaction extends ActiveTransaction implements AutoCloseable {
   private final ObjectNode options;
-  private final Set<String> branchIds = new LinkedHashSet<>();
-  private final Set<String> triedIds = new LinkedHashSet<>();
+  private final List<ObjectNode> deliveries = new ArrayList<>();
   private boolean isStarted;
   private boolean isEnding;
+  private String rollbackReason = "the initiator has not committed";
 
   Transaction(Client client, String name, String xid) {
-    this.client = client;
-    this.xid = xid;
+    super(client, xid, "");
     this.options = Json.MAPPER.createObjectNode().put("name", name);
   }
 
-  public String xid() {
-    return xid;
+  /**
+   * Returns the transaction of the enclosing {@link #run}, or that of the incoming request.
+   *
+   * @throws TrypactException NO_TRANSACTION if there is none, so that no work runs without it
+   */
+  public static ActiveTransaction current() {
+    ThreadScope scope = ThreadScope.get();
+    scope.rejectHandler();
+    if (scope.transaction() == null) {
+      throw new TrypactException(
+          "",
+          "NO_TRANSACTION",
+          "this thread has no transaction. The caller needs Transaction.run and a propagating"
+              + " client, this service a JoiningFilter, and another thread transaction.within");
+    }
+    return scope.transaction();
   }
 
-  /** Sets "timeout_ms", "labels" or "metadata", before the first request. */
-  public Transaction with(String field, Object value) {
+  /** Sets the time after which the coordinator cancels the transaction unless it is decided. */
+  public Transaction timeout(Duration timeout) {
+    return with("timeout_ms", timeout.toMillis());
+  }
+
+  /** Adds a label, by which operators can search for the transaction. */
+  public Transaction label(String name, String value) {
+    ObjectNode labels =
+        options.get("labels") instanceof ObjectNode old ? old.deepCopy() : options.objectNode();
+    return with("labels", labels.put(name, value));
+  }
+
+  /** Sets the W3C traceparent; by default that of the request or the handler's call. */
+  public Transaction traceParent(String traceParent) {
+    this.traceParent = traceParent;
+    return this;
+  }
+
+  /** Sets another field of the protocol, such as "metadata", before the first request. */
+  public synchronized Transaction with(String field, Object value) {
+    if (isStarted) {
+      throw new IllegalStateException(field + " must be set before the first branch");
+    }
     options.set(field, Json.MAPPER.valueToTree(value));
     return this;
   }
 
   /** Runs the branches as a one-shot transaction, and returns only if it is confirmed. */
   public Outcome execute(Branch... branches) {
-    if (branches.length == 0) {
-      throw new IllegalArgumentException("a one-shot transaction needs at least one branch");
+    if (branches.length == 0 || !isEmpty()) {
+      throw new IllegalArgumentException("pass all branches to execute, and at least one");
     }
     Client.warnInsideLocalTransaction();
-    ObjectNode body = options.deepCopy().set("branches", array(branches));
-    return new Outcome(client.repeat("PUT", xid, "", body, "xid"));
-  }
-
-  /** Adds a branch to an interactive transaction, and returns the result of its Try. */
-  public <R> R add(Branch branch, Class<R> resultType) {
-    ObjectNode body = branch.fields.deepCopy();
-    String id = body.path("id").asText(body.path("action").asText().replaceFirst(".*\\.", ""));
-    body.remove("id");
-    // The coordinator would take an equal second branch for a repetition, and run only the first.
-    if (triedIds.contains(id)) {
-      throw new IllegalArgumentException(
-          "the id " + id + " is in use; set another with(\"id\", ...)");
-    }
-    start();
-    branchIds.add(id);
-    var answer = client.repeat("PUT", xid, "/branches/" + Client.escape(id), body, "result");
-    triedIds.add(id);
-    return Json.result(answer.get("result"), resultType);
+    var fields = Arrays.stream(branches).map(branch -> branch.fields).toList();
+    return new Outcome(put(options.deepCopy().putPOJO("branches", fields)));
   }
 
   /**
-   * Confirms the interactive transaction with further messages; returns only if it is confirmed.
+   * Runs a block as the {@link #current} transaction, which propagating clients pass on. It commits
+   * if the block returns, and rolls back if the block throws.
+   *
+   * @return the block's value, and only if the transaction is confirmed
    */
-  public Outcome commit(Branch... deliveries) {
+  public <R, E extends Exception> R run(Block<R, E> block) throws E {
+    try (this) {
+      try {
+        R value = within(block);
+        commit();
+        return value;
+      } catch (Exception error) {
+        rollbackReason = error.toString();
+        throw error;
+      }
+    }
+  }
+
+  /** Confirms the transaction with further messages; returns only if it is confirmed. */
+  public synchronized Outcome commit(Branch... messages) {
     Client.warnInsideLocalTransaction();
+    Arrays.stream(messages).forEach(this::add);
+    end();
+    ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
     start();
     isEnding = true;
-    ObjectNode body = Json.MAPPER.createObjectNode().set("deliveries", array(deliveries));
-    body.set("branches", Json.MAPPER.valueToTree(branchIds));
-    return new Outcome(client.repeat("POST", xid, "/commit", body, "xid"));
+    try {
+      return new Outcome(client.repeat("POST", xid(), "/commit", body, "xid"));
+    } catch (TrypactException rejected) {
+      isEnding = rejected instanceof Cancelled;
+      throw rejected;
+    }
   }
 
   /** Cancels the interactive transaction. */
   public Outcome rollback(String reason) {
-    isEnding = true;
-    ObjectNode body = Json.MAPPER.createObjectNode().put("reason", reason);
-    return new Outcome(client.repeat("POST", xid, "/rollback", body, "xid"));
+    return rollback(client, reason);
   }
 
-  /** Cancels an interactive transaction, unless a commit or a rollback was sent. */
+  /** Cancels an interactive transaction, unless a commit or a rollback may have decided it. */
   @Override
-  public void close() {
+  public synchronized void close() {
+    end();
     if (isStarted && !isEnding) {
-      rollback("the initiator has not committed");
+      rollback(client.brief(), rollbackReason);
     }
   }
 
-  private void start() {
+  private synchronized Outcome rollback(Client sender, String reason) {
+    end();
+    isEnding = true;
+    ObjectNode body = Json.MAPPER.createObjectNode().put("reason", Client.shorten(reason));
+    return new Outcome(sender.repeat("POST", xid(), "/rollback", body, "xid"));
+  }
+
+  @Override
+  synchronized void start() {
     if (!isStarted) {
-      client.repeat("PUT", xid, "", options, "xid");
-      isStarted = true;
+      begin(options);
     }
   }
 
-  private static ArrayNode array(Branch... branches) {
-    var fields = Arrays.stream(branches).map(branch -> branch.fields).toList();
-    return Json.MAPPER.createArrayNode().addAll(fields);
+  @Override
+  synchronized void prepareTry(ObjectNode body) {
+    start();
+    body.set("deliveries", earlyDeliveries());
+  }
+
+  @Override
+  synchronized void addDelivery(ObjectNode delivery) {
+    requireOpen();
+    String id = delivery.path("id").asText(freeId(Branch.verbOf(delivery), branchIds));
+    if (!branchIds.add(id)) {
+      throw new IllegalArgumentException("the id " + id + " is in use");
+    }
+    deliveries.add(delivery.put("id", id));
+    try {
+      if (isEarly(delivery)) {
+        begin(options.deepCopy().set("deliveries", earlyDeliveries()));
+      }
+    } catch (RuntimeException error) {
+      // If it is added again, it needs the same id, or it could be delivered twice.
+      deliveries.remove(delivery);
+      branchIds.remove(id);
+      throw error;
+    }
+  }
+
+  /** Returns the deliveries that precede the commit. The coordinator ignores those that it has. */
+  private ArrayNode earlyDeliveries() {
+    return options.arrayNode().addAll(deliveries.stream().filter(this::isEarly).toList());
+  }
+
+  /** Whether a delivery follows a Cancel, and the branches in its `after` are sent. */
+  private boolean isEarly(ObjectNode delivery) {
+    for (JsonNode id : delivery.path("after")) {
+      boolean waits =
+          deliveries.stream()
+              .takeWhile(earlier -> earlier != delivery)
+              .anyMatch(earlier -> earlier.get("id").equals(id) && !isEarly(earlier));
+      if (waits || !branchIds.contains(id.asText())) {
+        return false;
+      }
+    }
+    return !delivery.path("on").asText("confirm").equals("confirm");
+  }
+
+  private void begin(ObjectNode body) {
+    secret = put(body).path("secret").asText();
+    isStarted = true;
+  }
+
+  private JsonNode put(ObjectNode body) {
+    return client.traced(traceParent).repeat("PUT", xid(), "", body, "xid");
   }
 }

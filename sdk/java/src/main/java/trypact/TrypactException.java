@@ -9,7 +9,7 @@ public class TrypactException extends RuntimeException {
   private final String code;
 
   TrypactException(String xid, String code, String detail) {
-    super(code + " (xid " + xid + "): " + detail);
+    super(code + (xid.isEmpty() ? "" : " (xid " + xid + ")") + ": " + detail);
     this.xid = xid;
     this.code = code;
   }

@@ -244,11 +244,17 @@ class ClientTest {
   }
 
   @Test
-  void interactiveTransactionIsCancelledWithoutACommit() {
-    try (var transaction = client.transaction("pay", xid).with("timeout_ms", 600_000)) {
-      transaction.add(debit("ok"), Object.class);
+  void joinedBlockAddsItsBranchOrFailsWithoutATransaction() {
+    ActiveTransaction.Block<?, RuntimeException> pay = tx -> tx.add(debit("ok"), BigDecimal.class);
+    var missing = assertThrows(TrypactException.class, () -> client.join(header -> null, pay));
+    assertEquals("NO_TRANSACTION", missing.code());
+
+    try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(10))) {
+      OutgoingCall call = transaction.outgoing();
+      assertEquals(AMOUNT, client.join(call.headers()::get, pay));
+      call.setStatus(200);
+      assertEquals(AMOUNT, transaction.commit().result("call/debit", BigDecimal.class));
     }
-    assertEquals("cancel", client.get(xid).decision());
   }
 
   @Test

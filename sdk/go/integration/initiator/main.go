@@ -1,0 +1,176 @@
+// Runs the scripts of tests/integration/languages/abilities/initiators.py, which describes them.
+package main
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"os"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"trypact.example/trypact"
+)
+
+type step struct {
+	Do, URL, ID string
+	Branch      trypact.Branch
+	Steps       json.RawMessage
+	Basket      int
+	Ignore      bool
+}
+
+type script struct {
+	Key, Get     string
+	Start        trypact.Request
+	Steps, After json.RawMessage
+}
+
+var (
+	client   = trypact.NewClient()
+	services = &http.Client{Transport: trypact.Transport{}}
+	db       = must(sql.Open("pgx", os.Getenv("DATABASE_URL")))
+)
+
+func initiate(r *http.Request, s script) (result any, err error) {
+	ctx := r.Context()
+	if s.Get != "" {
+		found := must(client.Get(ctx, s.Get))
+		return []string{found.Decision, found.Reason}, nil
+	}
+	s.Start.TraceParent = r.Header.Get("traceparent")
+	if s.Start.Xid, err = client.Attempt(ctx, s.Key); err != nil {
+		return nil, err
+	} else if s.Start.Branches != nil {
+		_, err = client.Execute(ctx, s.Start)
+		return nil, err
+	}
+	_, err = client.Run(ctx, s.Start, func(ctx context.Context, tx *trypact.Interactive) error {
+		result, err = perform(ctx, &tx.ActiveTransaction, tx, s.Steps)
+		return err
+	})
+	if err == nil {
+		_, err = perform(ctx, nil, nil, s.After)
+	}
+	return result, err
+}
+
+func join(r *http.Request, s script) (result any, err error) {
+	err = client.Join(r, func(ctx context.Context, tx *trypact.ActiveTransaction) error {
+		result, err = perform(ctx, tx, nil, s.Steps)
+		return err
+	})
+	return result, err
+}
+
+func perform(
+	ctx context.Context, tx *trypact.ActiveTransaction, own *trypact.Interactive, list []byte,
+) ([]any, error) {
+	var steps []step
+	_ = json.Unmarshal(list, &steps) // the list may be missing
+	results := make([]any, len(steps))
+	for index, s := range steps {
+		var err error
+		switch s.Do {
+		case "try":
+			err = tx.Try(ctx, s.Branch, &results[index])
+		case "send":
+			err = own.Send(ctx, s.Branch)
+		case "call":
+			results[index], err = call(ctx, s)
+		case "order":
+			err = order(ctx, tx.Xid, s)
+		case "pause":
+			must(http.Get(s.URL)).Body.Close()
+		case "fail":
+			err = errors.New("the script has failed")
+		}
+		if err != nil && !s.Ignore {
+			return nil, err
+		}
+	}
+	return results, nil
+}
+
+func call(ctx context.Context, s step) (json.RawMessage, error) {
+	body := bytes.NewReader(must(json.Marshal(map[string]any{"steps": s.Steps})))
+	request := must(http.NewRequestWithContext(ctx, "POST", s.URL, body))
+	request.Header.Set("Content-Type", "application/json")
+	if s.ID != "" {
+		request.Header.Set("Trypact-Call", s.ID)
+	}
+	response, err := services.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	answer, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode != http.StatusOK {
+		return nil, errors.Join(err, errors.New(string(answer)))
+	}
+	return answer, nil
+}
+
+const lockBasket = "SELECT FROM baskets WHERE id = $1 FOR UPDATE"
+
+func order(ctx context.Context, xid string, s step) error {
+	local := must(db.BeginTx(ctx, nil))
+	defer local.Rollback()
+	must(local.Exec(lockBasket, s.Basket))
+	if must(client.Get(ctx, xid)).Decision != "cancel" {
+		must(local.Exec("INSERT INTO orders VALUES ($1, 'pending') ON CONFLICT DO NOTHING", xid))
+	}
+	must(perform(ctx, nil, nil, s.Steps))
+	return local.Commit()
+}
+
+func settle(_ context.Context, tx *sql.Tx, call trypact.Call[int]) error {
+	must(tx.Exec(lockBasket, call.Payload))
+	_, err := tx.Exec("UPDATE orders SET status = $1 WHERE xid = $2", call.Decision, call.Xid)
+	return err
+}
+
+func relay(ctx context.Context, _ *sql.Tx, incoming trypact.Call[string]) (any, error) {
+	if _, err := call(ctx, step{URL: incoming.Payload}); err != nil {
+		return nil, trypact.Refuse(err.Error())
+	}
+	return nil, nil
+}
+
+func route(run func(*http.Request, script) (any, error)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var s script
+		must(0, json.NewDecoder(r.Body).Decode(&s))
+		if result, err := run(r, s); err != nil {
+			http.Error(w, err.Error(), http.StatusConflict)
+		} else {
+			json.NewEncoder(w).Encode(result)
+		}
+	}
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func main() {
+	secret := os.Getenv("TRYPACT_SIGNING_SECRET")
+	shop := must(trypact.NewParticipant(db, trypact.PostgreSQL, secret))
+	trypact.Message(shop, "shop.settle", settle)
+	trypact.Saga(shop, "shop.relay", relay,
+		func(context.Context, *sql.Tx, trypact.Call[string]) error { return nil })
+	http.Handle("/trypact", shop)
+	http.Handle("/run", route(initiate))
+	http.Handle("/join", route(join))
+	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
+	log.Print("listening on ", listener.Addr())
+	log.Fatal(http.Serve(listener, nil))
+}

@@ -1,0 +1,287 @@
+package trypact
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// ActiveTransaction is a transaction to which its initiator, or a service that has joined it, adds
+// branches. It is safe for concurrent use.
+type ActiveTransaction struct {
+	Xid         string
+	client      *Client
+	callID      string // of the incoming call; empty for the initiator
+	secret      string
+	traceParent string
+
+	mutex      sync.Mutex
+	branchIDs  []string
+	calls      map[string]bool  // the id of each outgoing call -> whether it has succeeded
+	unsettled  map[string]error // each Try ("id") or call ("id/") without a result
+	deliveries []Branch
+	hasEnded   bool
+}
+
+// Interactive is the transaction of an initiator, whose branches are added one by one.
+type Interactive struct {
+	ActiveTransaction
+	request Request
+}
+
+var (
+	errNoResult = errors.New("it has no result")
+	errPanic    = errors.New("the block has panicked")
+)
+
+// Run runs block in an interactive transaction, which a [Transport] passes on with the block's
+// context. It commits if block returns nil, and otherwise rolls back and returns block's error.
+// Without an error, the transaction is confirmed.
+func (c *Client) Run(
+	ctx context.Context, request Request, block func(context.Context, *Interactive) error,
+) (confirmed *Transaction, err error) {
+	t, err := c.Begin(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	var isUnknown bool
+	err = errPanic
+	defer func() {
+		if confirmed == nil && !isUnknown {
+			body := map[string]any{"reason": shorten(err.Error())}
+			t.abandon(ctx, "/rollback", "decision", body)
+		}
+	}()
+	if err := block(t.bind(ctx), t); err != nil {
+		return nil, err
+	}
+	confirmed, err = t.Commit(ctx)
+	isUnknown = errors.As(err, new(*UnknownOutcomeError))
+	return confirmed, err
+}
+
+// Begin starts an interactive transaction, which is cancelled unless it is committed in time.
+func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, error) {
+	if len(request.Branches) > 0 {
+		return nil, errors.New("trypact: Begin takes no branches; add them with Try")
+	}
+	ctx = withTraceParent(ctx, request.TraceParent)
+	t := &Interactive{request: request}
+	t.Xid, t.client, t.traceParent = orNewXid(request.Xid), c, scopeOf(ctx).traceParent
+	t.calls, t.unsettled = map[string]bool{}, map[string]error{}
+	body, err := c.send(ctx, "PUT", t.Xid, "", request, "decision")
+	if err != nil {
+		return nil, err
+	}
+	return t, json.Unmarshal(body, &struct{ Secret *string }{&t.secret})
+}
+
+// Try adds a branch, and decodes the result of its Try into result, unless that is nil. The same
+// branch can be tried again only after an error.
+func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) (err error) {
+	id := t.prefix() + branch.defaultID()
+	body := struct {
+		Branch
+		Deliveries []Branch `json:"deliveries,omitempty"`
+		CallID     string   `json:"call_id,omitempty"`
+		Secret     string   `json:"secret,omitempty"`
+	}{Branch: branch}
+	body.ID, body.After = "", nil
+	for _, earlier := range branch.After {
+		body.After = append(body.After, t.prefix()+earlier)
+	}
+	if t.callID != "" {
+		body.CallID, body.Secret = t.callID, t.secret
+	}
+	err = t.whileOpen(func() error {
+		if branch.isDelivery() {
+			return errors.New("trypact: a message or notice has no Try; the initiator adds it with Send")
+		} else if failure := t.unsettled[id]; failure == nil || failure == errNoResult {
+			if err := t.addID(id); err != nil {
+				return err
+			}
+		}
+		t.unsettled[id], body.Deliveries = errNoResult, t.earlyDeliveries()
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { t.settle(id, err) }()
+	response, err := t.client.send(ctx, "PUT", t.Xid, branchPath(id), body, "result")
+	if err != nil || result == nil {
+		return err
+	}
+	var answer struct{ Result json.RawMessage }
+	if err := json.Unmarshal(response, &answer); err != nil {
+		return err
+	}
+	return decode(answer.Result, result)
+}
+
+// Send adds a message, or a branch of the kind "notice", which is delivered after the decision. If
+// it follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it.
+func (t *Interactive) Send(ctx context.Context, message Branch) error {
+	begin := struct {
+		Request
+		Deliveries []Branch `json:"deliveries"`
+	}{Request: t.request}
+	err := t.whileOpen(func() error {
+		if message.ID == "" {
+			message.ID = freeID(message.defaultID(), t.hasBranch)
+		}
+		if err := t.addID(message.ID); err != nil {
+			return err
+		}
+		t.deliveries = append(t.deliveries, message)
+		begin.Deliveries = t.earlyDeliveries()
+		return nil
+	})
+	isMessage := func(delivery Branch) bool { return delivery.ID == message.ID }
+	if !slices.ContainsFunc(begin.Deliveries, isMessage) {
+		return err
+	} else if _, err = t.client.send(ctx, "PUT", t.Xid, "", begin, "decision"); err != nil {
+		// If it is added again, it needs the same id, or it could be delivered twice.
+		t.mutex.Lock()
+		defer t.mutex.Unlock()
+		t.deliveries = slices.DeleteFunc(t.deliveries, isMessage)
+		t.branchIDs = slices.DeleteFunc(t.branchIDs, func(id string) bool { return id == message.ID })
+	}
+	return err
+}
+
+// Commit decides Confirm, with further messages or notices. Without an error, it is confirmed.
+func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transaction, error) {
+	for _, message := range messages {
+		if err := t.Send(ctx, message); err != nil {
+			return nil, err
+		}
+	}
+	body, err := t.end()
+	if err != nil {
+		return nil, err
+	}
+	body["deliveries"] = t.deliveries
+	return t.client.transaction(ctx, "POST", t.Xid, "/commit", body)
+}
+
+// Rollback decides Cancel. It fails if the decision is Confirm.
+func (t *Interactive) Rollback(ctx context.Context, reason string) error {
+	_, _ = t.end()
+	body := map[string]any{"reason": shorten(reason)}
+	_, err := t.client.transaction(ctx, "POST", t.Xid, "/rollback", body)
+	return err
+}
+
+// end accepts no more branches and calls, and returns their ids unless one of them has no result.
+func (t *ActiveTransaction) end() (map[string]any, error) {
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	t.hasEnded = true
+	for id, cause := range t.unsettled {
+		detail := fmt.Sprintf("this run of %s cannot commit because of %s: %v", t.Xid, id, cause)
+		return nil, &Error{Xid: t.Xid, Code: "TRY_UNSETTLED", Detail: detail}
+	}
+	var calls []string
+	for id, hasSucceeded := range t.calls {
+		if hasSucceeded {
+			calls = append(calls, id)
+		}
+	}
+	body := map[string]any{"branches": append([]string{}, t.branchIDs...)}
+	if calls != nil {
+		body["calls"] = calls
+	}
+	return body, nil
+}
+
+// abandon requests a Cancel. The deadline has the same effect, so an error is only logged.
+func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, body any) {
+	_, _ = t.end()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), briefTimeout)
+	defer cancel()
+	if _, err := t.client.send(ctx, "POST", t.Xid, path, body, field); err != nil {
+		slog.Warn("trypact: a rollback has failed", "xid", t.Xid, "error", err)
+	}
+}
+
+// earlyDeliveries returns those that follow a Cancel, and whose After is sent. The coordinator
+// ignores the deliveries that it has.
+func (t *ActiveTransaction) earlyDeliveries() (early []Branch) {
+	late := map[string]bool{}
+	for _, delivery := range t.deliveries {
+		waits := func(id string) bool { return late[id] || !t.hasBranch(id) }
+		if delivery.On == "" || delivery.On == "confirm" || slices.ContainsFunc(delivery.After, waits) {
+			late[delivery.ID] = true
+		} else {
+			early = append(early, delivery)
+		}
+	}
+	return early
+}
+
+func (t *ActiveTransaction) whileOpen(change func() error) error {
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	if t.hasEnded {
+		return fmt.Errorf("trypact: the block of %s has ended; use it inside the block", t.Xid)
+	}
+	return change()
+}
+
+func (t *ActiveTransaction) settle(id string, err error) {
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	if t.unsettled[id] = err; err == nil {
+		delete(t.unsettled, id)
+	}
+}
+
+func (t *ActiveTransaction) addID(id string) error {
+	// The coordinator would take an equal branch for a repetition, and run only the first.
+	if t.hasBranch(id) {
+		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
+	}
+	t.branchIDs = append(t.branchIDs, id)
+	return nil
+}
+
+func (t *ActiveTransaction) hasBranch(id string) bool { return slices.Contains(t.branchIDs, id) }
+
+// prefix begins the ids of a joined service, so that they are unique in all services.
+func (t *ActiveTransaction) prefix() string {
+	if t.callID == "" {
+		return ""
+	}
+	return t.callID + "/"
+}
+
+func (b Branch) isDelivery() bool {
+	return b.Kind == "message" || b.Kind == "notice" || b.Topic != ""
+}
+
+func (b Branch) defaultID() string {
+	if b.ID != "" {
+		return b.ID
+	}
+	name := b.Action + b.Topic
+	return name[strings.LastIndex(name, ".")+1:]
+}
+
+func freeID(wanted string, isUsed func(string) bool) string {
+	id := wanted
+	for number := 2; isUsed(id); number++ {
+		id = fmt.Sprintf("%s-%d", wanted, number)
+	}
+	return id
+}
+
+// shorten cuts a reason to the coordinator's limit of 1 KiB, without NUL, which it rejects.
+func shorten(reason string) string {
+	return fmt.Sprintf("%.250s", strings.ReplaceAll(reason, "\x00", "?"))
+}

@@ -1,0 +1,84 @@
+package trypact;
+
+import jakarta.servlet.FilterChain;
+import jakarta.servlet.ServletException;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import org.springframework.web.filter.OncePerRequestFilter;
+import org.springframework.web.util.ContentCachingResponseWrapper;
+import org.springframework.web.util.WebUtils;
+
+/**
+ * Makes the transaction of each request the {@link Transaction#current} one. Declare it as a bean.
+ *
+ * <p>If a request has added branches, an exception or a status of 400 or above cancels the
+ * transaction. An uncaught {@link TrypactException.Cancelled} gets the status 409.
+ */
+public class JoiningFilter extends OncePerRequestFilter {
+  // Spring MVC sets it when an exception handler has written the response, possibly with 200.
+  private static final String HANDLED_EXCEPTION =
+      "org.springframework.web.servlet.DispatcherServlet.EXCEPTION";
+
+  /** Holds the response back, because the caller may commit only after the end of the call. */
+  private static final class HeldResponse extends ContentCachingResponseWrapper {
+    final JoinedCall call;
+
+    HeldResponse(HttpServletResponse response, JoinedCall call) {
+      super(response);
+      this.call = call;
+    }
+  }
+
+  private final Client client;
+
+  public JoiningFilter(Client client) {
+    this.client = client;
+  }
+
+  /** An asynchronous request ends in its last dispatch. */
+  @Override
+  protected boolean shouldNotFilterAsyncDispatch() {
+    return false;
+  }
+
+  @Override
+  protected void doFilterInternal(
+      HttpServletRequest request, HttpServletResponse response, FilterChain chain)
+      throws ServletException, IOException {
+    HeldResponse held = WebUtils.getNativeResponse(response, HeldResponse.class);
+    JoinedCall call = held == null ? JoinedCall.of(client, request::getHeader) : held.call;
+    if (held == null && call != null) {
+      response = held = new HeldResponse(response, call);
+    }
+    String traceParent = request.getHeader(ActiveTransaction.TRACE_PARENT);
+    try (var bound = new ThreadScope(call, false, traceParent).bind()) {
+      chain.doFilter(request, response);
+      if (call != null && !isAsyncStarted(request)) {
+        end(held, request.getAttribute(HANDLED_EXCEPTION));
+      }
+    } catch (ServletException | IOException | RuntimeException error) {
+      if (call == null) {
+        throw error;
+      }
+      Throwable cause = error instanceof ServletException ? error.getCause() : error;
+      call.fail(String.valueOf(cause == null ? error : cause));
+      if (!(cause instanceof TrypactException.Cancelled cancelled)) {
+        throw error;
+      }
+      held.resetBuffer();
+      held.sendError(HttpServletResponse.SC_CONFLICT, cancelled.reason());
+    }
+  }
+
+  private static void end(HeldResponse response, Object exception) throws IOException {
+    if (exception != null) {
+      response.call.fail(exception.toString());
+    } else if (response.getStatus() >= 400) {
+      response.call.fail("the service has responded with the status " + response.getStatus());
+    } else {
+      response.call.complete();
+    }
+    response.copyBodyToResponse();
+  }
+}

@@ -1,0 +1,259 @@
+package recipes;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.zaxxer.hikari.HikariDataSource;
+import feign.Feign;
+import feign.HeaderMap;
+import feign.RequestLine;
+import feign.Retryer;
+import jakarta.servlet.DispatcherType;
+import java.net.URI;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.EnumSet;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import org.apache.catalina.startup.Tomcat;
+import org.springframework.http.HttpEntity;
+import org.springframework.http.HttpHeaders;
+import org.springframework.http.ResponseEntity;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.web.bind.annotation.ExceptionHandler;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+import org.springframework.web.context.support.AnnotationConfigWebApplicationContext;
+import org.springframework.web.servlet.DispatcherServlet;
+import org.springframework.web.servlet.config.annotation.EnableWebMvc;
+import trypact.Branch;
+import trypact.Call;
+import trypact.Client;
+import trypact.JoiningFilter;
+import trypact.Participant;
+import trypact.ParticipantServlet;
+import trypact.PropagatingCapability;
+import trypact.PropagatingInterceptor;
+import trypact.Refusal;
+import trypact.SpringTransactions;
+import trypact.Transaction;
+import trypact.TransactionGuard;
+
+/** Runs the scripts of tests/integration/languages/abilities/initiators.py in Spring MVC. */
+@RestController
+@EnableWebMvc
+public class Initiator {
+  interface Peer {
+    @RequestLine("POST")
+    String post(URI url, @HeaderMap Map<String, String> headers, String body);
+  }
+
+  private static final String LOCK_BASKET = "SELECT FROM baskets WHERE id = ? FOR UPDATE";
+  private static final ObjectMapper JSON = new ObjectMapper();
+  private static final Client CLIENT = new Client();
+  private static final HikariDataSource POOL = new HikariDataSource();
+  private static final JdbcTemplate JDBC = new JdbcTemplate(POOL);
+  private static final PlatformTransactionManager MANAGER =
+      TransactionGuard.of(new JdbcTransactionManager(POOL));
+  private static final RestTemplate TEMPLATE = new RestTemplate();
+  private static final RestClient REST =
+      RestClient.builder().requestInterceptor(new PropagatingInterceptor()).build();
+  private static final Peer FEIGN =
+      Feign.builder()
+          .addCapability(new PropagatingCapability())
+          .retryer(new Retryer.Default(1, 1, 2))
+          .target(Peer.class, "http://unused");
+
+  @PostMapping("/run")
+  Object run(@RequestBody JsonNode script) throws Exception {
+    if (script.has("get")) {
+      var found = CLIENT.get(script.get("get").asText());
+      return List.of(found.decision(), found.reason());
+    }
+    JsonNode start = script.get("start");
+    var transaction =
+        CLIENT
+            .transaction(start.get("name").asText(), CLIENT.attempt(script.get("key").asText()))
+            .timeout(Duration.ofMillis(start.get("timeout_ms").asLong()));
+    start
+        .path("labels")
+        .properties()
+        .forEach(l -> transaction.label(l.getKey(), l.getValue().asText()));
+    if (start.has("branches")) {
+      transaction.execute(
+          start.get("branches").valueStream().map(Initiator::branch).toArray(Branch[]::new));
+      return JSON.nullNode();
+    }
+    Object results = transaction.run(tx -> perform(script.path("steps")));
+    perform(script.path("after"));
+    return results;
+  }
+
+  @PostMapping("/join")
+  Object join(@RequestBody JsonNode script) throws Exception {
+    return perform(script.path("steps"));
+  }
+
+  @PostMapping("/join-async")
+  CompletableFuture<Object> joinOnAnotherThread(@RequestBody JsonNode script) {
+    var joined = Transaction.current();
+    var result = new CompletableFuture<Object>();
+    new Thread(
+            () -> {
+              try {
+                result.complete(joined.within(tx -> join(script)));
+              } catch (Exception error) {
+                result.completeExceptionally(error);
+              }
+            })
+        .start();
+    return result;
+  }
+
+  /** Like many applications, this one reports a failed script with the status 200. */
+  @ExceptionHandler(UnsupportedOperationException.class)
+  Object advise(Exception error) {
+    return Map.of("code", 500);
+  }
+
+  @ExceptionHandler
+  ResponseEntity<String> reject(Exception error) {
+    return ResponseEntity.status(409).body(error.toString());
+  }
+
+  private static List<Object> perform(JsonNode steps) throws Exception {
+    var results = new ArrayList<>();
+    for (JsonNode step : steps) {
+      try {
+        results.add(performStep(step));
+      } catch (RuntimeException error) {
+        if (!step.path("ignore").asBoolean()) {
+          throw error;
+        }
+        results.add(null);
+      }
+    }
+    return results;
+  }
+
+  private static Object performStep(JsonNode step) throws Exception {
+    switch (step.get("do").asText()) {
+      case "try", "send" -> {
+        return Transaction.current().add(branch(step.get("branch")), Object.class);
+      }
+      case "call" -> {
+        return JSON.readTree(call(step));
+      }
+      case "order" -> order(step, Transaction.current().xid());
+      case "pause" -> pause(step);
+      case "fail-with-200" -> throw new UnsupportedOperationException();
+      default -> throw new IllegalStateException("the script has failed");
+    }
+    return null;
+  }
+
+  private static Branch branch(JsonNode fields) {
+    Branch branch = Branch.tcc(fields.get("action").asText(), null);
+    for (var field : fields.properties()) {
+      branch = branch.with(field.getKey(), field.getValue());
+    }
+    return branch;
+  }
+
+  private static String call(JsonNode step) {
+    var url = URI.create(step.get("url").asText());
+    String body = JSON.createObjectNode().set("steps", step.get("steps")).toString();
+    var fields = new HashMap<>(Map.of("content-type", "application/json"));
+    if (step.has("id")) {
+      fields.put("trypact-call", step.get("id").asText());
+    }
+    var headers = new HttpHeaders();
+    headers.setAll(fields);
+    return switch (step.path("via").asText("RestClient")) {
+      case "Feign" -> FEIGN.post(url, fields, body);
+      case "RestTemplate" ->
+          TEMPLATE.postForObject(url, new HttpEntity<>(body, headers), String.class);
+      default ->
+          REST.post()
+              .uri(url)
+              .headers(all -> all.addAll(headers))
+              .body(body)
+              .retrieve()
+              .body(String.class);
+    };
+  }
+
+  private static void pause(JsonNode step) {
+    RestClient.create().get().uri(step.get("url").asText()).retrieve().toBodilessEntity();
+  }
+
+  private static void order(JsonNode step, String xid) {
+    new TransactionTemplate(MANAGER)
+        .executeWithoutResult(
+            local -> {
+              JDBC.queryForList(LOCK_BASKET, step.get("basket").asInt());
+              if (!CLIENT.get(xid).decision().equals("cancel")) {
+                JDBC.update("INSERT INTO orders VALUES (?, 'pending') ON CONFLICT DO NOTHING", xid);
+              }
+              step.path("steps").forEach(Initiator::pause);
+            });
+  }
+
+  private static Call.Accepted settle(Call<Integer> call) {
+    JDBC.queryForList(LOCK_BASKET, call.payload());
+    JDBC.update("UPDATE orders SET status = ? WHERE xid = ?", call.decision(), call.xid());
+    return call.ok();
+  }
+
+  private static Call.Accepted relay(Call<String> call) throws Exception {
+    var step = JSON.createObjectNode().put("url", call.payload());
+    try {
+      return call.result(
+          call.branchId().equals("outside")
+              ? SpringTransactions.outsideFence(() -> call(step))
+              : call(step));
+    } catch (RuntimeException error) {
+      throw new Refusal(error.getMessage());
+    }
+  }
+
+  public static void main(String[] arguments) throws Exception {
+    POOL.setJdbcUrl(System.getProperty("database"));
+    TEMPLATE.getInterceptors().add(new PropagatingInterceptor());
+    var shop = new Participant(new SpringTransactions(MANAGER, POOL));
+    shop.message("shop.settle", Integer.class, Initiator::settle);
+    shop.saga("shop.relay", String.class, Initiator::relay, Call::ok);
+    var application = new AnnotationConfigWebApplicationContext();
+    application.register(Initiator.class);
+
+    var tomcat = new Tomcat();
+    tomcat.setBaseDir(arguments[0]);
+    tomcat.setPort(Integer.parseInt(System.getenv("PORT")));
+    tomcat.getConnector().setProperty("address", "127.0.0.1");
+    tomcat
+        .addContext("", null)
+        .addServletContainerInitializer(
+            (classes, context) -> {
+              context.addServlet("trypact", new ParticipantServlet(shop)).addMapping("/trypact");
+              var mvc = context.addServlet("mvc", new DispatcherServlet(application));
+              mvc.addMapping("/");
+              mvc.setLoadOnStartup(1);
+              mvc.setAsyncSupported(true);
+              var filter = context.addFilter("joining", new JoiningFilter(CLIENT));
+              filter.addMappingForUrlPatterns(
+                  EnumSet.of(DispatcherType.REQUEST, DispatcherType.ASYNC), false, "/*");
+              filter.setAsyncSupported(true);
+            },
+            null);
+    tomcat.start();
+    System.out.println("listening on " + System.getenv("PORT"));
+    tomcat.getServer().await();
+  }
+}

@@ -1,0 +1,95 @@
+// Runs the scripts of tests/integration/languages/abilities/initiators.py, which describes them.
+
+import { createServer, type IncomingMessage } from "node:http";
+import { json } from "node:stream/consumers";
+
+import pg from "pg";
+
+import type { Branch, Interactive } from "../src/index.js";
+import { Client, Participant, propagating, Refuse } from "../src/index.js";
+
+interface Step {
+  do: keyof typeof actions;
+  branch: Branch;
+  url: string;
+  id?: string;
+  steps?: Step[];
+  basket: number;
+  ignore?: boolean;
+}
+
+const LOCK_BASKET = "SELECT FROM baskets WHERE id = $1 FOR UPDATE";
+const client = new Client();
+const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
+const send = propagating(fetch);
+
+async function call({ url, id, steps }: Pick<Step, "url" | "id" | "steps">) {
+  const headers = { "content-type": "application/json", ...(id && { "trypact-call": id }) };
+  const response = await send(url, { method: "POST", headers, body: JSON.stringify({ steps }) });
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}
+
+async function order({ basket, steps }: Step, tx: Interactive): Promise<void> {
+  const local = await pool.connect();
+  await local.query("BEGIN");
+  await local.query(LOCK_BASKET, [basket]);
+  if ((await client.get(tx.xid)).decision !== "cancel") {
+    await local.query("INSERT INTO orders VALUES ($1, 'pending') ON CONFLICT DO NOTHING", [tx.xid]);
+  }
+  await perform(steps, tx);
+  await local.query("COMMIT");
+  local.release();
+}
+
+const actions = {
+  try: (step: Step, tx: Interactive) => tx.try(step.branch),
+  send: (step: Step, tx: Interactive) => tx.send(step.branch),
+  call,
+  order,
+  pause: async (step: Step) => void (await fetch(step.url)),
+  fail: () => Promise.reject(new Error("the script has failed")),
+};
+
+async function perform(steps: Step[] = [], tx?: unknown): Promise<unknown[]> {
+  const results = [];
+  for (const step of steps) {
+    const result = actions[step.do](step, tx as Interactive);
+    results.push(await (step.ignore ? result.catch(() => null) : result));
+  }
+  return results;
+}
+
+async function run(request: IncomingMessage): Promise<unknown> {
+  const { key, get, start, steps, after } = (await json(request)) as any;
+  if (request.url === "/join") return client.join(request, (tx) => perform(steps, tx));
+  if (get) return client.get(get).then(({ decision, reason }) => [decision, reason]);
+  const { name, branches, ...fields } = start;
+  const { traceparent } = request.headers;
+  const options = { ...fields, xid: await client.attempt(key), traceparent };
+  if (branches) return client.execute(name, branches, options).then(() => null);
+  const results = await client.run(name, options, (tx) => perform(steps, tx));
+  await perform(after);
+  return results;
+}
+
+const shop = new Participant<pg.PoolClient>(pool);
+shop.message<number>("shop.settle", {
+  async deliver(db, { xid, payload, decision }) {
+    await db.query(LOCK_BASKET, [payload]);
+    await db.query("UPDATE orders SET status = $1 WHERE xid = $2", [decision, xid]);
+  },
+});
+shop.saga<string>("shop.relay", {
+  try: (_, { payload }) => call({ url: payload }).catch((error) => new Refuse(`${error}`)),
+  cancel: async () => {},
+});
+
+const port = Number(process.env.PORT);
+createServer((request, response) => {
+  if (request.url === "/trypact") return shop.listener(request, response);
+  return run(request).then(
+    (result) => response.end(JSON.stringify(result)),
+    (error) => response.writeHead(409).end(`${error}`),
+  );
+}).listen(port, "127.0.0.1", () => console.log("listening on", port));
