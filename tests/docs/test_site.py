@@ -105,6 +105,11 @@ def test_site_fits_a_phone_and_searches_without_other_hosts(
     assert page.evaluate("document.documentElement.scrollWidth") <= 400
 
     page.locator("header label[for=__search]").click()
-    page.get_by_placeholder("Search").fill("PgBouncer")
-    page.locator("a[href*='deploy.html'][href$='#connection-poolers']").first.wait_for()
+    for word, result in [
+        ("GlobalTransactional", "a[href*='spring.html']"),
+        ("PgBouncer", "a[href*='deploy.html'][href$='#connection-poolers']"),
+        ("Feign", "a[href*='spring.html']"),
+    ]:
+        page.get_by_placeholder("Search").fill(word)
+        page.locator(f"{result}:not(.md-nav__link)").first.wait_for()
     assert [url for url in requested if url.startswith("http") and address not in url] == []

@@ -1,4 +1,4 @@
-"""The commands of the tutorial in three languages run in order, and print what it shows."""
+"""The commands of the tutorials for other languages run in order, and print what they show."""
 
 import contextlib
 import json
@@ -14,12 +14,13 @@ import pytest
 from tests.integration.languages import builds, wallet
 from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, free_address, free_port
 from tests.servers.programs import require
-from tests.support.pages import sections
+from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 
-PAGE = sections("docs/tutorial/three-languages.md")
-BLOCKS = [block for heading, blocks in PAGE.items() if heading != "Build" for block in blocks]
-COMMANDS = [block.text for block in BLOCKS if block.language == "sh"]
+THREE_LANGUAGES, SPRING = (
+    [block for heading, blocks in sections(page).items() if heading != "Build" for block in blocks]
+    for page in ("docs/tutorial/three-languages.md", "docs/tutorial/spring.md")
+)
 
 
 def run_in_bash(script: str, variables: dict[str, str], folder: Path) -> str:
@@ -41,24 +42,18 @@ def run_in_bash(script: str, variables: dict[str, str], folder: Path) -> str:
     return output
 
 
-@pytest.mark.go
-@pytest.mark.mariadb  # for the client `mysql`
-@pytest.mark.maven
-@pytest.mark.curl
-@pytest.mark.timeout(900)
-def test_tutorial_commands_print_shown_output(
-    postgres_url: str, mysql_url: str, tmp_path: Path, processes: None
-) -> None:
-    wallet.build()
-    builds.build_go()
+def check_commands(blocks: list[Block], mysql_url: str, postgres_url: str, folder: Path) -> None:
     ports = {shown: free_port() for shown in ("7080", "8081", "8082", "8083")}
     ports |= {"5432": urlsplit(postgres_url).port or 0, "3306": urlsplit(mysql_url).port or 0}
-    script = "".join(f"echo; echo '== {n}'\n{text}" for n, text in enumerate(COMMANDS))
+    commands = (block.text for block in blocks if block.language == "sh")
+    script = "".join(f"echo; echo '== {n}'\n{text}" for n, text in enumerate(commands))
     script = re.sub(rf"\b({'|'.join(ports)})\b", lambda shown: str(ports[shown[0]]), script)
     password = urlsplit(mysql_url).password or ""
     script = script.replace("//root@", f"//root:{password}@")
     server = free_address()
-    folders = (BIN, require("postgres")[0].parent, os.environ["PATH"])
+    folders = [BIN, os.environ["PATH"]]
+    if postgres_url:
+        folders.insert(1, require("postgres")[0].parent)
     variables = {
         "EXAMPLES": str(ROOT / "examples"),
         "PATH": ":".join(map(str, folders)),
@@ -70,9 +65,9 @@ def test_tutorial_commands_print_shown_output(
         "TRYPACT_CONSOLE_LISTEN": "off",
     }
 
-    outputs = iter(re.split(r"== \d+\n", run_in_bash(script, variables, tmp_path))[1:])
+    outputs = iter(re.split(r"== \d+\n", run_in_bash(script, variables, folder))[1:])
 
-    for block in BLOCKS:
+    for block in blocks:
         if block.language == "sh":
             output = next(outputs)
         elif block.language == "text":
@@ -81,12 +76,39 @@ def test_tutorial_commands_print_shown_output(
             assert json.loads(block.text).items() <= json.loads(output).items()
 
 
-@pytest.mark.reads_repository
-def test_tutorial_quotes_the_java_example() -> None:
-    (quoted,) = (block.text for block in BLOCKS if block.language == "java")
-    source = wallet.EXAMPLE / "src/main/java/wallet/WalletApplication.java"
+@pytest.mark.go
+@pytest.mark.mariadb  # for the client `mysql`
+@pytest.mark.maven
+@pytest.mark.curl
+@pytest.mark.timeout(900)
+def test_tutorial_in_three_languages_prints_shown_output(
+    postgres_url: str, mysql_url: str, tmp_path: Path, processes: None
+) -> None:
+    wallet.build()
+    builds.build_go()
+    check_commands(THREE_LANGUAGES, mysql_url, postgres_url, tmp_path)
 
-    assert " ".join(quoted.split()) in " ".join(source.read_text().split())
+
+@pytest.mark.mariadb
+@pytest.mark.maven
+@pytest.mark.curl
+@pytest.mark.timeout(900)
+def test_spring_tutorial_prints_shown_output(
+    mysql_url: str, tmp_path: Path, processes: None
+) -> None:
+    wallet.build()
+    wallet.maven(wallet.EXAMPLE / "shop", "package", "-Dmaven.test.skip")
+    check_commands(SPRING, mysql_url, "", tmp_path)
+
+
+@pytest.mark.reads_repository
+def test_tutorials_quote_the_java_examples() -> None:
+    quoted = [block.text for block in THREE_LANGUAGES + SPRING if block.language == "java"]
+    sources = wallet.EXAMPLE.glob("**/src/**/*.java")
+    code = " ".join(word for source in sources for word in source.read_text().split())
+
+    assert quoted
+    assert [text for text in quoted if " ".join(text.split()) not in code] == []
 
 
 @pytest.mark.reads_repository
@@ -94,4 +116,4 @@ def test_readme_quotes_a_request_of_the_tutorial() -> None:
     (quoted,) = sections("README.md")["Any language"]
     request = quoted.text.replace("http://127.0.0.1:7080/v1/transactions", "$TRANSACTIONS")
 
-    assert any(request in commands for commands in COMMANDS)
+    assert any(request in block.text for block in THREE_LANGUAGES)

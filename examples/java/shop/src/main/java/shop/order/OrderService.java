@@ -1,0 +1,49 @@
+package shop.order;
+
+import feign.FeignException;
+import java.time.Duration;
+import org.springframework.stereotype.Service;
+import trypact.Branch;
+import trypact.Call;
+import trypact.Client;
+import trypact.Transaction;
+import trypact.TrypactException;
+
+@Service
+class OrderService {
+  /** The decision is "confirm", "cancel", or "undecided" if the request must be repeated. */
+  record Result(String decision, String reason) {}
+
+  private final Client client;
+  private final OrderMapper orders;
+  private final StorageClient storage;
+
+  OrderService(Client client, OrderMapper orders, StorageClient storage) {
+    this.client = client;
+    this.orders = orders;
+    this.storage = storage;
+  }
+
+  Result place(Order order) {
+    String xid = client.attempt("order-" + order.id());
+    Transaction transaction = client.transaction("order", xid).timeout(Duration.ofSeconds(20));
+    try {
+      return transaction.run(
+          tx -> {
+            tx.add(Branch.message("order.settle", order).on("any"));
+            orders.save(xid, order, "pending");
+            storage.sell(order.user(), order.item(), order.count());
+            return new Result("confirm", "");
+          });
+    } catch (FeignException | TrypactException.Cancelled failed) {
+      var outcome = client.get(xid);
+      return new Result(outcome.decision(), outcome.reason());
+    }
+  }
+
+  Call.Accepted settle(Call<Order> call) {
+    String status = call.decision().equals("confirm") ? "placed" : "cancelled";
+    orders.save(call.xid(), call.payload(), status);
+    return call.ok();
+  }
+}

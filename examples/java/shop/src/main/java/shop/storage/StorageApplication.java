@@ -1,0 +1,28 @@
+package shop.storage;
+
+import javax.sql.DataSource;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.web.servlet.ServletRegistrationBean;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Import;
+import org.springframework.transaction.PlatformTransactionManager;
+import trypact.Client;
+import trypact.JoiningFilter;
+import trypact.Participant;
+import trypact.ParticipantServlet;
+import trypact.SpringTransactions;
+import trypact.TransactionGuard;
+
+/** Joins the transactions of its callers, and is the participant `storage`. */
+@SpringBootApplication
+@Import({Client.class, JoiningFilter.class, TransactionGuard.class})
+public class StorageApplication {
+  @Bean
+  ServletRegistrationBean<?> trypact(
+      PlatformTransactionManager tm, DataSource db, StorageService storage) {
+    var participant = new Participant(new SpringTransactions(tm, db));
+    participant.tcc(
+        "storage.hold", StorageService.Line.class, storage::hold, storage::ship, storage::release);
+    return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");
+  }
+}
