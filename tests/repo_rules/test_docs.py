@@ -21,6 +21,12 @@ def test_entry_pages_exist() -> None:
     assert [name for name in ENTRY_PAGES if not (ROOT / name).is_file()] == []
 
 
+def test_each_guide_names_its_languages() -> None:
+    guides = [page for page in pages() if page.path.startswith("docs/how-to/")]
+
+    assert [page.path for page in guides if "\n\n*Languages: " not in page.text] == []
+
+
 def shared_values(pattern: str, *sources: Source) -> list[str]:
     """Return the values, such as ports, that match the pattern in more than one program."""
     users: dict[str, set[str]] = {}
