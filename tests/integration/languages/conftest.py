@@ -1,4 +1,4 @@
-"""A coordinator for the tests of the libraries in other languages."""
+"""A coordinator for the tests of the libraries in other languages, and their order."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,6 +6,19 @@ from pathlib import Path
 import pytest
 
 from tests.servers.process import free_address, start_coordinator
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Run the scenarios of each participant in a row, so that its service starts once.
+
+    pytest groups only by the position of a parameter, which differs between the scenarios.
+    """
+    module = Path(__file__).parent / "abilities" / "test_participants.py"
+    places = [at for at, item in enumerate(items) if item.path == module]
+    ordered = sorted((items[at] for at in places), key=lambda item: item.name.partition("[")[2])
+    for at, item in zip(places, ordered, strict=True):
+        items[at] = item
 
 
 @pytest.fixture

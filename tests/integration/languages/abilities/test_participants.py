@@ -53,24 +53,13 @@ def ability(name: str, *, on_mysql: bool = False) -> Callable[[TestT], TestT]:
 
 
 @pytest.fixture(scope="module")
-def started() -> Iterator[tuple[dict[object, Participants], ExitStack]]:
-    with ExitStack() as stack:
-        yield {}, stack
-
-
-@pytest.fixture
 def library(
-    request: pytest.FixtureRequest,
-    started: tuple[dict[object, Participants], ExitStack],
-    tmp_path_factory: pytest.TempPathFactory,
-    processes: None,
-) -> Participants:
-    (column, kind), (running, stack) = request.param, started
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, processes: None
+) -> Iterator[Participants]:
+    column, kind = request.param
     server = request.getfixturevalue(f"{kind}_server")
-    if request.param not in running:
-        folder = tmp_path_factory.mktemp("participants")
-        running[request.param] = Participants(column, kind, server, folder, stack)
-    return running[request.param]
+    with ExitStack() as stack:
+        yield Participants(column, kind, server, tmp_path_factory.mktemp("participants"), stack)
 
 
 @pytest.fixture
@@ -106,9 +95,14 @@ def work(**fields: Any) -> dict[str, Any]:
 
 
 async def run(client: trypact.Client, *branches: trypact.Branch, **options: Any) -> str:
-    """Run a transaction until it is closed, and return its xid. Raises unless it is confirmed."""
+    """Run a transaction until it is closed, and return its xid. Raises if it is cancelled."""
     options = {"xid": new_xid(), "timeout": 4 * SECONDS_MAX, **options}
-    return await closed(client, (await client.execute("scenario", branches, **options)).xid)
+    try:
+        await client.execute("scenario", branches, **options)
+    except (trypact.TransactionCancelled, trypact.TransactionFailed):
+        await closed(client, options["xid"])
+        raise
+    return await closed(client, options["xid"])
 
 
 async def closed(client: trypact.Client, xid: str) -> str:
@@ -171,7 +165,7 @@ async def test_participant_passes_the_conformance_suite(library: Participants) -
         assert rows
         assert all(rows.count(row) <= branches.count(row[:1]) for row in rows)
     finally:
-        library.query("DELETE FROM trypact_fence WHERE xid LIKE 'conformance%'")
+        library.query("DELETE FROM trypact_fence WHERE lower(xid) LIKE 'conformance%'")
 
 
 @ability("a refusal, an exception or the result `false` rolls back")
@@ -268,7 +262,6 @@ async def test_pending_operation_is_completed_once(
     assert await complete("declined", refuse="DECLINED") == "None"
     with pytest.raises(trypact.TransactionCancelled, match="DECLINED"):
         await running
-    await client.wait("declined")
     assert library.effects("declined") == CANCELLED
 
 
@@ -293,7 +286,6 @@ async def test_transaction_is_closed_when_its_payload_does_not_fit(
         for payload in (b"{}", b'{"cents": 5.9}', b'{"cents": null}', b"[]", b"null"):
             with pytest.raises(trypact.TransactionFailed, match="invalid payload"):
                 await run(client, tcc(action, payload), xid=(xid := new_xid()), metadata=TENANT_A)
-            assert (await client.wait(xid)).settled
             assert library.effects(xid) == library.effects(xid, "a") == []
 
 
@@ -367,7 +359,6 @@ async def test_every_operation_reads_shared_results(
             message(READ, ["flight", "car"], id="mail", on="cancel", after=["flight", "car"]),
             xid="trip",
         )
-    await closed(client, "trip")
     check_received(library, "trip", ["flight"], "try", "cancel", "deliver")
 
     for xid, step in [
@@ -468,12 +459,17 @@ async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
         {"sql": "DELETE FROM private_table"},
         {"sql": "DELETE FROM another_private_table"},
     ]
-    for fault in faults:
-        await client.execute("scenario", [message(WORK, work(on="deliver", **fault))])
+    xids = [new_xid() for _ in faults]
+    for xid, fault in zip(xids, faults, strict=True):
+        await client.execute("scenario", [message(WORK, work(on="deliver", **fault))], xid=xid)
 
     causes = await stuck_causes(library, len(faults))
     skip = ("tx", "bulk", "skip-branch", "--filter", "stuck=true", "--reason", "test", "--yes")
     assert (await cli.run(*skip, server=library.fronts.grpc)).code == 0
+    for xid in xids:
+        # Without its row, `trypact reconcile` would report the skipped branch in another scenario.
+        row = f"'{xid}', 'work', '{WORK}', 'message', 'DELIVERED', '', '', 0, 0, 0"
+        library.query(f"INSERT INTO trypact_fence VALUES ({row})")
 
     assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
     assert "the handler raised" in causes[0]["reason"]
