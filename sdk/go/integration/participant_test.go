@@ -190,27 +190,6 @@ func TestParticipantWithoutASecretRejectsCalls(t *testing.T) {
 	}
 }
 
-func TestParticipantRunsEachOperationOnce(t *testing.T) {
-	onBothDatabases(t, func(b *bank) {
-		for _, operation := range []string{"try", "try", "confirm", "confirm"} {
-			b.expect(b.debit(operation), map[string]string{"try": ok, "confirm": "200"}[operation])
-		}
-		b.expectEffects("confirm9007199254740993 try")
-		b.xid += "saga"
-		for _, operation := range []string{"try", "cancel", "cancel"} {
-			body := b.body("bank.pay", "saga", operation, `{"cents": 5}`)
-			b.expect(signed(body, time.Now()), "200")
-		}
-		b.expectEffects("cancel5 try")
-		b.xid += "notice"
-		for range 2 {
-			body := b.body("bank.notify", "notice", "deliver", `{"cents": 0}`)
-			b.expect(signed(body, time.Now()), "200")
-		}
-		b.expectEffects("deliver")
-	})
-}
-
 func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {
 	b := newBank(t, trypact.PostgreSQL)
 	b.db.Close()

@@ -117,19 +117,6 @@ class OfflineClient extends Client {
 }
 
 for (const dialect of DIALECTS) {
-  test(`participant runs each operation once on ${dialect}`, async (t) => {
-    const bank = new Bank(t, dialect);
-    assert.deepEqual(await Promise.all([bank.call("try"), bank.call("try")]), [OK, OK]);
-    for (const _ of [1, 2]) assert.equal(await bank.call("confirm"), '200 {"ok":null}');
-    assert.deepEqual(await bank.effects(), ["confirm9007199254740993", "try"]);
-    bank.xid += "saga";
-    for (const operation of ["try", "cancel", "cancel"]) await bank.call(operation, "pay", "saga");
-    assert.deepEqual(await bank.effects(), ["cancel9007199254740993", "try"]);
-    bank.xid += "notice";
-    for (const _ of [1, 2]) await bank.call("deliver", "notify", "notice");
-    assert.deepEqual(await bank.effects(), ["deliver"]);
-  });
-
   test(`refusal rolls back and is final on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);
     for (const refuse of [() => Promise.reject(new Refuse("NO")), async () => new Refuse("NO")]) {

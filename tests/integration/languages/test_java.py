@@ -7,10 +7,11 @@ import pytest
 
 from tests.integration.languages import wallet
 from tests.integration.languages.conformance import check_conformance
-from tests.servers.process import BIN, free_address, free_port, start_coordinator
+from tests.servers.process import BIN, OutputNotFound, free_address, free_port, start_coordinator
 from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
+    Service,
     install_fence,
     run_tool,
 )
@@ -21,11 +22,13 @@ from tests.support.language_services import (
 @pytest.mark.soak_with("mysql", "mariadb")
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 def test_java_library_passes_its_own_tests(
-    server: str, request: pytest.FixtureRequest, tmp_path: Path
+    server: str, request: pytest.FixtureRequest, mariadb_url: str, tmp_path: Path
 ) -> None:
     wallet.build()
     database_url = request.getfixturevalue(f"{server}_url")
-    install_fence(database_url)
+    databases = {server: database_url, "mariadb": mariadb_url}
+    for url in databases.values():
+        install_fence(url)
     http, port = free_address(), free_port()
     (tmp_path / "secret").write_text(SECRET)
     coordinator, address = start_coordinator(
@@ -39,6 +42,7 @@ def test_java_library_passes_its_own_tests(
             wallet.LIBRARY,
             "test",
             TRYPACT_TEST_DATABASES=wallet.jdbc_url(server, database_url),
+            TRYPACT_TEST_DRUID=" ".join(map(wallet.jdbc_url, databases, databases.values())),
             TRYPACT_URL=f"http://{http}",
             TRYPACT_SIGNING_SECRET=SECRET,
             PORT=str(port),
@@ -64,6 +68,18 @@ async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None
             refused={"account": "ada", "cents": 2_000_000},
             probe="/accounts/ada",
         )
+
+
+@pytest.mark.maven
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_java_participant_names_the_remedy_when_jackson_is_too_old() -> None:
+    database = "jdbc:postgresql://unused/"
+    java, *options = wallet.recipes_command(database, "Abilities", jackson=wallet.JACKSON_TOO_OLD)
+    # Without this, the JVM would not load the classes that a method mentions before it runs.
+    options.insert(options.index("-cp"), "-XX:+BytecodeVerificationRemote")
+
+    with pytest.raises(OutputNotFound, match=r"needs Jackson 2.15 or later, but .* 2.13.5"):
+        Service([java, *options, "http://unused", "1"], "")
 
 
 @pytest.mark.reads_repository

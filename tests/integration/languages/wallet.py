@@ -20,6 +20,8 @@ QUICK_JVM = (
 # classes (class data sharing), which requires unpacked jars.
 _JAR = EXAMPLE / "target" / "unpacked" / "wallet.jar"
 _ARCHIVE = _JAR.with_suffix(".jsa")
+JACKSON_OLDEST, JACKSON_TOO_OLD = "2.15.0", "2.13.5"
+_JACKSON_POM = Path(__file__).with_name("jackson.pom.xml")
 
 
 def maven(folder: Path, *arguments: str, **variables: str) -> str:
@@ -41,12 +43,6 @@ def start_wallet(database_url: str, secret: str, port: int = 0) -> Service:
     return Service(command, database_url, secret=secret, ready=ready, port=port)
 
 
-def source_command(source: Path) -> list[str | Path]:
-    """Return the command that runs a source file with the library and the example's jars."""
-    build()
-    return [*_java(), "-cp", f"{LIBRARY}/target/classes:{_JAR.parent}/lib/*", source]
-
-
 def jdbc_url(server: str, database_url: str) -> str:
     """Return the URL of a database for the server's own driver."""
     driver = "postgresql" if server == "postgres" else server
@@ -55,8 +51,8 @@ def jdbc_url(server: str, database_url: str) -> str:
     return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
 
 
-def recipes_command(database: str = "", main: str = "Shop") -> list[str | Path]:
-    """Build a service with the recipes, and return its command for a JDBC URL."""
+def recipes_command(database: str = "", main: str = "Shop", jackson: str = "") -> list[str | Path]:
+    """Build a service with the recipes; return its command for a JDBC URL and an older Jackson."""
     # Not in Maven's folders, which the library's own tests may be compiling into.
     folder = ROOT / "build" / "java-recipes"
 
@@ -71,7 +67,22 @@ def recipes_command(database: str = "", main: str = "Shop") -> list[str | Path]:
 
     build()  # Two runs of Maven must not download the same files at once.
     build_once("java-recipes", compile_all)
-    return [*_java(), f"-Ddatabase={database}", "-cp", class_path(), f"recipes.{main}"]
+    first = f"{_fetch_jackson()}/{jackson}/*:" if jackson else ""
+    return [*_java(), f"-Ddatabase={database}", "-cp", first + class_path(), f"recipes.{main}"]
+
+
+def _fetch_jackson() -> Path:
+    """Return a folder that has a folder of jars for each of the older versions."""
+    folder = ROOT / "build" / "jackson"
+
+    def fetch() -> None:
+        for version in (JACKSON_OLDEST, JACKSON_TOO_OLD):
+            if not (folder / version).is_dir():
+                copy = ("dependency:copy-dependencies", f"-DoutputDirectory={folder / version}")
+                maven(ROOT, "-f", str(_JACKSON_POM), f"-Djackson={version}", *copy)
+
+    build_once("jackson", fetch)
+    return folder
 
 
 def _java() -> list[str | Path]:

@@ -156,7 +156,8 @@ class Participants:
             command.append(self.fronts.grpc)
         elif self.column == "Java":
             database = wallet.jdbc_url(self._kind, self.url)
-            command = [*wallet.recipes_command(database, "Abilities"), self.fronts.http]
+            jackson = wallet.JACKSON_OLDEST if self._kind == "mariadb" else ""
+            command = [*wallet.recipes_command(database, "Abilities", jackson), self.fronts.http]
         elif self.column == "Go":
             command = [*builds.go_abilities_command(), self.fronts.http]
         else:

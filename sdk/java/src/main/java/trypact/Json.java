@@ -13,6 +13,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
+import com.fasterxml.jackson.databind.cfg.PackageVersion;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
 import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
@@ -27,6 +28,15 @@ import java.util.stream.Stream;
 
 /** JSON with Jackson 2, whose defaults would turn 5.9 cents into 5, and missing cents into 0. */
 final class Json implements Payloads {
+  static {
+    if (PackageVersion.VERSION.getMinorVersion() < 15) {
+      throw new LinkageError(
+          "trypact needs Jackson 2.15 or later, but the application has %s; in Spring Boot, set the"
+                  .formatted(PackageVersion.VERSION)
+              + " property jackson-bom.version");
+    }
+  }
+
   static final ObjectMapper MAPPER =
       exact(
           new ObjectMapper()

@@ -12,7 +12,6 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
 import java.sql.Connection;
-import java.sql.Statement;
 import java.util.Arrays;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -253,15 +252,13 @@ public final class Participant {
    * deadlock that the effect has caught, MySQL would commit the next statements without the fence.
    */
   private void runEffect(Fence fence, Connection db, Effect effect) throws Exception {
-    try (Statement statement = db.createStatement()) {
-      statement.execute("SAVEPOINT trypact_effect");
-      if (!effect.run(Routines.withoutCommit(db))) {
-        throw new IllegalStateException(
-            "the effect returned false, so the operation stays pending; complete it again later");
-      }
-      fence.transactions.flush();
-      statement.execute("RELEASE SAVEPOINT trypact_effect");
+    var mark = Routines.mark(db);
+    if (!effect.run(Routines.withoutCommit(db))) {
+      throw new IllegalStateException(
+          "the effect returned false, so the operation stays pending; complete it again later");
     }
+    fence.transactions.flush();
+    Routines.requireUnbroken(db, mark);
   }
 
   private Fence fenceOf(String name) {

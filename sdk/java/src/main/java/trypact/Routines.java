@@ -6,6 +6,7 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Savepoint;
 import java.util.Collections;
 import javax.sql.DataSource;
 
@@ -52,6 +53,25 @@ final class Routines {
       }
     } catch (SQLException error) {
       throw Failures.isMissing(error) ? new Outdated(error) : error;
+    }
+  }
+
+  /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */
+  static Savepoint mark(Connection connection) throws SQLException {
+    return connection.setSavepoint("trypact_handler");
+  }
+
+  /**
+   * Throws if the transaction has ended since {@link #mark}, because that removes the savepoint.
+   */
+  static void requireUnbroken(Connection connection, Savepoint mark) throws SQLException {
+    if (isPostgres(connection)) {
+      connection.releaseSavepoint(mark);
+      return;
+    }
+    // In older releases of Connector/J, such as 8.0.28, releaseSavepoint does nothing.
+    try (var statement = connection.createStatement()) {
+      statement.execute("CALL _trypact_end_handler()");
     }
   }
 

@@ -2,7 +2,6 @@ package trypact;
 
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.sql.Statement;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
@@ -130,29 +129,26 @@ public final class SpringTransactions implements Transactions {
    * Fails the commit if a BEFORE_COMMIT listener ends the transaction. Such listeners run after the
    * fence's last statement, and after an ignored error the commit would silently store nothing.
    */
-  private static void guardListeners(Connection connection) {
+  private static void guardListeners(Connection connection) throws SQLException {
     if (!TransactionSynchronizationManager.isSynchronizationActive()
         || TransactionSynchronizationManager.getSynchronizations().isEmpty()) {
       return;
     }
-    execute(connection, "SAVEPOINT trypact_listeners");
+    var mark = Routines.mark(connection);
     // It runs last, because it has the lowest precedence and is added last.
     TransactionSynchronizationManager.registerSynchronization(
         new TransactionSynchronization() {
           @Override
           public void beforeCommit(boolean isReadOnly) {
-            execute(connection, "RELEASE SAVEPOINT trypact_listeners");
+            try {
+              Routines.requireUnbroken(connection, mark);
+            } catch (SQLException error) {
+              throw new IllegalStateException(
+                  "the transaction has ended early; a listener must not ignore an SQL error",
+                  error);
+            }
           }
         });
-  }
-
-  private static void execute(Connection connection, String sql) {
-    try (Statement statement = connection.createStatement()) {
-      statement.execute(sql);
-    } catch (SQLException error) {
-      throw new IllegalStateException(
-          "the transaction has ended early; a listener must not ignore an SQL error", error);
-    }
   }
 
   @Override

@@ -31,9 +31,13 @@ final class Database {
 
   static synchronized List<Database> all() {
     if (all == null) {
-      all = Arrays.stream(System.getenv(VARIABLE).split(" ")).map(Database::new).toList();
+      all = of(VARIABLE);
     }
     return all;
+  }
+
+  static List<Database> of(String variable) {
+    return Arrays.stream(System.getenv(variable).split(" ")).map(Database::new).toList();
   }
 
   boolean isPostgres() {
@@ -102,9 +106,7 @@ final class Database {
     String signature = "v1,b2xk " + new Signatures(SECRET).sign("id", now, body);
     var headers =
         Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
-    return participant.handle(
-        name -> name.equals("traceparent") ? "00-1-2-01" : headers.get(name),
-        new ByteArrayInputStream(body));
+    return participant.handle(headers::get, new ByteArrayInputStream(body));
   }
 
   /** Sends a signed call of a tcc branch; returns status and body, without spaces and exception. */

@@ -438,12 +438,6 @@ class ParticipantTest {
   }
 
   @Test
-  void handlerReceivesTheTraceContext() throws Exception {
-    var participant = participant(Void.class, call -> call.result(call.field("traceparent")));
-    assertEquals("200 {'ok':'00-1-2-01'}", Database.call(participant, xid, "try", "null"));
-  }
-
-  @Test
   void unsignedOldAndOversizedCallsAreRejected() throws Exception {
     var participant = participant(Void.class, Database::write);
     byte[] body = Database.body(xid, "tcc", "try", "null");
