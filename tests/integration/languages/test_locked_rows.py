@@ -1,4 +1,4 @@
-"""In each library, the calls for a locked row wait in the coordinator, and not in the pool."""
+"""Through an ORM too, the calls for a locked row wait in the coordinator, and not in the pool."""
 
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
@@ -24,7 +24,7 @@ def start(library: str, server: str, url: str) -> Service:
     return builds.start_typescript_recipes(url, "http://127.0.0.1:1")
 
 
-@pytest.mark.soak_with("mysql")
+@pytest.mark.soak_with("mysql", "postgres")
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     ("library", "route", "name"),

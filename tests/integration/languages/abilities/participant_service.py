@@ -114,7 +114,7 @@ def renamed_result(call: Call[Work], connection: sa.Connection) -> None:
 
 def serve(participant: trypact.Participant, verb: str, handler: Callable[..., object]) -> None:
     step = dict.fromkeys(("try_", "cancel"), staticmethod(handler))
-    timeout = {"hurried": 0.3, "locking": 1.0}.get(verb)
+    timeout = {"hurried": 0.3, "locking": 1.0, "read": 2.0}.get(verb)
     participant.saga(verb, call_timeout=timeout)(type("Step", (), step))
     reservation: Any = type("Reservation", (), step | {"confirm": staticmethod(handler)})
     participant.tcc(verb, call_timeout=timeout)(reservation)

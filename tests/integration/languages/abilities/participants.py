@@ -13,7 +13,7 @@ Each service has the same handlers for all kinds of these actions:
 * `library.store` returns its payload from its Try, and its Confirm inserts that result into `seen`.
   A library first sends the payload through its client to `python.echo`.
 * `library.read` inserts the results of the steps that its payload lists into `received`. A message
-  after a Cancel skips the missing ones.
+  after a Cancel skips the missing ones. Its call timeout is 2 s.
 * `library.initiate` runs `python.echo` and `library.read` with the library's client, as the
   transactions `one-shot` and `interactive`. Python does not have it.
 * `bank.debit` inserts into `effects` of the database that the metadata `tenant` names.
@@ -56,7 +56,7 @@ _SETTINGS = """
 [participants.library]
 url = "{url}/library"
 actions = {actions}
-call-timeouts = ["hurried:300ms", "locking:1s"]
+call-timeouts = ["hurried:300ms", "locking:1s", "read:2s"]
 secret-variable = "SECRET"
 """
 _QUICK = ("--backoff-base", "10ms", "--backoff-cap", "200ms", "--stuck-retry-interval", "1s")

@@ -174,7 +174,8 @@ async def test_handler_that_does_not_succeed_has_no_effect(
 ) -> None:
     async def ends_with(error: type[Exception], then: str) -> None:
         with pytest.raises(error, match="DECLINED" if then == "refuse" else None):
-            await run(client, tcc(WORK, work(then=then)), xid=then)
+            # The Cancel of a failed Try waits for the timeout of its call.
+            await run(client, tcc("library.locking", work(then=then)), xid=then)
         assert library.effects(then) == []
 
     async def is_repeated(on: str, then: str) -> None:
@@ -361,14 +362,16 @@ async def test_every_operation_reads_shared_results(
         )
     check_received(library, "trip", ["flight"], "try", "cancel", "deliver")
 
-    for xid, step in [
-        ("private", echo("car", is_shared=False)),
-        ("no-number", echo("car", BOOKING.replace('"id"', '"other"'))),
-        ("fraction", echo("car", BOOKING.replace(ID, "5.9"))),
-    ]:
+    async def fails(xid: str, step: trypact.Branch) -> None:
         with pytest.raises(trypact.TransactionFailed):
             await run(client, step, saga(READ, ["car"], after=["car"]), xid=xid)
         check_received(library, xid, [])
+
+    await asyncio.gather(
+        fails("private", echo("car", is_shared=False)),
+        fails("no-number", echo("car", BOOKING.replace('"id"', '"other"'))),
+        fails("fraction", echo("car", BOOKING.replace(ID, "5.9"))),
+    )
     await until(lambda: "that branch needs share_result" in library.service.process.output)
 
     if library.column in TOOLS:
@@ -403,6 +406,8 @@ async def test_other_calls_succeed_while_a_row_is_locked(
     def count(row: int) -> trypact.Branch:
         return saga("library.locking", work(sql=f"UPDATE counter SET n = n + 1 WHERE id = {row}"))
 
+    # One more than the connections of a library, or the workers of Python.
+    calls = 5 if library.column in TOOLS else 9
     is_postgres = library.url.startswith("postgresql")
     blocked = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'UPDATE counter%'"
     if is_postgres:
@@ -410,13 +415,13 @@ async def test_other_calls_succeed_while_a_row_is_locked(
     with connect(library.url) as locking:
         locking("BEGIN")
         locking("SELECT 1 FROM counter WHERE id = 1 FOR UPDATE")
-        waiters = [asyncio.create_task(run(client, count(1))) for _ in range(9)]
+        waiters = [asyncio.create_task(run(client, count(1))) for _ in range(calls)]
         await until(lambda: len(locking(blocked)) >= 4)
         await run(client, count(2), timeout=SECONDS_MAX)
         assert not any(waiter.done() for waiter in waiters)
     await asyncio.gather(*waiters)
 
-    assert list(library.query("SELECT n FROM counter ORDER BY id")) == [(9,), (1,)]
+    assert list(library.query("SELECT n FROM counter ORDER BY id")) == [(calls,), (1,)]
 
 
 @ability("lost connections to the database are replaced")
