@@ -13,6 +13,7 @@ import trypact.TrypactException.Cancelled;
 public final class Transaction extends ActiveTransaction implements AutoCloseable {
   private final ObjectNode options;
   private final List<ObjectNode> deliveries = new ArrayList<>();
+  private ActiveTransaction enclosing = ThreadScope.get().transaction();
   private boolean isStarted;
   private boolean isEnding;
   private String rollbackReason = "the initiator has not committed";
@@ -55,6 +56,12 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   /** Sets the W3C traceparent; by default that of the request or the handler's call. */
   public Transaction traceParent(String traceParent) {
     this.traceParent = traceParent;
+    return this;
+  }
+
+  /** Permits this transaction inside the current one, whose rollback will not undo it. */
+  public Transaction independent() {
+    enclosing = null;
     return this;
   }
 
@@ -191,6 +198,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   private JsonNode put(ObjectNode body) {
+    // Spring's and Seata's annotations would join here, so that is what most callers expect.
+    if (enclosing != null) {
+      throw new IllegalStateException(
+          "this code already runs in the transaction %s, whose rollback would not undo a second one;"
+                  .formatted(enclosing.xid())
+              + " add the branches to Transaction.current(), or call independent() first");
+    }
     return client.traced(traceParent).repeat("PUT", xid(), "", body, "xid");
   }
 }

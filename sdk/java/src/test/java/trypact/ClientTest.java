@@ -258,6 +258,21 @@ class ClientTest {
   }
 
   @Test
+  void transactionInsideAnotherMustBeIndependent() {
+    client
+        .transaction("outer")
+        .run(
+            outer -> {
+              var inner = client.transaction("pay", xid);
+              assertThrows(IllegalStateException.class, () -> inner.execute(debit("ok")));
+              assertThrows(
+                  IllegalStateException.class, () -> inner.add(debit("ok").with("id", "b")));
+              return client.transaction("pay", xid).independent().execute(debit("ok"));
+            });
+    assertEquals("1 CONFIRMED", database.state(xid));
+  }
+
+  @Test
   void completionIsReported() throws Exception {
     var transaction = new Client().transaction("pay", xid).with("timeout_ms", 120_000);
     var running = new FutureTask<>(() -> transaction.execute(debit("pend")));
