@@ -80,6 +80,8 @@ _ADD_WORK = frozenset(
     f"/trypact.v1.TransactionService/{name}"
     for name in ("Execute", "ExecuteStream", "Begin", "Try", "Commit")
 )
+# An initiator may read before it adds work, as `attempt` does, so a bad token ends its work there.
+_READS = frozenset(f"/trypact.v1.TransactionService/{name}" for name in ("Get", "GetDecision"))
 _DENIALS = (NotAllowed, Unauthenticated)
 
 # Payloads of at most limits.TRANSACTION_BYTES_MAX, plus names and ids.
@@ -288,7 +290,7 @@ class Server:
 
         With `needs_token`, the caller is anonymous unless it has a token, even a revoked one.
         """
-        if method in _ADD_WORK:
+        if method in _ADD_WORK or (method in _READS and reason == Unauthenticated.reason):
             is_anonymous = needs_token and not self._coordinator.tokens.find(bearer_token(context))
             self._coordinator.stats.on_request_failed(reason, is_anonymous=is_anonymous)
 
