@@ -75,10 +75,11 @@
       <artifactId>spring-web</artifactId>
       <optional>true</optional>
     </dependency>
+    <!-- An old Feign, because the example tests a recent one. -->
     <dependency>
       <groupId>io.github.openfeign</groupId>
       <artifactId>feign-core</artifactId>
-      <version>13.14</version>
+      <version>12.5</version>
       <optional>true</optional>
     </dependency>
     <dependency>

@@ -1,18 +1,66 @@
 package trypact;
 
 import feign.Capability;
+import feign.InvocationHandlerFactory;
 import feign.Request;
 import feign.Response;
+import java.lang.reflect.InvocationHandler;
 import java.util.Collection;
+import java.util.HashMap;
 import java.util.List;
 import java.util.TreeMap;
+import java.util.concurrent.atomic.AtomicBoolean;
+import org.springframework.core.Ordered;
+import org.springframework.core.annotation.Order;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of Feign. As a bean, it
  * applies to each {@code @FeignClient}. Outside of a transaction it changes nothing, and in a
  * handler it throws. It is no RequestInterceptor, because that would not see the response.
  */
+@Order(Ordered.HIGHEST_PRECEDENCE) // inside a cache, whose hits need no call
 public final class PropagatingCapability implements Capability {
+  /**
+   * Encloses a circuit breaker, which may run the method on another thread, or not at all. Its
+   * fallback must then not pass for a call that has added its branches.
+   */
+  @Override
+  public InvocationHandlerFactory enrich(InvocationHandlerFactory factory) {
+    return (target, methods) -> {
+      InvocationHandler plain = factory.create(target, methods);
+      return (proxy, method, arguments) -> {
+        ThreadScope scope = ThreadScope.get();
+        if (!methods.containsKey(method)) { // equals, hashCode or toString
+          return arguments != null && arguments[0] == proxy
+              ? true
+              : plain.invoke(proxy, method, arguments);
+        }
+        scope.rejectHandler();
+        if (scope.transaction() == null) {
+          return plain.invoke(proxy, method, arguments);
+        }
+        var hasRun = new AtomicBoolean();
+        var bound = new HashMap<>(methods);
+        bound.put(
+            method,
+            values -> {
+              try (var binding = scope.bind()) {
+                return methods.get(method).invoke(values);
+              } finally {
+                hasRun.set(true);
+              }
+            });
+        try {
+          return factory.create(target, bound).invoke(proxy, method, arguments);
+        } finally {
+          if (!hasRun.get()) {
+            scope.transaction().outgoing(); // A call without a status prevents the commit.
+          }
+        }
+      };
+    };
+  }
+
   @Override
   public feign.Client enrich(feign.Client client) {
     return (request, options) -> {
@@ -28,7 +76,7 @@ public final class PropagatingCapability implements Capability {
               (name, value) -> {
                 headers.put(name, List.of(value));
                 // A Retryer builds its next request from the template, and so repeats this call.
-                template.removeHeader(name).headerLiteral(name, value);
+                template.removeHeader(name).header(name, value);
               });
       var propagating =
           Request.create(
