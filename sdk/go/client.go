@@ -217,7 +217,9 @@ func (c *Client) send(
 		switch {
 		case err == nil:
 			return body, nil
-		case problem == nil, problem.Status >= 500 && problem.Transaction == nil:
+		// Waiting for a participant that is down would hold the reservations of other branches.
+		case problem == nil, problem.Status >= 500 && problem.Transaction == nil &&
+			problem.Code != "PARTICIPANT_UNAVAILABLE":
 			mayHaveEffect = true
 		case problem.Status == 408, problem.Status == 429:
 		case problem.Transaction != nil, problem.Status == 409, problem.Status == 410,

@@ -131,7 +131,13 @@ func (t *Interactive) Send(ctx context.Context, message Branch) error {
 		Request
 		Deliveries []Branch `json:"deliveries"`
 	}{Request: t.request}
-	err := t.whileOpen(func() error {
+	// Now, because the caller may change the payload before the commit.
+	payload, err := json.Marshal(message.Payload)
+	if err != nil {
+		return err
+	}
+	message.Payload = json.RawMessage(payload)
+	err = t.whileOpen(func() error {
 		if message.ID == "" {
 			message.ID = freeID(message.defaultID(), t.hasBranch)
 		}
@@ -214,8 +220,9 @@ func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, bod
 // ignores the deliveries that it has.
 func (t *ActiveTransaction) earlyDeliveries() (early []Branch) {
 	late := map[string]bool{}
+	// An id with a slash is that of a joined service, and only the coordinator can check it.
+	waits := func(id string) bool { return late[id] || !t.hasBranch(id) && !strings.Contains(id, "/") }
 	for _, delivery := range t.deliveries {
-		waits := func(id string) bool { return late[id] || !t.hasBranch(id) }
 		if delivery.On == "" || delivery.On == "confirm" || slices.ContainsFunc(delivery.After, waits) {
 			late[delivery.ID] = true
 		} else {

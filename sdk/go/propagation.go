@@ -60,7 +60,8 @@ func (c *Client) Join(
 	path := "/calls/" + url.PathEscape(t.callID) + "/end"
 	err = errPanic
 	defer func() {
-		if _, unsettled := t.end(); err != nil && (unsettled != nil || len(t.branchIDs) > 0) {
+		work, unsettled := t.end()
+		if err != nil && (unsettled != nil || len(t.branchIDs) > 0 || work["calls"] != nil) {
 			failure := shorten(fmt.Sprintf("in call %s: %v", t.callID, err))
 			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.secret})
 		}

@@ -488,7 +488,7 @@ class JoinedTransactionBase(BranchRegistrar):
         return self._read_branch(reply)
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
-        """Cancel the transaction if the block added branches and failed."""
+        """Cancel the transaction if the block added branches or called a service, and failed."""
         failure = self._unsettled_error() if error is None else error
         if failure is None:
             if self._ends_call:
@@ -496,7 +496,8 @@ class JoinedTransactionBase(BranchRegistrar):
             else:
                 self._context.end = self._end_call_now
             return
-        if self._has_branches:
+        # Its calls count too, because the service may report its failure with the status 200.
+        if self._has_branches or self._context.call_ids:
             yield from self._cancel(describe_exit(error) if error is not None else str(failure))
         if error is None:
             raise failure

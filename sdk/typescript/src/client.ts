@@ -202,7 +202,9 @@ export class Client {
         const { code, detail, reason, transaction } = body;
         error = new TrypactError(xid, status, code, detail, reason, transaction);
         if (transaction || [409, 410, 422].includes(status)) throw error;
-        if (status < 500 && status !== 408 && status !== 429) {
+        // Waiting for a participant that is down would hold the reservations of other branches.
+        const isDown = code === "PARTICIPANT_UNAVAILABLE";
+        if (isDown || (status < 500 && status !== 408 && status !== 429)) {
           // A rejection, for example of an expired token, does not undo an earlier attempt.
           throw mayHaveEffect && method !== "GET" ? unknown(error) : error;
         }

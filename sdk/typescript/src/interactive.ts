@@ -3,6 +3,7 @@ import { createHmac } from "node:crypto";
 
 import type { Branch, RequestOptions, Transaction } from "./client.js";
 import { OutcomeUnknown, TrypactError } from "./errors.js";
+import { parse, stringify } from "./json.js";
 
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
@@ -164,7 +165,9 @@ export class Interactive extends ActiveTransaction {
    */
   async send(message: Branch, { signal }: RequestOptions = {}): Promise<void> {
     this.requireOpen();
-    const delivery = { ...message, id: message.id ?? freeId(verbOf(message), this.branchIds) };
+    const id = message.id ?? freeId(verbOf(message), this.branchIds);
+    // A copy, because the caller may change the payload before the commit.
+    const delivery = { ...(parse(stringify(message), true) as Branch), id };
     this.addId(delivery.id);
     this.#deliveries.push(delivery);
     const { deliveries } = this.fieldsOfTry();
@@ -210,9 +213,10 @@ export class Interactive extends ActiveTransaction {
   /** Has the deliveries that follow a Cancel, and whose `after` is sent. Repetitions are ignored. */
   protected fieldsOfTry() {
     const late = new Set<string>();
+    // An id with a slash is that of a joined service, and only the coordinator can check it.
+    const waits = (id: string) => late.has(id) || !(this.branchIds.has(id) || id.includes("/"));
     for (const { id, on = "confirm", after = [] } of this.#deliveries) {
-      const waits = after.some((earlier) => late.has(earlier) || !this.branchIds.has(earlier));
-      if (on === "confirm" || waits) late.add(id);
+      if (on === "confirm" || after.some(waits)) late.add(id);
     }
     return { deliveries: this.#deliveries.filter(({ id }) => !late.has(id)) };
   }
@@ -237,7 +241,7 @@ export class JoinedCall extends ActiveTransaction {
       return value;
     } catch (error) {
       this.hasEnded = true;
-      if (this.branchIds.size || this.unsettled.size) {
+      if (this.branchIds.size || this.unsettled.size || this.end().calls) {
         const failure = shorten(`in call ${call_id}: ${error}`);
         await this.abandon(path, { failure, secret }, "ended");
       }

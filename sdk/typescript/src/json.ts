@@ -51,8 +51,11 @@ export class ExactDecimal {
   }
 }
 
-/** Parses JSON. An unsafe integer becomes a bigint, and a longer decimal an ExactDecimal. */
-export function parse(text: string): unknown {
+/**
+ * Parses JSON. An unsafe integer becomes a bigint, and a longer decimal an ExactDecimal. With
+ * `keepsScale`, so does a number such as 19.90, so that `stringify` returns the same text.
+ */
+export function parse(text: string, keepsScale = false): unknown {
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
     token.startsWith('"') || (fitsNumber(token) && String(Number(token)) === token)
       ? token
@@ -61,6 +64,7 @@ export function parse(text: string): unknown {
   return JSON.parse(marked, function (this: object, key, value: unknown) {
     if (typeof value !== "string" || !value.startsWith(MARK)) return value;
     const token = value.slice(MARK.length);
+    if (keepsScale) return new ExactDecimal(token);
     if (!fitsNumber(token)) return INTEGER.test(token) ? BigInt(token) : new ExactDecimal(token);
     WRITTEN.set(this, (WRITTEN.get(this) ?? new Map()).set(key, token));
     return Number(token);

@@ -44,7 +44,11 @@ async function order({ basket, steps }: Step, tx: Interactive): Promise<void> {
 
 const actions = {
   try: (step: Step, tx: Interactive) => tx.try(step.branch),
-  send: (step: Step, tx: Interactive) => tx.send(step.branch),
+  async send({ branch }: Step, tx: Interactive) {
+    let { payload } = branch;
+    await tx.send({ ...branch, payload: { toJSON: () => payload } });
+    payload = "changed later";
+  },
   call,
   order,
   pause: async (step: Step) => void (await fetch(step.url)),

@@ -80,7 +80,10 @@ func perform(
 		case "try":
 			err = tx.Try(ctx, s.Branch, &results[index])
 		case "send":
+			payload := s.Branch.Payload
+			s.Branch.Payload = &payload
 			err = own.Send(ctx, s.Branch)
+			payload = "changed later"
 		case "call":
 			results[index], err = call(ctx, s)
 		case "order":

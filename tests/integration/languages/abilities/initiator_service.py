@@ -172,7 +172,7 @@ class Pay:
 @wallet.message("note")
 @wallet.notice("note")
 def note(call: trypact.Call[Any], connection: Any) -> None:
-    record(call, connection, str(call.decision))
+    record(call, connection, str(call.decision) if call.request == 0 else call.request)
 
 
 if __name__ == "__main__":

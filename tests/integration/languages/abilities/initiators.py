@@ -82,7 +82,7 @@ class Gate(ThreadingHTTPServer):
     """Holds the scripts at their pauses, and stands in for a proxy or a service without trypact.
 
     `POST /503` responds with that status. `POST /lossy/URL` forwards the request, and drops the
-    first response for each call.
+    first response for each call. `POST /hiding/URL` forwards it, and always responds with 200.
     """
 
     request_queue_size = 256
@@ -118,12 +118,14 @@ class _GateHandler(BaseHTTPRequestHandler):
         headers = {name.lower(): value for name, value in self.headers.items()}
         is_repeated = headers in self.server.headers
         self.server.headers.append(headers)
-        if not self.path.startswith("/lossy/"):
-            self._respond(int(self.path[1:]), b"[]")
+        mode, _, url = self.path[1:].partition("/")
+        if not url:
+            self._respond(int(mode), b"[]")
             return
-        url = "http://" + self.path.removeprefix("/lossy/")
-        response = httpx.post(url, content=body, headers=headers, timeout=SECONDS_MAX)
-        if is_repeated:
+        response = httpx.post(f"http://{url}", content=body, headers=headers, timeout=SECONDS_MAX)
+        if mode == "hiding":
+            self._respond(200, b"[]")
+        elif is_repeated:
             self._respond(response.status_code, response.content)
 
     def _respond(self, status: int, body: bytes) -> None:
@@ -140,7 +142,7 @@ class Initiator(Service):
     """The service of a column of the table, with a token of its own in a file."""
 
     def __init__(self, system: "System", column: str, name: str) -> None:
-        self.system, self.name, self.grpc = system, name, free_address()
+        self.system, self.column, self.name, self.grpc = system, column, name, free_address()
         self.token_file = system.folder / name
         self.token_file.write_text(system.cli("token", "create", name, "--scope", "initiator"))
         variables = (f"TRYPACT_URL={system.url}", f"TRYPACT_TOKEN_FILE={self.token_file}")
@@ -192,8 +194,9 @@ class System:
         listen = free_address()
         self.url = f"http://{listen}"
         options = f"--http-listen {listen} --backoff-base 10ms --backoff-cap 200ms".split()
+        options += ["--heartbeat-interval=1s", "--heartbeat-timeout=5s"]
         coordinator, self.address = start_coordinator(
-            "memory:", arguments=(*options, "--admin-token-file", str(folder / "admin"))
+            "memory:", arguments=(*options, f"--admin-token-file={folder}/admin")
         )
         stack.callback(coordinator.kill)
         self.gate = stack.enter_context(Gate())
@@ -202,6 +205,9 @@ class System:
         stack.callback(self.gate.open)
         self.peer = self.start("Python, HTTP", "peer")
         self.add("wallet", f"{self.peer.url}/wallet", "pay:tcc", "note:message,notice")
+        self.add("down", f"http://{free_address()}/trypact", "pay:tcc")
+        # The coordinator notices an outage only after a call, so this saves a scenario's wait.
+        self._threads.submit(self.peer.run, script(pay(action="down.pay"), timeout_ms=500))
 
     def start(self, column: str, name: str) -> Initiator:
         initiator = Initiator(self, column, name)
@@ -216,6 +222,10 @@ class System:
     def cli(self, *arguments: str) -> str:
         variables = {"TRYPACT_TOKEN": ADMIN_TOKEN, "TRYPACT_SERVER": self.address}
         return run_tool([BIN / "trypact", *arguments], self.folder, variables)
+
+    def metrics(self) -> str:
+        token = {"authorization": f"Bearer {ADMIN_TOKEN}"}
+        return self.http.get(f"{self.url}/metrics", headers=token).text
 
     def pause_all(self, initiator: Initiator, scripts: list[Any]) -> list[Future[Any]]:
         """Start scripts that have one pause each, and wait until all have reached it."""

@@ -1,5 +1,6 @@
 """The scenarios of the table "Initiators", for each implementation, judged by the user's rows."""
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import product
 from pathlib import Path
@@ -101,6 +102,8 @@ def deliveries(system: System, service: Initiator) -> None:
     check(service, script(*steps, FAIL), "has failed", cancelled)
     check(service, script(send(on="any"), pay(-1)), "no_money", {"note": "cancel"})
     check(service, script(send(on="any")), [None], {"note": "confirm"})
+    last = script(call(peer_of(service), pay()), send(on="any", after=["call/pay"]), FAIL)
+    check(service, last, "has failed", {"call/pay": "cancel", "note": "cancel"})
 
 
 @ability("a timeout, labels and `get`")
@@ -171,6 +174,11 @@ def joining(system: System, service: Initiator) -> None:
     assert system.rows(failed["key"]) == {"call/pay": "cancel"}
     system.gate.open()
     assert isinstance(run.result(), str)
+    # The service may report its error with the status 200. `check_spring` has Java's way to do so.
+    if not service.is_grpc and service.column != "Java":
+        hidden = f"{system.gate.url}/hiding/{here.removeprefix('http://')}"
+        halfway = script(call(hidden, call(peer.join, pay()), FAIL))
+        check(peer, halfway, "cancelled", {"call/call/pay": "cancel"})
     rejected = ignoring(pay(action="wallet.missing"))
     check(peer, script(call(here, pay(), rejected)), "cannot commit", {"call/pay": "cancel"})
 
@@ -208,20 +216,36 @@ def own_rows(system: System, service: Initiator) -> None:
         assert system.rows(xid) == expected, (is_repeated, is_nested, position)
 
 
+@ability("a Try for a participant that is down fails at once")
+def participant_down(system: System, service: Initiator) -> None:
+    def is_rejected() -> bool:
+        one_shot = script(branches=[pay(action="down.pay", kind="tcc")["branch"]], timeout_ms=500)
+        return "has not responded" in service.run(one_shot)
+
+    wait_until(is_rejected)
+    body = script(pay(), pay(action="down.pay", id="down"))
+    check(service, body, "has not responded", {"pay": "cancel"})
+
+
 @ability("the token is read from a file, and can be rotated")
 def token_rotation(system: System, service: Initiator) -> None:
     token = system.cli("token", "rotate", service.name, "--overlap", "0s")
     assert "TRYPACT_TOKEN_FILE" in service.run(script(pay()))
+    assert re.search(r'rejected_total{.*"UNAUTHENTICATED".*} 1', system.metrics())
     service.token_file.write_text(token)
     wait_until(lambda: service.run(script(pay())) == [5], period_s=0.2)
 
 
 def check_spring(system: System, service: Initiator) -> None:
     peer, gate = system.peer, system.gate
-    for via in ("RestTemplate", "Feign"):
+    for via in ("RestTemplate", "Feign", "closed breaker"):
         check(service, script(call(peer.join, pay(), via=via)), [[5]], {"call/pay": "confirm"})
         unavailable = ignoring(call(f"{gate.url}/503", via=via))
         check(service, script(pay(), unavailable), "cannot commit", {"pay": "cancel"})
+    skipped = call(peer.join, pay(), via="open breaker")
+    check(service, script(pay(), skipped), "cannot commit", {"pay": "cancel"})
+    annotated = call(service.join, pay() | {"do": "try-in-transaction"})
+    check(peer, script(annotated), "remove @Transactional", {})
     # Feign's Retryer repeats the call whose response is lost.
     lossy = f"{gate.url}/lossy/{peer.join.removeprefix('http://')}"
     check(service, script(call(lossy, pay(), via="Feign")), [[5]], {"call/pay": "confirm"})
@@ -229,6 +253,11 @@ def check_spring(system: System, service: Initiator) -> None:
         check(peer, script(call(url, pay())), [[5]], {"call/pay": "confirm"})
         hidden = call(url, pay(), {"do": "fail-with-200"})
         check(peer, script(hidden), "cancelled", {"call/pay": "cancel"})
+        halfway = call(url, call(peer.join, pay()), {"do": "fail-with-200"})
+        check(peer, script(halfway), "cancelled", {"call/call/pay": "cancel"})
+    # A failed request that has only read from a further service leaves the transaction open.
+    only_read = ignoring(call(service.join, call(f"{gate.url}/200"), FAIL))
+    check(peer, script(pay(), only_read), [5, None], {"pay": "confirm"})
     read = {"action": "shop.relay", "kind": "saga", "payload": f"{gate.url}/200", "id": "outside"}
     check(service, script(branches=[read]), [], {})
     assert "trypact-xid" not in gate.headers[-1]

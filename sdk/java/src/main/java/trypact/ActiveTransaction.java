@@ -170,9 +170,13 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     hasEnded = true;
   }
 
-  /** Whether the block has branches or calls without a result, which its failure must cancel. */
-  synchronized boolean mayHaveBranches() {
+  /** Whether the block has added a branch itself, or has a call without a result. */
+  synchronized boolean hasOpenWork() {
     return !branchIds.isEmpty() || !unsettled.isEmpty();
+  }
+
+  synchronized boolean hasSuccessfulCalls() {
+    return !successfulCallIds.isEmpty();
   }
 
   synchronized boolean isEmpty() {

@@ -37,6 +37,8 @@ public final class Client {
   private static final Set<String> FINAL =
       Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED");
   private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
+  private static final boolean HAS_SPRING =
+      Client.class.getResource("/org/springframework/transaction/TransactionStatus.class") != null;
 
   private final String url;
   private final Supplier<String> token;
@@ -151,21 +153,20 @@ public final class Client {
     return value;
   }
 
+  /** Whether the thread has an open transaction of Spring. */
+  static boolean isInsideLocalTransaction() {
+    return HAS_SPRING && TransactionSynchronizationManager.isActualTransactionActive();
+  }
+
   /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
   static void warnInsideLocalTransaction() {
-    try {
-      if (MAY_WARN.get()
-          && TransactionSynchronizationManager.isActualTransactionActive()
-          && MAY_WARN.getAndSet(false)) {
-        System.getLogger("trypact")
-            .log(
-                System.Logger.Level.WARNING,
-                "a decision is requested inside an open transaction of Spring, whose rollback"
-                    + " would not undo it; commit your own rows first, as in docs/how-to/own-rows.md",
-                new Throwable("the decision is requested here"));
-      }
-    } catch (NoClassDefFoundError withoutSpring) {
-      MAY_WARN.set(false);
+    if (isInsideLocalTransaction() && MAY_WARN.getAndSet(false)) {
+      System.getLogger("trypact")
+          .log(
+              System.Logger.Level.WARNING,
+              "a decision is requested inside an open transaction of Spring, whose rollback would"
+                  + " not undo it; commit your own rows first, as in docs/how-to/own-rows.md",
+              new Throwable("the decision is requested here"));
     }
   }
 
@@ -214,7 +215,9 @@ public final class Client {
           if (error instanceof Cancelled || FINAL.contains(error.code())) {
             throw error;
           }
-          if (status < 500 && status != 429 && status != 408) {
+          // Waiting for a participant that is down would hold the reservations of other branches.
+          boolean isDown = error.code().equals("PARTICIPANT_UNAVAILABLE");
+          if (isDown || (status < 500 && status != 429 && status != 408)) {
             throw mayHaveRun && body != null ? new OutcomeUnknown(xid, url, error) : error;
           }
           mayHaveRun |= status >= 500;

@@ -45,9 +45,17 @@ final class JoinedCall extends ActiveTransaction {
 
   /** Cancels the transaction if this call has added to it, even if the caller ignores the error. */
   void fail(String reason) {
+    fail(reason, false);
+  }
+
+  /**
+   * A caller that sees an error status cannot commit the branches of further services, so a request
+   * that has only read from them need not cancel.
+   */
+  void fail(String reason, boolean hasErrorStatus) {
     end();
     try {
-      if (mayHaveBranches()) {
+      if (hasOpenWork() || (hasSuccessfulCalls() && !hasErrorStatus)) {
         String failure = Client.shorten("in call " + id + ": " + reason);
         send(client.brief(), Json.MAPPER.createObjectNode().put("failure", failure));
       }
@@ -66,6 +74,12 @@ final class JoinedCall extends ActiveTransaction {
 
   @Override
   void prepareTry(ObjectNode body) {
+    if (Client.isInsideLocalTransaction()) {
+      throw new IllegalStateException(
+          "a joined service adds a branch inside a transaction of Spring, which holds a connection"
+              + " that the Try may need, and whose rows no Cancel undoes; remove @Transactional"
+              + " from this method, and write the rows in the branch's handlers");
+    }
     body.put("call_id", id).put("secret", secret);
   }
 

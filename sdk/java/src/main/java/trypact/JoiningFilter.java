@@ -5,6 +5,7 @@ import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
+import java.util.Objects;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.util.ContentCachingResponseWrapper;
 import org.springframework.web.util.WebUtils;
@@ -72,10 +73,9 @@ public class JoiningFilter extends OncePerRequestFilter {
   }
 
   private static void end(HeldResponse response, Object exception) throws IOException {
-    if (exception != null) {
-      response.call.fail(exception.toString());
-    } else if (response.getStatus() >= 400) {
-      response.call.fail("the service has responded with the status " + response.getStatus());
+    int status = response.getStatus();
+    if (exception != null || status >= 400) {
+      response.call.fail(Objects.toString(exception, "the status " + status), status >= 400);
     } else {
       response.call.complete();
     }

@@ -185,7 +185,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
           deliveries.stream()
               .takeWhile(earlier -> earlier != delivery)
               .anyMatch(earlier -> earlier.get("id").equals(id) && !isEarly(earlier));
-      if (waits || !branchIds.contains(id.asText())) {
+      // An id with a slash is that of a joined service, and only the coordinator can check it.
+      if (waits || !(branchIds.contains(id.asText()) || id.asText().contains("/"))) {
         return false;
       }
     }

@@ -71,6 +71,29 @@ public class Initiator {
           .retryer(new Retryer.Default(1, 1, 2))
           .target(Peer.class, "http://unused");
 
+  /**
+   * Like a circuit breaker with a fallback: calls on another thread, or not at all if it is open.
+   */
+  private static Peer behindBreaker(boolean isOpen) {
+    return Feign.builder()
+        .addCapability(new PropagatingCapability())
+        .invocationHandlerFactory(
+            (target, methods) ->
+                (proxy, method, values) ->
+                    isOpen
+                        ? "[]"
+                        : CompletableFuture.supplyAsync(
+                                () -> {
+                                  try {
+                                    return methods.get(method).invoke(values);
+                                  } catch (Throwable error) {
+                                    return "[]";
+                                  }
+                                })
+                            .get())
+        .target(Peer.class, "http://unused");
+  }
+
   @PostMapping("/run")
   Object run(@RequestBody JsonNode script) throws Exception {
     if (script.has("get")) {
@@ -152,6 +175,9 @@ public class Initiator {
         return JSON.readTree(call(step));
       }
       case "order" -> order(step, Transaction.current().xid());
+      case "try-in-transaction" ->
+          new TransactionTemplate(MANAGER)
+              .executeWithoutResult(local -> Transaction.current().add(branch(step.get("branch"))));
       case "pause" -> pause(step);
       case "fail-with-200" -> throw new UnsupportedOperationException();
       default -> throw new IllegalStateException("the script has failed");
@@ -178,6 +204,8 @@ public class Initiator {
     headers.setAll(fields);
     return switch (step.path("via").asText("RestClient")) {
       case "Feign" -> FEIGN.post(url, fields, body);
+      case "closed breaker" -> behindBreaker(false).post(url, fields, body);
+      case "open breaker" -> behindBreaker(true).post(url, fields, body);
       case "RestTemplate" ->
           TEMPLATE.postForObject(url, new HttpEntity<>(body, headers), String.class);
       default ->
