@@ -87,7 +87,10 @@ def work(call: Call[Work], connection: sa.Connection) -> object:
 def store(call: Call[Values], connection: sa.Connection) -> Values | None:
     if call.operation == "try":
         return call.request
-    insert(connection, "seen", call.xid, *vars(call.try_result(Values)).values())
+    values = call.try_result(Values)
+    # PyMySQL would drop the offset of a datetime.
+    row = vars(values) | {"instant": values.instant.isoformat()}
+    insert(connection, "seen", call.xid, *row.values())
     return None
 
 
