@@ -142,7 +142,7 @@ func (p *Participant[Tx]) answer(
 	}
 	var answer string
 	var hasRun bool // Transactions may repeat its work, as after a deadlock
-	err = fence.lockWaits.limit(call.Key, func(wait string) error {
+	err = fence.lockWaits.limit(call, body, func(wait string) error {
 		limited := strings.Replace(body, "{", `{"lock_wait":"`+wait+`",`, 1)
 		return fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
 			if call.Operation == "inspect" { // so that a ping reports outdated routines

@@ -350,8 +350,7 @@ export class Participant<C> {
       });
     };
     try {
-      const key = `${call.xid} ${call.branch_id} ${call.operation}`;
-      const answer = await fence.lockWaits.limit(key, transact);
+      const answer = await fence.lockWaits.limit(call, body, transact);
       return handling && !fence.isPool ? await fence.checkCommit(call, enter) : answer;
     } catch (error) {
       if (handling && error instanceof TransactionEnded && error.mayBeDeadlock) {

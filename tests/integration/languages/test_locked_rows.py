@@ -1,5 +1,6 @@
 """Through an ORM too, the calls for a locked row wait in the coordinator, and not in the pool."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
@@ -8,11 +9,16 @@ import pytest
 from tests.integration.languages import builds, wallet
 from tests.support.call_sequences import HELD, STOCK, StockAction
 from tests.support.language_services import TOOL_SECONDS_MAX, Service, connect, install_fence
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 OK = {"ok": None}
 LOCKED = {"retry": "the call needs a lock that another local transaction holds"}
+BLOCKED = (
+    "SELECT 1 FROM information_schema.processlist "
+    "WHERE db = DATABASE() AND state LIKE 'Waiting for table%'"
+)
 WAITERS = [f"waiter-{number}" for number in range(4)]
 
 
@@ -67,3 +73,26 @@ def test_calls_for_a_locked_row_are_retried_and_take_two_connections(
                 list(calls)
             assert [send("confirm", xid) for xid in WAITERS] == [OK] * 4
             assert stock.row(locked) == (2, 0)
+            if server != "postgres":
+                check_new_calls_for_a_locked_row(stock, run)
+
+
+def check_new_calls_for_a_locked_row(stock: StockAction, run: Callable[[str], Any]) -> None:
+    locked, other = stock.add_item(free=99), stock.add_item()
+
+    def reserve(number: int, sku: str = locked) -> dict[str, Any]:
+        return stock.send("try", f"new-{number}", {"sku": sku, "n": 2, "then": ""}, timeout_ms=1000)
+
+    with ThreadPoolExecutor(4) as threads:
+        run("BEGIN")
+        run(f"SELECT 1 FROM stock WHERE sku = '{locked}' FOR UPDATE")
+        assert list(threads.map(reserve, range(12))) == [LOCKED] * 12
+        run("ROLLBACK")
+        run("LOCK TABLES stock WRITE")
+        calls = as_completed([threads.submit(reserve, number) for number in range(12, 16)])
+        assert [next(calls).result(), next(calls).result()] == [LOCKED] * 2
+        # This call has another sku, so it runs although both connections of the waiters are taken.
+        different = threads.submit(reserve, 16, other)
+        wait_until(lambda: len(run(BLOCKED)) == 3)
+        run("UNLOCK TABLES")
+        assert [call.result() for call in (*calls, different)] == [OK] * 3

@@ -341,7 +341,7 @@ public final class Participant {
       try {
         fence.checkRollback(call);
         LockWaits.Limited work = wait -> fence.transact(call, db -> fenced(fence, route, db, wait));
-        String answer = fence.lockWaits.limit(call, fields.path("attempt").asInt(), work);
+        String answer = fence.lockWaits.limit(call, body, fields.path("attempt").asInt(), work);
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
