@@ -55,6 +55,7 @@ groups:
           sum by (job) (rate(trypact_transactions_rejected_total[2m]))
           / (sum by (job) (rate(trypact_transactions_rejected_total[2m]))
           + sum by (job) (rate(trypact_transactions_started_total[2m]))) > 0.1
+          and sum by (job) (increase(trypact_transactions_rejected_total[2m])) >= 5
         for: 3m
         labels: {severity: page}
         annotations:

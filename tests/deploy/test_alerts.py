@@ -277,6 +277,17 @@ def test_rejections_are_reported_when_no_transaction_starts(tmp_path: Path) -> N
 
 
 @pytest.mark.promtool
+def test_no_alert_fires_for_a_stray_request_each_minute(tmp_path: Path) -> None:
+    stray = " ".join(f"{count}+0x5" for count in range(15))
+    changes: Series = {
+        "trypact_transactions_rejected_total{reason=UNKNOWN_ACTION}": stray,
+        "trypact_transactions_started_total": "7+0x90",
+    }
+
+    assert run_promtool_test(tmp_path, changes, {}, seconds=(300, 600)) == ""
+
+
+@pytest.mark.promtool
 def test_no_alert_fires_after_a_short_restart(tmp_path: Path) -> None:
     burst = "0+0x10 9000 18000 27000+0x77"
     changes: Series = {

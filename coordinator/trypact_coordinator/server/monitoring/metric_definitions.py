@@ -44,8 +44,8 @@ METRICS = {
     ),
     "trypact_transactions_rejected_total": Metric(
         MetricType.COUNTER,
-        "Rejected requests to start a transaction, to add a branch or to commit, by the reason of "
-        "the error.",
+        "Rejected requests to start a transaction, to add a branch or to commit, and reads "
+        "without a valid token, by the reason of the error.",
         ("reason",),
     ),
     "trypact_transaction_duration_seconds": Metric(
