@@ -344,7 +344,7 @@ class Relay:
         if bad:
             result = "is rejected" if isinstance(bad[0], Failed) else "has an unknown result"
             cause = f"a message of {claimed[0].message.topic} {result}: {bad[0].reason}"
-            self._topic_log.warn("the relay backs off", cause)
+            self._topic_log.warn("the relay retries later", cause)
         self._unwritten.setdefault(claim, []).extend(zip(claimed, results, strict=True))
         self._notified.set()
         return results

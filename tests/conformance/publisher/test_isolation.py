@@ -145,4 +145,4 @@ async def test_missing_topic_or_full_queue_delays_no_other(
     async with services.running():
         assert await services.shipped(DONE=5) == list(range(5))
 
-    assert f"the relay backs off: a message of {bad_topic}" in caplog.text
+    assert f"the relay retries later: a message of {bad_topic}" in caplog.text
