@@ -73,6 +73,8 @@ type Request struct {
 	Metadata  map[string]string `json:"metadata,omitempty"`
 	// The W3C traceparent for the participants; by default that of the joined or handled call.
 	TraceParent string `json:"-"`
+	// Permits this transaction inside the one of the context, whose rollback will not undo it.
+	Independent bool `json:"-"`
 }
 
 // Branch describes a branch, which needs an Action or a Topic.
@@ -142,7 +144,10 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if len(request.Branches) == 0 {
 		return nil, errors.New("trypact: Execute needs at least one branch")
 	}
-	ctx = withTraceParent(ctx, request.TraceParent)
+	ctx, err := request.context(ctx)
+	if err != nil {
+		return nil, err
+	}
 	return c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
 }
 

@@ -20,18 +20,18 @@ type ActiveTransaction struct {
 	secret      string
 	traceParent string
 
-	mutex      sync.Mutex
-	branchIDs  []string
-	calls      map[string]bool  // the id of each outgoing call -> whether it has succeeded
-	unsettled  map[string]error // each Try ("id") or call ("id/") without a result
-	deliveries []Branch
-	hasEnded   bool
+	mutex     sync.Mutex
+	branchIDs []string
+	calls     map[string]bool  // the id of each outgoing call -> whether it has succeeded
+	unsettled map[string]error // each Try ("id") or call ("id/") without a result
+	hasEnded  bool
 }
 
 // Interactive is the transaction of an initiator, whose branches are added one by one.
 type Interactive struct {
 	ActiveTransaction
-	request Request
+	request    Request
+	deliveries []Branch
 }
 
 var (
@@ -70,7 +70,10 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 	if len(request.Branches) > 0 {
 		return nil, errors.New("trypact: Begin takes no branches; add them with Try")
 	}
-	ctx = withTraceParent(ctx, request.TraceParent)
+	ctx, err := request.context(ctx)
+	if err != nil {
+		return nil, err
+	}
 	t := &Interactive{request: request}
 	t.Xid, t.client, t.traceParent = orNewXid(request.Xid), c, scopeOf(ctx).traceParent
 	t.calls, t.unsettled = map[string]bool{}, map[string]error{}
@@ -87,9 +90,8 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 	id := t.prefix() + branch.defaultID()
 	body := struct {
 		Branch
-		Deliveries []Branch `json:"deliveries,omitempty"`
-		CallID     string   `json:"call_id,omitempty"`
-		Secret     string   `json:"secret,omitempty"`
+		CallID string `json:"call_id,omitempty"`
+		Secret string `json:"secret,omitempty"`
 	}{Branch: branch}
 	body.ID, body.After = "", nil
 	for _, earlier := range branch.After {
@@ -101,12 +103,13 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 	err = t.whileOpen(func() error {
 		if branch.isDelivery() {
 			return errors.New("trypact: a message or notice has no Try; the initiator adds it with Send")
+		} else if !t.hasBranch(id) {
+			t.branchIDs = append(t.branchIDs, id)
 		} else if failure := t.unsettled[id]; failure == nil || failure == errNoResult {
-			if err := t.addID(id); err != nil {
-				return err
-			}
+			// The coordinator would take an equal branch for a repetition, and run only the first.
+			return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
 		}
-		t.unsettled[id], body.Deliveries = errNoResult, t.earlyDeliveries()
+		t.unsettled[id] = errNoResult
 		return nil
 	})
 	if err != nil {
@@ -125,40 +128,34 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 }
 
 // Send adds a message, or a branch of the kind "notice", which is delivered after the decision. If
-// it follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it.
+// it follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The
+// branches in its After must then exist.
 func (t *Interactive) Send(ctx context.Context, message Branch) error {
-	begin := struct {
-		Request
-		Deliveries []Branch `json:"deliveries"`
-	}{Request: t.request}
 	// Now, because the caller may change the payload before the commit.
 	payload, err := json.Marshal(message.Payload)
 	if err != nil {
 		return err
 	}
 	message.Payload = json.RawMessage(payload)
-	err = t.whileOpen(func() error {
+	return t.whileOpen(func() error {
 		if message.ID == "" {
 			message.ID = freeID(message.defaultID(), t.hasBranch)
+		} else if t.hasBranch(message.ID) {
+			return fmt.Errorf("trypact: the branch %q exists", message.ID)
 		}
-		if err := t.addID(message.ID); err != nil {
-			return err
+		if message.On != "" && message.On != "confirm" {
+			begin := struct {
+				Request
+				Deliveries []Branch `json:"deliveries"`
+			}{t.request, []Branch{message}}
+			if _, err := t.client.send(ctx, "PUT", t.Xid, "", begin, "decision"); err != nil {
+				return err
+			}
 		}
-		t.deliveries = append(t.deliveries, message)
-		begin.Deliveries = t.earlyDeliveries()
+		// Only now, because a repetition after an error needs the same id, or it is delivered twice.
+		t.branchIDs, t.deliveries = append(t.branchIDs, message.ID), append(t.deliveries, message)
 		return nil
 	})
-	isMessage := func(delivery Branch) bool { return delivery.ID == message.ID }
-	if !slices.ContainsFunc(begin.Deliveries, isMessage) {
-		return err
-	} else if _, err = t.client.send(ctx, "PUT", t.Xid, "", begin, "decision"); err != nil {
-		// If it is added again, it needs the same id, or it could be delivered twice.
-		t.mutex.Lock()
-		defer t.mutex.Unlock()
-		t.deliveries = slices.DeleteFunc(t.deliveries, isMessage)
-		t.branchIDs = slices.DeleteFunc(t.branchIDs, func(id string) bool { return id == message.ID })
-	}
-	return err
 }
 
 // Commit decides Confirm, with further messages or notices. Without an error, it is confirmed.
@@ -216,22 +213,6 @@ func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, bod
 	}
 }
 
-// earlyDeliveries returns those that follow a Cancel, and whose After is sent. The coordinator
-// ignores the deliveries that it has.
-func (t *ActiveTransaction) earlyDeliveries() (early []Branch) {
-	late := map[string]bool{}
-	// An id with a slash is that of a joined service, and only the coordinator can check it.
-	waits := func(id string) bool { return late[id] || !t.hasBranch(id) && !strings.Contains(id, "/") }
-	for _, delivery := range t.deliveries {
-		if delivery.On == "" || delivery.On == "confirm" || slices.ContainsFunc(delivery.After, waits) {
-			late[delivery.ID] = true
-		} else {
-			early = append(early, delivery)
-		}
-	}
-	return early
-}
-
 func (t *ActiveTransaction) whileOpen(change func() error) error {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
@@ -247,15 +228,6 @@ func (t *ActiveTransaction) settle(id string, err error) {
 	if t.unsettled[id] = err; err == nil {
 		delete(t.unsettled, id)
 	}
-}
-
-func (t *ActiveTransaction) addID(id string) error {
-	// The coordinator would take an equal branch for a repetition, and run only the first.
-	if t.hasBranch(id) {
-		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
-	}
-	t.branchIDs = append(t.branchIDs, id)
-	return nil
 }
 
 func (t *ActiveTransaction) hasBranch(id string) bool { return slices.Contains(t.branchIDs, id) }

@@ -34,11 +34,15 @@ func (t *ActiveTransaction) bind(ctx context.Context) context.Context {
 	return scope{transaction: t, traceParent: t.traceParent}.bind(ctx)
 }
 
-func withTraceParent(ctx context.Context, traceParent string) context.Context {
-	if traceParent == "" {
-		return ctx
+// context returns the context in which a new transaction starts.
+func (r Request) context(ctx context.Context) (context.Context, error) {
+	if outer := scopeOf(ctx).transaction; outer != nil && !r.Independent {
+		return nil, fmt.Errorf("trypact: this code already runs in the transaction %s, whose rollback "+
+			"would not undo a second one; add the branches to it, or set Independent", outer.Xid)
+	} else if r.TraceParent == "" {
+		return ctx, nil
 	}
-	return scope{traceParent: traceParent}.bind(ctx)
+	return scope{traceParent: r.TraceParent}.bind(ctx), nil
 }
 
 // Join runs block in the transaction of an incoming request. It fails with the code NO_TRANSACTION

@@ -340,9 +340,10 @@ class InitiatedTransaction(BranchRegistrar):
 
         The coordinator ignores those that it has already.
         """
-        deliveries = []
+        deliveries, calls = [], self._context.call_ids
         for delivery in self._deliveries:
-            if delivery.on is not DeliverOn.CONFIRM and self._registered.issuperset(delivery.after):
+            own = (each for each in delivery.after if each.partition("/")[0] not in calls)
+            if delivery.on is not DeliverOn.CONFIRM and self._registered.issuperset(own):
                 deliveries.append(delivery)
                 self._registered.add(delivery.id)
         return deliveries

@@ -44,6 +44,8 @@ export interface TransactionOptions extends RequestOptions {
   metadata?: Record<string, string>;
   /** The W3C traceparent for the participants; by default that of the joined or handled call. */
   traceparent?: string;
+  /** Permits this transaction inside the block of another, whose rollback will not undo it. */
+  independent?: boolean;
 }
 
 /** A request of node:http, Express, Fastify or the Fetch API. */
@@ -89,7 +91,7 @@ export class Client {
   /** Runs a one-shot transaction, and returns it when it is confirmed. */
   async execute(name: string, branches: Branch[], options: TransactionOptions = {}) {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
-    const { xid = randomUUID(), signal, traceparent, ...fields } = options;
+    const { xid, signal, traceparent, ...fields } = startOf(options);
     return this.#send("PUT", [xid], { ...fields, name, branches }, { signal, traceparent });
   }
 
@@ -104,8 +106,7 @@ export class Client {
 
   /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
   async begin(name: string, options: TransactionOptions = {}): Promise<Interactive> {
-    const { xid = randomUUID(), signal, traceparent: given, ...fields } = options;
-    const traceparent = given ?? scope.getStore()?.traceparent;
+    const { xid, signal, traceparent, ...fields } = startOf(options);
     const start = { ...fields, name };
     const begun = await this.#send<{ secret?: string }>("PUT", [xid], start, {
       signal,
@@ -168,7 +169,7 @@ export class Client {
     return (method, path, body, options) => this.#send(method, [xid, ...path], body, options);
   }
 
-  async #headers(traceparent = scope.getStore()?.traceparent): Promise<Headers> {
+  async #headers(traceparent?: string): Promise<Headers> {
     const headers = new Headers({ "content-type": "application/json" });
     const token = this.#tokenFile
       ? await readFile(this.#tokenFile, "utf8").catch((cause) => {
@@ -241,6 +242,18 @@ export class Client {
     abort();
     return attempt;
   }
+}
+
+/** Returns the options of a new transaction with their defaults. */
+function startOf({ independent, xid = randomUUID(), ...options }: TransactionOptions) {
+  const { transaction, traceparent } = scope.getStore() ?? {};
+  if (transaction && !independent) {
+    throw new TypeError(
+      `trypact: this code already runs in the transaction ${transaction.xid}, whose rollback ` +
+        "would not undo a second one; add the branches to it, or set `independent`",
+    );
+  }
+  return { ...options, xid, traceparent: options.traceparent ?? traceparent };
 }
 
 type Path = [xid: string, ...rest: string[]];

@@ -41,6 +41,8 @@ export abstract class ActiveTransaction {
   readonly #calls = new Map<string, boolean>();
   readonly #secret: string;
   protected hasEnded = false;
+  /** The incoming call of a joined service. */
+  protected readonly call: { call_id?: string; secret?: string } = {};
 
   /** The `prefix` begins the ids of a joined service, so that they are unique in all services. */
   constructor(
@@ -63,7 +65,7 @@ export abstract class ActiveTransaction {
     if (!this.#failedIds.delete(id)) this.addId(id);
     this.unsettled.set(id, `the Try of ${id} has no result`);
     const after = branch.after?.map((earlier) => this.prefix + earlier);
-    const body = { ...branch, after, ...this.fieldsOfTry() };
+    const body = { ...branch, after, ...this.call };
     try {
       const options = { signal, field: "result" };
       const answer = await this.request<{ result: unknown }>(
@@ -102,8 +104,6 @@ export abstract class ActiveTransaction {
     };
     return { headers, setStatus };
   }
-
-  protected abstract fieldsOfTry(): object;
 
   protected within<R>(block: (transaction: this) => Promise<R>): Promise<R> {
     return scope.run({ transaction: this, traceparent: this.traceparent }, block, this);
@@ -161,7 +161,8 @@ export class Interactive extends ActiveTransaction {
 
   /**
    * Adds a message, or a branch of the kind "notice", which is delivered after the decision. If it
-   * follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it.
+   * follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The
+   * branches in its `after` must then exist.
    */
   async send(message: Branch, { signal }: RequestOptions = {}): Promise<void> {
     this.requireOpen();
@@ -170,12 +171,12 @@ export class Interactive extends ActiveTransaction {
     const delivery = { ...(parse(stringify(message), true) as Branch), id };
     this.addId(delivery.id);
     this.#deliveries.push(delivery);
-    const { deliveries } = this.fieldsOfTry();
-    if (!deliveries.includes(delivery)) return;
-    await this.request("PUT", [], { ...this.start, deliveries }, { signal }).catch((error) => {
-      // If it is added again, it needs the same id, or it could be delivered twice.
+    if ((delivery.on ?? "confirm") === "confirm") return;
+    const body = { ...this.start, deliveries: [delivery] };
+    await this.request("PUT", [], body, { signal }).catch((error) => {
+      // A repetition after an error needs the same id, or it is delivered twice.
       this.#deliveries.splice(this.#deliveries.indexOf(delivery), 1);
-      this.branchIds.delete(delivery.id);
+      this.branchIds.delete(id);
       throw error;
     });
   }
@@ -209,31 +210,20 @@ export class Interactive extends ActiveTransaction {
       throw error;
     }
   }
-
-  /** Has the deliveries that follow a Cancel, and whose `after` is sent. Repetitions are ignored. */
-  protected fieldsOfTry() {
-    const late = new Set<string>();
-    // An id with a slash is that of a joined service, and only the coordinator can check it.
-    const waits = (id: string) => late.has(id) || !(this.branchIds.has(id) || id.includes("/"));
-    for (const { id, on = "confirm", after = [] } of this.#deliveries) {
-      if (on === "confirm" || after.some(waits)) late.add(id);
-    }
-    return { deliveries: this.#deliveries.filter(({ id }) => !late.has(id)) };
-  }
 }
 
 /** The transaction of an incoming call, in the service that has joined it. */
 export class JoinedCall extends ActiveTransaction {
-  readonly #call: { call_id: string; secret?: string };
+  protected override readonly call: { call_id: string; secret?: string };
 
   constructor(xid: string, request: Send, id: string, secret?: string, traceparent?: string) {
     super(xid, request, `${id}/`, secret, traceparent);
-    this.#call = { call_id: id, secret };
+    this.call = { call_id: id, secret };
   }
 
   /** Runs the block, and then ends the call. A commit does not cover its branches before that. */
   async run<R>(block: (transaction: ActiveTransaction) => Promise<R>): Promise<R> {
-    const { call_id, secret } = this.#call;
+    const { call_id, secret } = this.call;
     const path = ["calls", call_id, "end"];
     try {
       const value = await this.within(block);
@@ -247,10 +237,6 @@ export class JoinedCall extends ActiveTransaction {
       }
       throw error;
     }
-  }
-
-  protected fieldsOfTry() {
-    return this.#call;
   }
 }
 

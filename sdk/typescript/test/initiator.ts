@@ -50,6 +50,7 @@ const actions = {
     payload = "changed later";
   },
   call,
+  nest: (step: Step) => client.execute("inner", [step.branch]),
   order,
   pause: async (step: Step) => void (await fetch(step.url)),
   fail: () => Promise.reject(new Error("the script has failed")),

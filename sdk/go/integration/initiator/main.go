@@ -86,6 +86,8 @@ func perform(
 			payload = "changed later"
 		case "call":
 			results[index], err = call(ctx, s)
+		case "nest":
+			_, err = client.Execute(ctx, trypact.Request{Name: "inner", Branches: []trypact.Branch{s.Branch}})
 		case "order":
 			err = order(ctx, tx.Xid, s)
 		case "pause":

@@ -3,6 +3,7 @@
 The arguments are the coordinator's address, and the address for calls over gRPC.
 """
 
+import asyncio
 import json
 import os
 import sys
@@ -18,6 +19,8 @@ import trypact
 from sqlalchemy import text
 from trypact.contrib.interceptors import SyncClientInterceptor, SyncServerInterceptor
 from trypact.fence import SqlAlchemyFence, postgresql_engine
+from trypact.inbox import Inbox
+from trypact.outbox import BranchPublisher, Message, Outbox, Relay, transaction_message
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
@@ -58,6 +61,30 @@ def run() -> Any:
 def join() -> Any:
     with client.joined(flask.request.headers.items()) as tx:
         return perform(tx, flask.request.get_json()["steps"])
+
+
+@app.post("/receive")
+def receive() -> Any:
+    """Take a message with the inbox, and start its payment through the outbox."""
+    xid, inbox, outbox = flask.request.get_json(), Inbox("shop"), Outbox()
+    with engine.begin() as connection:
+        inbox.create_tables(connection)
+        outbox.create_tables(connection)
+        if is_new := inbox.take(connection, Message("order.paid", {}, id=xid)):
+            branches = [trypact.tcc("wallet.pay", 5)]
+            outbox.add(connection, transaction_message("pay", branches, xid=xid))
+
+    async def publish() -> None:
+        async with trypact.Client(sys.argv[1]) as publishing:
+            await Relay(engine, outbox, BranchPublisher(publishing)).drain()
+
+    asyncio.run(publish())
+    return [is_new]
+
+
+@app.post("/cancel")
+def cancel_delivery() -> Any:
+    return [client.cancel_delivery(*flask.request.get_json())]
 
 
 def join_over_grpc(steps: bytes, context: Any) -> bytes:
@@ -131,7 +158,7 @@ def settle(call: trypact.Call[Any], connection: Any) -> None:
 
 
 @shop.saga("relay")
-class Relay:
+class Forward:
     def try_(self, incoming: trypact.Call[Any], connection: Any) -> None:
         try:
             if incoming.request.startswith("http"):

@@ -93,17 +93,47 @@ def deliveries(system: System, service: Initiator) -> None:
     steps = [
         send(),
         send(kind="notice", on="any"),
-        send(id="undo", on="cancel", after=["pay"]),
         pay(),
+        send(id="undo", on="cancel", after=["pay"]),
     ]
     confirmed = dict.fromkeys(["note", "note-2", "pay"], "confirm")
-    check(service, script(*steps), [None, None, None, 5], confirmed)
+    check(service, script(*steps), [None, None, 5, None], confirmed)
     cancelled = dict.fromkeys(["note-2", "undo", "pay"], "cancel")
     check(service, script(*steps, FAIL), "has failed", cancelled)
     check(service, script(send(on="any"), pay(-1)), "no_money", {"note": "cancel"})
     check(service, script(send(on="any")), [None], {"note": "confirm"})
-    last = script(call(peer_of(service), pay()), send(on="any", after=["call/pay"]), FAIL)
-    check(service, last, "has failed", {"call/pay": "cancel", "note": "cancel"})
+    joined = script(call(peer_of(service), pay()), send(on="any", after=["call/pay"]), pay(-1))
+    check(service, joined, "no_money", {"call/pay": "cancel", "note": "cancel"})
+
+
+@ability("a message for a Cancel is stored at once, or rejected")
+def stored_deliveries(system: System, service: Initiator) -> None:
+    body = script(pay(), send(on="any"), system.gate.pause)
+    system.pause_all(service, [body])
+    system.expire(service, body["key"])
+    assert system.rows(body["key"], 2) == {"pay": "cancel", "note": "cancel"}
+    system.gate.open()
+    check(service, script(send(on="any", after=["pay"]), pay()), "after", {})
+
+
+@ability("a second transaction inside a block is rejected by default")
+def nesting(system: System, service: Initiator) -> None:
+    inner = pay() | {"do": "nest"}
+    check(service, script(pay(), inner), "already runs in", {"pay": "cancel"})
+    check(system.peer, script(call(service.join, inner)), "already runs in", {})
+
+
+@ability("the outbox and the inbox")
+def messaging(system: System, service: Initiator) -> None:
+    assert [service.post("/receive", "paid-1") for _ in range(2)] == [[True], [False]]
+    assert system.rows("paid-1", 1) == {"pay": "confirm"}
+
+
+@ability("cancellation of a delayed message")
+def delayed_message(system: System, service: Initiator) -> None:
+    body = script(send(delay=600))
+    assert service.run(body) == [None]
+    assert service.post("/cancel", [body["key"], "note"]) == [True]
 
 
 @ability("a timeout, labels and `get`")
@@ -242,10 +272,12 @@ def check_spring(system: System, service: Initiator) -> None:
         check(service, script(call(peer.join, pay(), via=via)), [[5]], {"call/pay": "confirm"})
         unavailable = ignoring(call(f"{gate.url}/503", via=via))
         check(service, script(pay(), unavailable), "cannot commit", {"pay": "cancel"})
-    skipped = call(peer.join, pay(), via="open breaker")
-    check(service, script(pay(), skipped), "cannot commit", {"pay": "cancel"})
-    annotated = call(service.join, pay() | {"do": "try-in-transaction"})
-    check(peer, script(annotated), "remove @Transactional", {})
+    for via in ("open breaker", "closed breaker"):
+        replaced = call(f"{gate.url}/429", via=via)
+        check(service, script(pay(), replaced), "fallback has replaced", {"pay": "cancel"})
+    for step in pay(), call(peer.join, pay()):
+        annotated = call(service.join, step | {"do": f"{step['do']}-in-transaction"})
+        check(peer, script(annotated), "remove @Transactional", {})
     # Feign's Retryer repeats the call whose response is lost.
     lossy = f"{gate.url}/lossy/{peer.join.removeprefix('http://')}"
     check(service, script(call(lossy, pay(), via="Feign")), [[5]], {"call/pay": "confirm"})
@@ -260,7 +292,9 @@ def check_spring(system: System, service: Initiator) -> None:
     check(peer, script(pay(), only_read), [5, None], {"pay": "confirm"})
     read = {"action": "shop.relay", "kind": "saga", "payload": f"{gate.url}/200", "id": "outside"}
     check(service, script(branches=[read]), [], {})
-    assert "trypact-xid" not in gate.headers[-1]
+    third_party = ignoring(call(f"{gate.url}/503", via="Feign") | {"do": "call-outside"})
+    check(service, script(pay(), third_party), [5, None], {"pay": "confirm"})
+    assert not any("trypact-xid" in each for each in gate.headers[-2:])
 
 
 @pytest.mark.parametrize(

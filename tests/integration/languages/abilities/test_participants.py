@@ -408,15 +408,17 @@ async def test_other_calls_succeed_while_a_row_is_locked(
 
     # One more than the connections of a library, or the workers of Python.
     calls = 5 if library.column in TOOLS else 9
-    is_postgres = library.url.startswith("postgresql")
-    blocked = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'UPDATE counter%'"
-    if is_postgres:
-        blocked = "SELECT 1 FROM pg_locks WHERE NOT granted"
+    xids = [new_xid() for _ in range(calls)]
+
+    async def is_repeated(xid: str) -> bool:
+        shown = await cli.run("tx", "show", xid, server=library.fronts.grpc)
+        return "needs a lock" in shown.out
+
     with connect(library.url) as locking:
         locking("BEGIN")
         locking("SELECT 1 FROM counter WHERE id = 1 FOR UPDATE")
-        waiters = [asyncio.create_task(run(client, count(1))) for _ in range(calls)]
-        await until(lambda: len(locking(blocked)) >= 4)
+        waiters = [asyncio.create_task(run(client, count(1), xid=xid)) for xid in xids]
+        await until(lambda: is_repeated(xids[-1]))
         await run(client, count(2), timeout=SECONDS_MAX)
         assert not any(waiter.done() for waiter in waiters)
     await asyncio.gather(*waiters)

@@ -63,7 +63,8 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
    * Adds a branch, and returns the result of its Try. It can be added again only after an error.
    *
    * <p>A message or notice has no result, and only the initiator can add one. If it is delivered
-   * after a Cancel, the coordinator stores it at once, so that a crash cannot lose it.
+   * after a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The branches
+   * in its "after" must then exist.
    */
   public <R> R add(Branch branch, Class<R> resultType) {
     ObjectNode body = branch.fields.deepCopy();
@@ -131,6 +132,12 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
       headers.put(TRACE_PARENT, traceParent);
     }
     return new OutgoingCall(headers, status -> setStatus(id, status));
+  }
+
+  /** Prevents the commit, because the caller has got a substitute for the response of a call. */
+  synchronized void addFallback(String method) {
+    String remedy = "; wrap a call that may be omitted in Transaction.outside";
+    unsettled.put("fallback/", "a circuit breaker or its fallback has replaced " + method + remedy);
   }
 
   private String callIdOf(UnaryOperator<String> request) {

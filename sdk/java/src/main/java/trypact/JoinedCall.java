@@ -64,6 +64,13 @@ final class JoinedCall extends ActiveTransaction {
     }
   }
 
+  static IllegalStateException insideLocalTransaction() {
+    return new IllegalStateException(
+        "a joined service adds a branch or calls a service inside a transaction of Spring, whose"
+            + " rows no Cancel undoes, and whose connection a Try may need; remove @Transactional"
+            + " from this method, and write the rows in the handlers of a branch");
+  }
+
   private void send(Client sender, ObjectNode body) {
     String path = "/calls/" + Client.escape(id) + "/end";
     sender.repeat("POST", xid(), path, body.put("secret", secret), "ended");
@@ -75,10 +82,7 @@ final class JoinedCall extends ActiveTransaction {
   @Override
   void prepareTry(ObjectNode body) {
     if (Client.isInsideLocalTransaction()) {
-      throw new IllegalStateException(
-          "a joined service adds a branch inside a transaction of Spring, which holds a connection"
-              + " that the Try may need, and whose rows no Cancel undoes; remove @Transactional"
-              + " from this method, and write the rows in the branch's handlers");
+      throw insideLocalTransaction();
     }
     body.put("call_id", id).put("secret", secret);
   }

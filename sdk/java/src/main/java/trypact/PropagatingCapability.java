@@ -9,7 +9,7 @@ import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
 import java.util.TreeMap;
-import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
 
@@ -20,6 +20,13 @@ import org.springframework.core.annotation.Order;
  */
 @Order(Ordered.HIGHEST_PRECEDENCE) // inside a cache, whose hits need no call
 public final class PropagatingCapability implements Capability {
+  /** How a method has ended. */
+  private enum Ending {
+    NONE,
+    VALUE,
+    EXCEPTION
+  }
+
   /**
    * Encloses a circuit breaker, which may run the method on another thread, or not at all. Its
    * fallback must then not pass for a call that has added its branches.
@@ -35,26 +42,31 @@ public final class PropagatingCapability implements Capability {
               ? true
               : plain.invoke(proxy, method, arguments);
         }
-        scope.rejectHandler();
+        scope.checkCall();
         if (scope.transaction() == null) {
           return plain.invoke(proxy, method, arguments);
         }
-        var hasRun = new AtomicBoolean();
+        var ending = new AtomicReference<>(Ending.NONE);
         var bound = new HashMap<>(methods);
         bound.put(
             method,
             values -> {
               try (var binding = scope.bind()) {
-                return methods.get(method).invoke(values);
+                Object value = methods.get(method).invoke(values);
+                ending.set(Ending.VALUE);
+                return value;
               } finally {
-                hasRun.set(true);
+                ending.compareAndSet(Ending.NONE, Ending.EXCEPTION);
               }
             });
+        Ending seen = Ending.EXCEPTION;
         try {
-          return factory.create(target, bound).invoke(proxy, method, arguments);
+          Object value = factory.create(target, bound).invoke(proxy, method, arguments);
+          seen = Ending.VALUE;
+          return value;
         } finally {
-          if (!hasRun.get()) {
-            scope.transaction().outgoing(); // A call without a status prevents the commit.
+          if (seen != ending.get()) {
+            scope.transaction().addFallback(method.getName());
           }
         }
       };

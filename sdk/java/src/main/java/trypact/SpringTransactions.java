@@ -74,16 +74,12 @@ public final class SpringTransactions implements Transactions {
   }
 
   /**
-   * Runs code in a handler that may use REQUIRES_NEW, NOT_SUPPORTED or another transaction manager,
-   * or call a service without the transaction. Such effects remain after a refusal, and happen
-   * again when the call is repeated.
+   * Runs code that may use REQUIRES_NEW, NOT_SUPPORTED or another transaction manager in a handler.
+   * Such writes remain after a refusal, and happen again when the call is repeated.
    */
   public static <T> T outsideFence(Callable<T> code) throws Exception {
-    ThreadScope thread = ThreadScope.get();
     SpringScope scope = SpringScope.CURRENT.get();
-    try (var bound = new ThreadScope(thread.transaction(), false, thread.traceParent()).bind()) {
-      return scope == null ? code.call() : scope.permitSeparate(code);
-    }
+    return scope == null ? code.call() : scope.permitSeparate(code);
   }
 
   @Override

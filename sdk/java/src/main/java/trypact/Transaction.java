@@ -1,12 +1,12 @@
 package trypact;
 
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.concurrent.Callable;
 import trypact.TrypactException.Cancelled;
 
 /** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
@@ -39,6 +39,13 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
               + " client, this service a JoiningFilter, and another thread transaction.within");
     }
     return scope.transaction();
+  }
+
+  /** Runs code whose calls carry no transaction, such as those to a third party or in a handler. */
+  public static <T> T outside(Callable<T> code) throws Exception {
+    try (var bound = new ThreadScope(null, false, ThreadScope.get().traceParent()).bind()) {
+      return code.call();
+    }
   }
 
   /** Sets the time after which the coordinator cancels the transaction unless it is decided. */
@@ -148,49 +155,24 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   @Override
-  synchronized void prepareTry(ObjectNode body) {
+  void prepareTry(ObjectNode body) {
     start();
-    body.set("deliveries", earlyDeliveries());
   }
 
   @Override
   synchronized void addDelivery(ObjectNode delivery) {
     requireOpen();
     String id = delivery.path("id").asText(freeId(Branch.verbOf(delivery), branchIds));
-    if (!branchIds.add(id)) {
+    if (branchIds.contains(id)) {
       throw new IllegalArgumentException("the id " + id + " is in use");
     }
-    deliveries.add(delivery.put("id", id));
-    try {
-      if (isEarly(delivery)) {
-        begin(options.deepCopy().set("deliveries", earlyDeliveries()));
-      }
-    } catch (RuntimeException error) {
-      // If it is added again, it needs the same id, or it could be delivered twice.
-      deliveries.remove(delivery);
-      branchIds.remove(id);
-      throw error;
+    delivery.put("id", id);
+    if (!delivery.path("on").asText("confirm").equals("confirm")) {
+      begin(options.deepCopy().putPOJO("deliveries", List.of(delivery)));
     }
-  }
-
-  /** Returns the deliveries that precede the commit. The coordinator ignores those that it has. */
-  private ArrayNode earlyDeliveries() {
-    return options.arrayNode().addAll(deliveries.stream().filter(this::isEarly).toList());
-  }
-
-  /** Whether a delivery follows a Cancel, and the branches in its `after` are sent. */
-  private boolean isEarly(ObjectNode delivery) {
-    for (JsonNode id : delivery.path("after")) {
-      boolean waits =
-          deliveries.stream()
-              .takeWhile(earlier -> earlier != delivery)
-              .anyMatch(earlier -> earlier.get("id").equals(id) && !isEarly(earlier));
-      // An id with a slash is that of a joined service, and only the coordinator can check it.
-      if (waits || !(branchIds.contains(id.asText()) || id.asText().contains("/"))) {
-        return false;
-      }
-    }
-    return !delivery.path("on").asText("confirm").equals("confirm");
+    // Only now, because a repetition after an error needs the same id, or it is delivered twice.
+    branchIds.add(id);
+    deliveries.add(delivery);
   }
 
   private void begin(ObjectNode body) {

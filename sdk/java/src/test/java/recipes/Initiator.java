@@ -178,6 +178,9 @@ public class Initiator {
       case "try-in-transaction" ->
           new TransactionTemplate(MANAGER)
               .executeWithoutResult(local -> Transaction.current().add(branch(step.get("branch"))));
+      case "call-outside" -> Transaction.outside(() -> call(step));
+      case "nest" -> CLIENT.transaction("inner").execute(branch(step.get("branch")));
+      case "call-in-transaction" -> new TransactionTemplate(MANAGER).execute(local -> call(step));
       case "pause" -> pause(step);
       case "fail-with-200" -> throw new UnsupportedOperationException();
       default -> throw new IllegalStateException("the script has failed");
@@ -244,9 +247,7 @@ public class Initiator {
     var step = JSON.createObjectNode().put("url", call.payload());
     try {
       return call.result(
-          call.branchId().equals("outside")
-              ? SpringTransactions.outsideFence(() -> call(step))
-              : call(step));
+          call.branchId().equals("outside") ? Transaction.outside(() -> call(step)) : call(step));
     } catch (RuntimeException error) {
       throw new Refusal(error.getMessage());
     }
