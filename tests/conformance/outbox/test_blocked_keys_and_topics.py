@@ -170,7 +170,7 @@ async def test_relay_backs_off_from_a_bad_topic_and_publishes_the_others(
         assert (publisher.topics, publisher.attempts) == (["good"] * 3, 10)
         publisher.repaired.set()
 
-    logged = [line for line in caplog.messages if "backs off: a message of full" in line]
+    logged = [line for line in caplog.messages if "retries later: a message of full" in line]
     assert len(logged) == (fault != "hangs")
 
 
