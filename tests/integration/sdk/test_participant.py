@@ -297,7 +297,8 @@ async def test_handlers_run_on_the_configured_number_of_threads(
     await asyncio.gather(*(call_participant("Try", xid=f"x{i}") for i in range(20)))
 
     assert len(scripted.seen) == 20
-    assert 1 <= len(names) <= 2
+    # The pool has a spare thread for a stall, and gives a call to any thread that is idle.
+    assert 1 <= len(names) <= 2 + 1
     assert all(name.startswith("inventory-handler") for name in names)
 
 
