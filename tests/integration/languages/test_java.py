@@ -55,6 +55,7 @@ def test_java_library_passes_its_own_tests(
 
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.soak  # its crash cases start the JVM seven times
 async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None:
     install_fence(mysql_url)
     with wallet.start_wallet(mysql_url, SECRET) as service:

@@ -399,6 +399,7 @@ async def test_participant_reads_the_largest_call(
 # ---------------------------------------------------------------- faults and operations
 
 
+@pytest.mark.soak_with("mariadb")  # test_locked_rows.py has these rules on MariaDB
 @ability("a locked row does not fill the pool", on_mysql=True)
 async def test_other_calls_succeed_while_a_row_is_locked(
     library: Participants, client: trypact.Client
