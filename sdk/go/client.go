@@ -159,6 +159,11 @@ func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
 // Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
 // key~2, key~3 and so on that is not cancelled. So at most one attempt is confirmed.
 func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
+	// Such a key would start a second series of attempts, and each series could confirm one.
+	if start := strings.TrimRight(key, "0123456789"); start != key && strings.HasSuffix(start, "~") {
+		return "", fmt.Errorf(
+			"trypact: %s is the xid of an attempt; allowed: a key that does not end in ~NUMBER", key)
+	}
 	for xid, number := key, 2; ; xid, number = fmt.Sprintf("%s~%d", key, number), number+1 {
 		found, err := c.Get(ctx, xid)
 		if problem, _ := err.(*Error); problem != nil && problem.Code == "UNKNOWN_TRANSACTION" {

@@ -147,6 +147,12 @@ export class Client {
    * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
    */
   async attempt(key: string, options?: RequestOptions): Promise<string> {
+    // Such a key would start a second series of attempts, and each series could confirm one.
+    if (/~\d+$/.test(key)) {
+      throw new TypeError(
+        `trypact: ${key} is the xid of an attempt; allowed: a key that does not end in ~NUMBER`,
+      );
+    }
     let xid = key;
     try {
       for (let number = 2; (await this.get(xid, options)).decision === "cancel"; number++) {

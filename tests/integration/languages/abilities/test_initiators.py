@@ -86,6 +86,7 @@ def repeated(system: System, service: Initiator) -> None:
         assert service.run({**first, "steps": [pay()]}) == [5]
     assert system.rows(first["key"] + "~3") == {"pay": "confirm"}
     assert system.rows(first["key"] + "~4") == {}
+    assert "xid of an attempt" in service.run(script(pay()) | {"key": first["key"] + "~2"})
 
 
 @ability("messages and notices, also after a Cancel")

@@ -114,6 +114,11 @@ public final class Client {
    * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
    */
   public String attempt(String key) {
+    // Such a key would start a second series of attempts, and each series could confirm one.
+    if (key.matches(".*~\\d+")) {
+      throw new IllegalArgumentException(
+          key + " is the xid of an attempt; allowed: a key that does not end in ~NUMBER");
+    }
     String xid = key;
     try {
       for (int number = 2; get(xid).decision().equals("cancel"); number++) {
