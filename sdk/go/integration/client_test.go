@@ -201,6 +201,21 @@ func TestInteractiveTransactionRejectsARepeatedIDAndRollsBack(t *testing.T) {
 	}
 }
 
+func TestIndependentTransactionOutlastsTheRollbackOfItsBlock(t *testing.T) {
+	b, client, failure := serveBank(t), trypact.NewClient(), errors.New("failed")
+	inner := b.request()
+	inner.Independent = true
+	_, err := client.Run(background, trypact.Request{Name: "outer"},
+		func(ctx context.Context, _ *trypact.Interactive) error {
+			must(client.Execute(ctx, inner))
+			return failure
+		})
+	if err != failure {
+		t.Fatal(err)
+	}
+	b.expectEffects("confirm9007199254740993 try")
+}
+
 func TestCompletionIsReported(t *testing.T) {
 	b, keys, done := serveBank(t), make(chan trypact.Key), make(chan error)
 	b.then = func(_ context.Context, _ *sql.Tx, c call) (any, error) {

@@ -97,6 +97,16 @@ test("interactive transaction rejects a repeated id, and rolls back", async (t) 
   await assert.rejects(tx.commit(), { code: "TRANSACTION_CANCELLED", xid: tx.xid });
 });
 
+test("independent transaction outlasts the rollback of its block", async (t) => {
+  const [bank, client] = [await serveBank(t), new Client()];
+  const outer = client.run("outer", {}, async () => {
+    await client.execute("pay", [debit], { xid: bank.xid, independent: true });
+    throw new Error("the block has failed");
+  });
+  await assert.rejects(outer, /the block has failed/);
+  assert.deepEqual(await bank.effects(), CONFIRMED);
+});
+
 test("join rejects a block that has responded", async () => {
   const headers = { "trypact-xid": "t-1", "trypact-call": "call" };
   const joined = new Client().join({ headers, res: { headersSent: true } }, async () => {});
