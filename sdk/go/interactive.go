@@ -131,7 +131,7 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 // it follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The
 // branches in its After must then exist.
 func (t *Interactive) Send(ctx context.Context, message Branch) error {
-	// Now, because the caller may change the payload before the commit.
+	// The payload is encoded here, because the caller may change it before the commit.
 	payload, err := json.Marshal(message.Payload)
 	if err != nil {
 		return err
@@ -152,7 +152,7 @@ func (t *Interactive) Send(ctx context.Context, message Branch) error {
 				return err
 			}
 		}
-		// Only now, because a repetition after an error needs the same id, or it is delivered twice.
+		// A failed request leaves the id free, because a retry with another id could deliver twice.
 		t.branchIDs, t.deliveries = append(t.branchIDs, message.ID), append(t.deliveries, message)
 		return nil
 	})

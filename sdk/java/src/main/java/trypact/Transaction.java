@@ -170,7 +170,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     if (!delivery.path("on").asText("confirm").equals("confirm")) {
       begin(options.deepCopy().putPOJO("deliveries", List.of(delivery)));
     }
-    // Only now, because a repetition after an error needs the same id, or it is delivered twice.
+    // A failed request leaves the id free, because a retry with another id could deliver twice.
     branchIds.add(id);
     deliveries.add(delivery);
   }
