@@ -317,11 +317,10 @@ def register_staff(member: grpc.Channel, password: str = PASSWORD) -> None:
 
 def open_account(channel: grpc.Channel, buyer: Buyer) -> None:
     """Pay in a buyer's money. Raises grpc.RpcError."""
-    balance_pb2_grpc.BalanceServiceStub(channel).Deposit(
-        balance_pb2.DepositRequest(
-            user_id=buyer.user_id, money_cents=buyer.money_cents, coins=COINS
-        )
+    deposit = balance_pb2.DepositRequest(
+        user_id=buyer.user_id, money_cents=buyer.money_cents, coins=COINS
     )
+    balance_pb2_grpc.BalanceServiceStub(channel).Deposit(deposit)
 
 
 def issue_coupons(coupon: grpc.Channel, buyer: Buyer) -> None:

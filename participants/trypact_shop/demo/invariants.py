@@ -260,8 +260,7 @@ def _of_money(
 
 def _of_payments(cluster: ShopClients) -> tuple[Invariant, ...]:
     recorded, billed = payments.flows(cluster), payments.bill(cluster)
-    request = payment_pb2.ListPaymentsRequest()
-    paid_by = cluster.payment.ListPayments(request).payments
+    paid_by = cluster.payment.ListPayments(payment_pb2.ListPaymentsRequest()).payments
     order_of = {payment.out_trade_no: payment.order_id for payment in paid_by}
     expected, kept = 0, 0
     for order_id in set(order_of.values()):
@@ -283,8 +282,7 @@ def _of_payments(cluster: ShopClients) -> tuple[Invariant, ...]:
 def _of_settlements(
     cluster: ShopClients, stored: Sequence[order_pb2.Order]
 ) -> tuple[Invariant, ...]:
-    request = payment_pb2.ListSettlementsRequest()
-    settled = cluster.payment.ListSettlements(request).settlements
+    settled = cluster.payment.ListSettlements(payment_pb2.ListSettlementsRequest()).settlements
     ended = [shop for order in stored for shop in order.shops if _is_settled(shop)]
     sellers = sum(each.seller_cents for each in settled)
     platform = sum(each.platform_cents for each in settled)

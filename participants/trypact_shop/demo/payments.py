@@ -12,8 +12,7 @@ Movement = tuple[str, str, int]
 
 def open_page(cluster: ShopCluster, order_id: int) -> str:
     """Open a payment for an order; return the address of the gateway's page."""
-    request = payment_pb2.OpenPaymentRequest(order_id=order_id)
-    return cluster.payment.OpenPayment(request).url
+    return cluster.payment.OpenPayment(payment_pb2.OpenPaymentRequest(order_id=order_id)).url
 
 
 def pay(

@@ -41,17 +41,16 @@ def intercepted(servicers: Servicers, keys: Keys, database_error: type[Exception
 
     def add(server: Any) -> None:
         for servicer in servicers:
-            service = descriptor_pool.Default().FindServiceByName(
-                _PACKAGE + type(servicer).__name__
-            )
+            name = _PACKAGE + type(servicer).__name__
+            service = descriptor_pool.Default().FindServiceByName(name)
             handlers = {
                 method.name: _handler(servicer, method, keys, database_error)
                 for method in service.methods
             }
             # The asyncio server of grpcio 1.80 ignores registered methods.
-            generic = grpc.method_handlers_generic_handler(service.full_name, handlers)
+            generic = grpc.method_handlers_generic_handler(name, handlers)
             server.add_generic_rpc_handlers([generic])
-            server.add_registered_method_handlers(service.full_name, handlers)
+            server.add_registered_method_handlers(name, handlers)
 
     return add
 
@@ -85,12 +84,9 @@ def _handler(
                 error.code(), error.details() or "", tuple(error.trailing_metadata())
             )
 
-    request, response = map(
-        message_factory.GetMessageClass, (method.input_type, method.output_type)
-    )
-    return grpc.unary_unary_rpc_method_handler(
-        intercept, request.FromString, response.SerializeToString
-    )
+    decode = message_factory.GetMessageClass(method.input_type).FromString
+    encode = message_factory.GetMessageClass(method.output_type).SerializeToString
+    return grpc.unary_unary_rpc_method_handler(intercept, decode, encode)
 
 
 def _keep_only(message: Message, paths: Sequence[str]) -> None:

@@ -22,8 +22,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
         before_event: called before each callback.
     """
 
-    before_event: Callable[[], None]
-
     def __init__(self, rng: random.Random, before_event: Callable[[], None] = lambda: None) -> None:
         super().__init__()
         self.now_us = 0
@@ -47,8 +45,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def advance_to_next_timer(self) -> bool:
         """Set the time to that of the next timer; return False if there is none."""
-        at_us = self._next_us()
-        if at_us is None:
+        if (at_us := self._next_us()) is None:
             return False
         self.now_us = max(self.now_us, at_us)
         return True
@@ -95,9 +92,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: cancelled timers are dropped when they are due."""
-
-    def _process_events(self, event_list: object) -> None:
-        raise NotImplementedError
 
     def _write_to_self(self) -> None:
         """Do nothing: there is no selector to wake."""
