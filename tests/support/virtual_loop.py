@@ -5,6 +5,7 @@ import contextvars
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
+from contextlib import nullcontext
 from typing import Any, TypeVar, TypeVarTuple
 
 from trypact.testing import Environment
@@ -97,6 +98,8 @@ class SameLoopBridge:
         loop: the running loop.
         before_event: called before each callback of the loop.
     """
+
+    paused = nullcontext
 
     def __init__(self, loop: VirtualLoop, before_event: Callable[[], None]) -> None:
         self.loop = loop

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self, TypeVar, cast
 
 from trypact.client import _requests
@@ -290,6 +291,10 @@ class Client:
         return await self._run(_requests.ping(self._rpc_client))
 
     # ------------------------------------------------------------ I/O
+
+    def _paused(self) -> AbstractContextManager[None]:
+        """Return a context in which the virtual time of an `Environment` stands still."""
+        return nullcontext()
 
     async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         try:

@@ -177,12 +177,13 @@ class AsyncPendingCompleter:
         With an async fence, the effect is an `async def`.
         """
         pending = _Pending(xid, branch_id, Operation(operation))
-        if self._fence.is_async:
-            from sqlalchemy.util import greenlet_spawn
+        with self._client._paused():  # noqa: SLF001 (own class)
+            if self._fence.is_async:
+                from sqlalchemy.util import greenlet_spawn
 
-            outcome = await greenlet_spawn(pending.commit, self._fence, effect)
-        else:
-            outcome = await asyncio.to_thread(pending.commit, self._fence, effect)
+                outcome = await greenlet_spawn(pending.commit, self._fence, effect)
+            else:
+                outcome = await asyncio.to_thread(pending.commit, self._fence, effect)
         try:
             reported = await self._client.report(*pending, **_report_of(outcome))
         except _REPORT_ERRORS as error:

@@ -90,9 +90,9 @@ class Environment(Client):
 
     In a test without an event loop, `with` returns a `SyncEnvironment`.
 
-    Handlers run one at a time, on real time; virtual time stands still meanwhile. To test
-    concurrent handlers, use `conformance`. An async handler may call the environment; virtual time
-    then advances while it waits.
+    Virtual time advances while any task or async handler waits for the environment, and stands
+    still while a handler or a completer runs. Handlers run one at a time, on real time; to test
+    concurrent handlers, use `conformance`.
 
     Args:
         participants: the participants to register. Their names must be unique.
@@ -279,6 +279,9 @@ class Environment(Client):
             branch.stuck and failures[tx.xid, branch.spec.id] >= EQUAL_FAILURES_MAX
             for branch in tx.branches
         )
+
+    def _paused(self) -> contextlib.AbstractContextManager[None]:
+        return self._bridge.paused() if self._open else super()._paused()
 
     def _now_us(self) -> int:
         return self._started_at_us + self._bridge.loop.now_us

@@ -4,16 +4,17 @@ The coordinator runs on a `VirtualLoop`, in callbacks of the test's loop. The te
 their threads and their databases stay on real time, while minutes of the coordinator pass at once.
 
 Virtual time advances only while a caller waits for a coroutine on the virtual loop. It stands still
-while a handler runs, unless that handler itself waits for the virtual loop. So the speed of the
-machine does not affect the order of events. Calls from virtual to real time are serialised, which
-makes the history deterministic for a seed, even with threads.
+while a handler or a completer runs, unless that code itself waits for the virtual loop. So the
+speed of the machine does not affect the order of events. Calls from virtual to real time are
+serialised, which makes the history deterministic for a seed, even with threads.
 """
 
 import asyncio
 import contextvars
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -133,6 +134,17 @@ class VirtualTimeBridge:
         self._queued_calls.append(partial(self._start_call, name, work, done))
         return (await done).result()
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop virtual time during the block, except while the block waits for the virtual loop."""
+        self._running.add(call := _RealTimeCall())
+        token = _current_call.set(call)
+        try:
+            yield
+        finally:
+            _current_call.reset(token)
+            self._end_call(call)
+
     async def close(self) -> None:
         """Cancel all tasks of the virtual loop."""
         closed: asyncio.Future[None] = self._outer.create_future()
@@ -175,21 +187,23 @@ class VirtualTimeBridge:
 
     def _start_call(self, name: str, work: Work[Any], done: "asyncio.Future[Any]") -> None:
         timer = self._outer.call_later(HANDLER_TIMEOUT_S, self._on_timeout, name)
-        call = _RealTimeCall()
-        self._running.add(call)
+        self._running.add(call := _RealTimeCall())
 
         def on_done(task: asyncio.Task[Any]) -> None:
             timer.cancel()
-            call.done = True
-            self._running.discard(call)
             if not done.done():
                 done.set_result(task)
-            self._schedule_step()
+            self._end_call(call)
 
         # Tasks that the call starts inherit `_current_call`.
         context = self._context.copy()
         context.run(_current_call.set, call)
         self._outer.create_task(work(), context=context).add_done_callback(on_done)
+
+    def _end_call(self, call: _RealTimeCall) -> None:
+        call.done = True
+        self._running.discard(call)
+        self._schedule_step()
 
     def _begin_wait(self, call: _RealTimeCall | None) -> None:
         """Let virtual time advance: a running call now waits for the virtual loop."""

@@ -260,6 +260,44 @@ async def test_pending_delivery_is_completed_through_the_environment(env: Enviro
     await assert_atomic(env)
 
 
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync fence", "async fence"])
+async def test_time_stands_still_during_a_completion_while_the_initiator_waits(
+    warehouse: Warehouse, tmp_path: Path, is_async: bool
+) -> None:
+    loop, engine = asyncio.get_running_loop(), async_sqlite_engine(tmp_path / "cards.db")
+
+    async def pending(call: trypact.Call[Any], connection: object) -> object:
+        return trypact.PENDING
+
+    async def effect(connection: object) -> None:
+        assert env.elapsed == completed_at
+        # An effect may use the environment, as a handler may.
+        assert not (await env.get("x")).settled
+
+    def on_thread(connection: object) -> None:
+        asyncio.run_coroutine_threadsafe(effect(connection), loop).result()
+
+    async def order() -> None:
+        async with env.transaction("order", xid="x") as tx:
+            await tx.try_(f"{participant.name}.charge", kind=trypact.Kind.SAGA)
+
+    participant = warehouse.participant
+    if is_async:
+        await (fence := AsyncSqlAlchemyFence(engine)).create_tables()
+        participant = trypact.Participant("cards", fence=fence)
+    charge = pending if is_async else lambda call, connection: trypact.PENDING
+    participant.saga("charge", compensation=False)(charge)
+
+    async with Environment([participant]) as env:
+        ordering = asyncio.create_task(order())
+        await env.advance(seconds=1)
+        completer, completed_at = participant.completer(env), env.elapsed
+        await completer.run("x", "charge", "try", effect if is_async else on_thread)
+        await ordering
+        assert (await env.get("x")).confirmed
+    await engine.dispose()
+
+
 async def test_environment_closes_when_a_handler_thread_hangs(
     warehouse: Warehouse, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
