@@ -20,6 +20,7 @@ EARLIER_COUNTS = {
     ("statement, 1 client, banks on MariaDB", "banks' round trips"): ("0.1.0", 26),
     ("statement, 1 client, banks on MariaDB", "banks' Python calls"): ("0.1.0", 3484),
     ("plain, 1 client", "banks' Python calls"): ("0.1.0", 2458),
+    ("plain, Django, 1 client", "banks' Python calls"): ("0.2.0", 4564),
 }
 REFERENCE_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
@@ -85,10 +86,10 @@ def budgets(results: BenchmarkResults) -> list[Budget]:
 def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.comparisons:
         limit = COUNT_RATIO_MAX if one.is_count else CPU_RATIO_MAX
-        baselines = [(results.last_release, one.released)]
+        baselines = {results.last_release: one.released}
         if earlier := EARLIER_COUNTS.get((one.load, one.figure)):
-            baselines.append(earlier)
-        for version, value in baselines:
+            baselines.setdefault(*earlier)
+        for version, value in baselines.items():
             name = f"{one.load}: {one.figure} / in {version}"
             yield at_most(name, one.now / value, limit, "{:.2f} x")._replace(is_count=one.is_count)
 
