@@ -91,7 +91,8 @@ shop.saga<string>("shop.relay", {
 });
 
 const port = Number(process.env.PORT);
-createServer((request, response) => {
+// Node would close idle connections after 5 s, which fails a call that reuses one at that moment.
+createServer({ keepAliveTimeout: 0 }, (request, response) => {
   if (request.url === "/trypact") return shop.listener(request, response);
   return run(request).then(
     (result) => response.end(JSON.stringify(result)),
