@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -178,11 +179,15 @@ func orNewXid(xid string) string {
 	if xid != "" {
 		return xid
 	}
-	var random [10]byte
-	if _, err := rand.Read(random[:]); err != nil {
+	return fmt.Sprintf("%012x%s", time.Now().UnixMilli(), randomHex(10))
+}
+
+func randomHex(byteCount int) string {
+	random := make([]byte, byteCount)
+	if _, err := rand.Read(random); err != nil {
 		panic(err)
 	}
-	return fmt.Sprintf("%012x%x", time.Now().UnixMilli(), random)
+	return hex.EncodeToString(random)
 }
 
 func branchPath(id string) string { return "/branches/" + url.PathEscape(id) }

@@ -75,3 +75,44 @@ func ExampleClient_Join() {
 		}
 	})
 }
+
+func ExampleOutside() {
+	ctx := context.Background()
+	prices, _ := http.NewRequestWithContext(trypact.Outside(ctx), "GET", "http://prices/tea", nil)
+	fmt.Println(prices.URL)
+}
+
+func pay(ctx context.Context, services *http.Client) (response *http.Response, err error) {
+	payment := trypact.WithCallID(ctx, "pay")
+	for attempt := 1; attempt <= 3; attempt++ {
+		request, _ := http.NewRequestWithContext(payment, "POST", "http://wallet/debits", nil)
+		if response, err = services.Do(request); err == nil {
+			break
+		}
+	}
+	return response, err
+}
+
+func ExampleWithCallID() {
+	fmt.Println(pay(context.Background(), &http.Client{Transport: trypact.Transport{}}))
+}
+
+func send(client *http.Client, request *http.Request) (*http.Response, error) {
+	call, err := trypact.BeginCall(request.Context())
+	if err != nil {
+		return nil, err
+	}
+	if err := call.WriteHeaders(request.Header); err != nil {
+		return nil, err
+	}
+	response, err := client.Do(request)
+	if err == nil {
+		call.SetStatus(response.StatusCode)
+	}
+	return response, err
+}
+
+func ExampleBeginCall() {
+	request, _ := http.NewRequest("POST", "http://storage/sales", nil)
+	fmt.Println(send(http.DefaultClient, request))
+}

@@ -11,20 +11,34 @@ import (
 	"sync"
 )
 
+const runIDBytes = 8
+
 // ActiveTransaction is a transaction to which its initiator, or a service that has joined it, adds
 // branches. It is safe for concurrent use.
 type ActiveTransaction struct {
 	Xid         string
 	client      *Client
 	callID      string // of the incoming call; empty for the initiator
+	runID       string // random, so that a receipt is valid only for this execution of the block
 	secret      string
 	traceParent string
 
 	mutex     sync.Mutex
 	branchIDs []string
-	calls     map[string]bool  // the id of each outgoing call -> whether it has succeeded
-	unsettled map[string]error // each Try ("id") or call ("id/") without a result
+	calls     map[string]*OutgoingCall
+	unsettled map[string]error // each Try without a result
 	hasEnded  bool
+}
+
+func newActiveTransaction(client *Client, xid, traceParent string) ActiveTransaction {
+	return ActiveTransaction{
+		Xid:         xid,
+		client:      client,
+		runID:       randomHex(runIDBytes),
+		traceParent: traceParent,
+		calls:       map[string]*OutgoingCall{},
+		unsettled:   map[string]error{},
+	}
 }
 
 // Interactive is the transaction of an initiator, whose branches are added one by one.
@@ -41,7 +55,8 @@ var (
 
 // Run runs block in an interactive transaction, which a [Transport] passes on with the block's
 // context. It commits if block returns nil, and otherwise rolls back and returns block's error.
-// Without an error, the transaction is confirmed.
+// Without an error, the transaction is confirmed. The commit fails with the code CALL_NOT_JOINED
+// if a call has succeeded although its service has not joined.
 func (c *Client) Run(
 	ctx context.Context, request Request, block func(context.Context, *Interactive) error,
 ) (confirmed *Transaction, err error) {
@@ -74,9 +89,10 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 	if err != nil {
 		return nil, err
 	}
-	t := &Interactive{request: request}
-	t.Xid, t.client, t.traceParent = orNewXid(request.Xid), c, scopeOf(ctx).traceParent
-	t.calls, t.unsettled = map[string]bool{}, map[string]error{}
+	t := &Interactive{
+		ActiveTransaction: newActiveTransaction(c, orNewXid(request.Xid), scopeOf(ctx).traceParent),
+		request:           request,
+	}
 	body, err := c.send(ctx, "PUT", t.Xid, "", request, "decision")
 	if err != nil {
 		return nil, err
@@ -187,20 +203,28 @@ func (t *ActiveTransaction) end() (map[string]any, error) {
 	defer t.mutex.Unlock()
 	t.hasEnded = true
 	for id, cause := range t.unsettled {
-		detail := fmt.Sprintf("this run of %s cannot commit because of %s: %v", t.Xid, id, cause)
-		return nil, &Error{Xid: t.Xid, Code: "TRY_UNSETTLED", Detail: detail}
+		return nil, t.unsettledError(id, cause)
 	}
 	var calls []string
-	for id, hasSucceeded := range t.calls {
-		if hasSucceeded {
+	for id, call := range t.calls {
+		if cause := call.obstacle(); cause != nil {
+			return nil, t.unsettledError("the call "+id, cause)
+		} else if call.hasSucceeded {
 			calls = append(calls, id)
 		}
 	}
 	body := map[string]any{"branches": append([]string{}, t.branchIDs...)}
 	if calls != nil {
+		slices.Sort(calls)
 		body["calls"] = calls
+		body["run_id"] = t.runID
 	}
 	return body, nil
+}
+
+func (t *ActiveTransaction) unsettledError(subject string, cause error) error {
+	detail := fmt.Sprintf("this run of %s cannot commit because of %s: %v", t.Xid, subject, cause)
+	return &Error{Xid: t.Xid, Code: "TRY_UNSETTLED", Detail: detail}
 }
 
 // abandon requests a Cancel. The deadline has the same effect, so an error is only logged.
@@ -217,7 +241,8 @@ func (t *ActiveTransaction) whileOpen(change func() error) error {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
 	if t.hasEnded {
-		return fmt.Errorf("trypact: the block of %s has ended; use it inside the block", t.Xid)
+		return fmt.Errorf("trypact: the block of %s has ended; add branches and make calls inside "+
+			"the block, or use trypact.Outside for a call that needs no transaction", t.Xid)
 	}
 	return change()
 }

@@ -2,23 +2,37 @@ package trypact
 
 import (
 	"context"
-	"crypto/hmac"
-	"crypto/sha256"
-	"encoding/hex"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
-	"strings"
+	"regexp"
 )
 
-const xidHeader, callHeader, secretHeader = "Trypact-Xid", "Trypact-Call", "Trypact-Secret"
+// The headers of a propagated call, in the lower case that gRPC requires.
+const (
+	xidHeader         = "trypact-xid"
+	callHeader        = "trypact-call"
+	secretHeader      = "trypact-secret"
+	runHeader         = "trypact-run"
+	traceParentHeader = "traceparent"
+)
 
-// scope is the work that a context belongs to.
+var callHeaders = []string{xidHeader, callHeader, secretHeader, runHeader}
+
+var visibleASCII = regexp.MustCompile(`^[!-~]+$`)
+
+// isID returns whether a value is visible ASCII, and keeps its meaning as a part of a URL's path.
+func isID(value string) bool {
+	return visibleASCII.MatchString(value) && value != "." && value != ".."
+}
+
+// scope is the work that a context belongs to. Each block and each handler gets a new scope, so
+// that it does not inherit the id of a call.
 type scope struct {
 	transaction *ActiveTransaction
 	isHandler   bool
 	traceParent string
+	callID      *string // the explicit id of outgoing calls; nil if they are numbered
 }
 
 func scopeOf(ctx context.Context) scope {
@@ -45,21 +59,35 @@ func (r Request) context(ctx context.Context) (context.Context, error) {
 	return scope{traceParent: r.TraceParent}.bind(ctx), nil
 }
 
+// Outside returns a context whose calls are no part of the transaction, for services that do not
+// join. It also works in a handler. The calls keep the traceparent, and a rollback does not undo them.
+func Outside(ctx context.Context) context.Context {
+	return scope{traceParent: scopeOf(ctx).traceParent}.bind(ctx)
+}
+
+// WithCallID returns a context whose requests are one call and its repetitions, so that the called
+// service adds its branches only once. Do not use the context for a different request.
+//
+// The id consists of visible ASCII characters without a slash; otherwise the call fails.
+func WithCallID(ctx context.Context, id string) context.Context {
+	current := scopeOf(ctx)
+	current.callID = &id
+	return current.bind(ctx)
+}
+
 // Join runs block in the transaction of an incoming request. It fails with the code NO_TRANSACTION
-// if the request carries none. An error of block cancels the transaction if block has added to it,
-// even if the caller ignores the response. Respond only after Join has returned.
+// if the request carries none, and with INVALID_ARGUMENT if its headers are malformed.
+//
+// If block returns nil, the coordinator stores a receipt, without which the caller cannot commit.
+// So block must return each failure as an error, and the response must follow the end of Join. An
+// error cancels the transaction if block has added to it, even if the caller ignores the response.
 func (c *Client) Join(
 	request *http.Request, block func(context.Context, *ActiveTransaction) error,
 ) (err error) {
-	ctx, header := request.Context(), request.Header
-	t := &ActiveTransaction{
-		Xid: header.Get(xidHeader), client: c, callID: header.Get(callHeader),
-		secret: header.Get(secretHeader), traceParent: header.Get("traceparent"),
-		calls: map[string]bool{}, unsettled: map[string]error{},
-	}
-	if t.Xid == "" || t.callID == "" {
-		detail := "the request has no transaction; the caller must propagate one"
-		return &Error{Xid: t.Xid, Code: "NO_TRANSACTION", Detail: detail}
+	ctx := request.Context()
+	t, err := c.transactionOf(request)
+	if err != nil {
+		return err
 	}
 	path := "/calls/" + url.PathEscape(t.callID) + "/end"
 	err = errPanic
@@ -73,90 +101,44 @@ func (c *Client) Join(
 	if err := block(t.bind(ctx), t); err != nil {
 		return err
 	}
-	// A commit covers the branches of a call only after this request.
 	body, err := t.end()
-	if err == nil {
-		body["secret"] = t.secret
-		_, err = c.send(ctx, "POST", t.Xid, path, body, "ended")
+	if err != nil {
+		return err
 	}
+	body["secret"] = t.secret
+	body["run_id"] = t.runID
+	if callerRunID := request.Header.Get(runHeader); callerRunID != "" {
+		body["caller_run_id"] = callerRunID
+	}
+	_, err = c.send(ctx, "POST", t.Xid, path, body, "ended")
 	return err
 }
 
-// Transport is an [http.RoundTripper] that passes the transaction of a request's context on to the
-// called service. Outside of a transaction it changes nothing, and in a handler it fails.
-//
-// After an error, or the status 408 or 5xx, the call may have run, so the transaction cannot commit.
-// To repeat a call, give both requests the same header Trypact-Call.
-type Transport struct {
-	Base http.RoundTripper // nil for the original http.DefaultTransport
-}
-
-// RoundTrip sends one request, and records its status in the transaction.
-func (p Transport) RoundTrip(request *http.Request) (response *http.Response, err error) {
-	if p.Base == nil {
-		p.Base = standardTransport
+// transactionOf checks the headers of an incoming request, and returns a new run of its call.
+func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error) {
+	header := request.Header
+	xid := header.Get(xidHeader)
+	callID := header.Get(callHeader)
+	if xid == "" || callID == "" {
+		detail := "the request has no transaction; the caller must propagate one"
+		return nil, &Error{Xid: xid, Code: "NO_TRANSACTION", Detail: detail}
 	}
-	current, id := scopeOf(request.Context()), ""
-	t := current.transaction
-	if current.isHandler {
-		err = errInHandler
-	} else if t == nil {
-		return p.Base.RoundTrip(request)
-	} else {
-		request = request.Clone(request.Context())
-		id, err = t.startCall(request.Header)
-	}
-	if err != nil {
-		if request.Body != nil {
-			request.Body.Close()
+	for _, name := range callHeaders {
+		values := header.Values(name)
+		if len(values) > 1 || header.Get(name) != "" && !isID(values[0]) {
+			detail := fmt.Sprintf("the header %s is repeated or malformed; allowed: one value of "+
+				`visible ASCII characters, other than "." and ".."`, name)
+			return nil, &Error{Code: "INVALID_ARGUMENT", Detail: detail}
 		}
-		return nil, err
 	}
-	if response, err = p.Base.RoundTrip(request); err == nil {
-		t.endCall(id, response.StatusCode)
+	// The inner block would leave a receipt, even if the outer block fails afterwards.
+	outer := scopeOf(request.Context()).transaction
+	if outer != nil && outer.Xid == xid && outer.callID == callID {
+		return nil, fmt.Errorf("trypact: this code has already joined the call %s of %s; "+
+			"use the transaction of the enclosing block", callID, xid)
 	}
-	return response, err
-}
-
-var errInHandler = errors.New("trypact: a handler cannot propagate its transaction, because it " +
-	"holds the locks of a local transaction; make the call in the service that joins, or in the " +
-	"initiator. For a call that needs no transaction, use a client without trypact.Transport")
-
-// startCall adds the headers of an outgoing call, and returns its id.
-func (t *ActiveTransaction) startCall(header http.Header) (id string, err error) {
-	err = t.whileOpen(func() error {
-		id = t.prefix() + header.Get(callHeader)
-		// With an xid, the headers were copied from an incoming request.
-		if id == t.prefix() || header.Get(xidHeader) != "" {
-			id = freeID(t.prefix()+"call", func(id string) bool { _, is := t.calls[id]; return is })
-		}
-		t.calls[id], t.unsettled[id+"/"] = false, errNoResult
-		return nil
-	})
-	header.Set(xidHeader, t.Xid)
-	header.Set(callHeader, id)
-	if secret := t.secret; secret != "" {
-		// Each part of the id derives a secret, so that a service can join only its own call.
-		for _, part := range strings.Split(strings.TrimPrefix(id, t.prefix()), "/") {
-			mac := hmac.New(sha256.New, []byte(secret))
-			mac.Write([]byte(part))
-			secret = hex.EncodeToString(mac.Sum(nil)[:16])
-		}
-		header.Set(secretHeader, secret)
-	}
-	if t.traceParent != "" && header.Get("traceparent") == "" {
-		header.Set("traceparent", t.traceParent)
-	}
-	return id, err
-}
-
-func (t *ActiveTransaction) endCall(id string, status int) {
-	t.mutex.Lock()
-	defer t.mutex.Unlock()
-	t.calls[id] = status < 400
-	delete(t.unsettled, id+"/")
-	// A proxy may send these while the service still works on the request.
-	if status < 200 || status >= 500 || status == http.StatusRequestTimeout {
-		t.unsettled[id+"/"] = fmt.Errorf("the call has the status %d", status)
-	}
+	t := newActiveTransaction(c, xid, header.Get(traceParentHeader))
+	t.callID = callID
+	t.secret = header.Get(secretHeader)
+	return &t, nil
 }

@@ -12,17 +12,18 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"regexp"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
 	"trypact.example/trypact"
 )
 
 type step struct {
-	Do, URL, ID string
-	Branch      trypact.Branch
-	Steps       json.RawMessage
-	Basket      int
-	Ignore      bool
+	Do, URL, ID, Via      string
+	Branch                trypact.Branch
+	Steps                 json.RawMessage
+	Basket                int
+	Ignore, Outside, Copy bool
 }
 
 type script struct {
@@ -102,14 +103,56 @@ func perform(
 	return results, nil
 }
 
+// incomingHeader is the context key of the headers of the service's own request.
+type incomingHeader struct{}
+
+var uncopiedHeader = regexp.MustCompile(
+	`(?i)^(host|connection|content-.*|transfer-encoding|accept-encoding|upgrade|http2-settings|expect)$`)
+
+func copyHeaders(from, to http.Header) {
+	for name, values := range from {
+		if !uncopiedHeader.MatchString(name) {
+			to[name] = values
+		}
+	}
+}
+
+// send is the README's function for a client without trypact.Transport.
+func send(client *http.Client, request *http.Request) (*http.Response, error) {
+	call, err := trypact.BeginCall(request.Context())
+	if err != nil {
+		return nil, err
+	}
+	if err := call.WriteHeaders(request.Header); err != nil {
+		return nil, err
+	}
+	response, err := client.Do(request)
+	if err == nil {
+		call.SetStatus(response.StatusCode)
+	}
+	return response, err
+}
+
 func call(ctx context.Context, s step) (json.RawMessage, error) {
+	if s.Outside {
+		ctx = trypact.Outside(ctx)
+	}
+	if s.ID != "" {
+		ctx = trypact.WithCallID(ctx, s.ID)
+	}
 	body := bytes.NewReader(must(json.Marshal(map[string]any{"steps": s.Steps})))
 	request := must(http.NewRequestWithContext(ctx, "POST", s.URL, body))
 	request.Header.Set("Content-Type", "application/json")
-	if s.ID != "" {
-		request.Header.Set("Trypact-Call", s.ID)
+	if s.Copy {
+		copyHeaders(ctx.Value(incomingHeader{}).(http.Header), request.Header)
 	}
-	response, err := services.Do(request)
+	var response *http.Response
+	var err error
+	if s.Via == "entry" {
+		response, err = send(http.DefaultClient, request)
+	} else {
+		response, err = services.Do(request)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -141,7 +184,11 @@ func settle(_ context.Context, tx *sql.Tx, call trypact.Call[int]) error {
 }
 
 func relay(ctx context.Context, _ *sql.Tx, incoming trypact.Call[string]) (any, error) {
-	if _, err := call(ctx, step{URL: incoming.Payload}); err != nil {
+	relayed := step{URL: incoming.Payload, Outside: incoming.BranchID == "outside"}
+	if incoming.BranchID == "entry" {
+		relayed.Via = "entry"
+	}
+	if _, err := call(ctx, relayed); err != nil {
 		return nil, trypact.Refuse(err.Error())
 	}
 	return nil, nil
@@ -151,6 +198,7 @@ func route(run func(*http.Request, script) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var s script
 		must(0, json.NewDecoder(r.Body).Decode(&s))
+		r = r.WithContext(context.WithValue(r.Context(), incomingHeader{}, r.Header))
 		if result, err := run(r, s); err != nil {
 			http.Error(w, err.Error(), http.StatusConflict)
 		} else {

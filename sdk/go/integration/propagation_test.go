@@ -1,0 +1,305 @@
+package integration
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"trypact.example/trypact"
+)
+
+const traceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+
+var services = &http.Client{Transport: trypact.Transport{}}
+
+// service records the headers of its requests. Its route /join joins, /redirect/STATUS redirects
+// to /join, and any other route responds with 200 without joining.
+type service struct {
+	url     string
+	headers []http.Header
+	block   func(context.Context) error
+}
+
+func serveService(t *testing.T) *service {
+	variable(t, "TRYPACT_URL")
+	s := &service{block: func(context.Context) error { return nil }}
+	server := httptest.NewServer(s)
+	t.Cleanup(server.Close)
+	s.url = server.URL
+	return s
+}
+
+// ServeHTTP responds with 200 even after an error of Join, as a careless error handler does.
+func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	s.headers = append(s.headers, r.Header)
+	if status, isRedirect := strings.CutPrefix(r.URL.Path, "/redirect/"); isRedirect {
+		http.Redirect(w, r, "/join", must(strconv.Atoi(status)))
+	} else if r.URL.Path == "/join" {
+		r = r.WithContext(trypact.WithCallID(r.Context(), "inherited"))
+		_ = trypact.NewClient().Join(r, func(ctx context.Context, _ *trypact.ActiveTransaction) error {
+			return s.block(ctx)
+		})
+	}
+}
+
+func (s *service) call(ctx context.Context, path string, header http.Header) error {
+	request := must(http.NewRequestWithContext(ctx, "POST", s.url+path, strings.NewReader("{}")))
+	maps.Copy(request.Header, header)
+	response, err := services.Do(request)
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
+}
+
+// received returns the value of a header in each request.
+func (s *service) received(name string) []string {
+	var values []string
+	for _, header := range s.headers {
+		values = append(values, strings.Join(header.Values(name), ","))
+	}
+	return values
+}
+
+func runOrder(ctx context.Context, xid string, block func(context.Context) error) error {
+	order := trypact.Request{Xid: xid, Name: "order", TraceParent: traceParent}
+	_, err := trypact.NewClient().Run(ctx, order,
+		func(ctx context.Context, _ *trypact.Interactive) error { return block(ctx) })
+	return err
+}
+
+func copiedHeaders() http.Header {
+	return http.Header{
+		"Trypact-Xid": {"other"}, "trypact-call": {"a", "b"},
+		"TRYPACT-SECRET": {"other"}, "Trypact-Run": {"other"},
+	}
+}
+
+func expectValues(t *testing.T, actual []string, expected ...string) {
+	t.Helper()
+	if !slices.Equal(actual, expected) {
+		t.Fatalf("values %q, expected %q", actual, expected)
+	}
+}
+
+func expectMessage(t *testing.T, err error, part string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), part) {
+		t.Fatalf("error %v, expected %q", err, part)
+	}
+}
+
+func TestCommitIsRejectedAndRollsBackWhenAServiceHasNotJoined(t *testing.T) {
+	s := serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		return s.call(ctx, "/plain", nil)
+	})
+	xid := expectCode(t, err, "CALL_NOT_JOINED").Xid
+	expectValues(t, []string{must(trypact.NewClient().Get(background, xid)).Decision}, "cancel")
+}
+
+func TestRepeatedRunNeedsReceiptsOfItsOwn(t *testing.T) {
+	s := serveService(t)
+	order := func(xid, path string) error {
+		return runOrder(background, xid, func(ctx context.Context) error {
+			return s.call(ctx, path, nil)
+		})
+	}
+	must(0, order("", "/join"))
+	xid := s.received("trypact-xid")[0]
+	must(0, order(xid, "/join"))
+	expectCode(t, order(xid, "/plain"), "CALL_NOT_JOINED")
+}
+
+func TestJoinLeavesNoReceiptWhenItsBlockFails(t *testing.T) {
+	s := serveService(t)
+	s.block = func(context.Context) error { return errors.New("failed") }
+	err := runOrder(background, "", func(ctx context.Context) error {
+		return s.call(ctx, "/join", nil)
+	})
+	expectCode(t, err, "CALL_NOT_JOINED")
+}
+
+func TestJoinLeavesNoReceiptWhenAProxyDropsTheRunHeader(t *testing.T) {
+	variable(t, "TRYPACT_URL")
+	err := runOrder(background, "", func(ctx context.Context) error {
+		request := httptest.NewRequest("POST", "/", nil)
+		call := must(trypact.BeginCall(ctx))
+		must(0, call.WriteHeaders(request.Header))
+		request.Header.Del("trypact-run")
+		call.SetStatus(http.StatusOK)
+		return trypact.NewClient().Join(request,
+			func(context.Context, *trypact.ActiveTransaction) error { return nil })
+	})
+	expectCode(t, err, "CALL_NOT_JOINED")
+}
+
+func TestJoinCancelsWhenAFurtherServiceHasNotJoined(t *testing.T) {
+	middle, last := serveService(t), serveService(t)
+	middle.block = func(ctx context.Context) error { return last.call(ctx, "/plain", nil) }
+	err := runOrder(background, "", func(ctx context.Context) error {
+		return middle.call(ctx, "/join", nil)
+	})
+	expectCode(t, err, "TRANSACTION_CANCELLED")
+	expectMessage(t, err, "CALL_NOT_JOINED")
+}
+
+func TestBlocksInheritNeitherTheRunNorTheIDOfACall(t *testing.T) {
+	middle, last := serveService(t), serveService(t)
+	middle.block = func(ctx context.Context) error {
+		return last.call(ctx, "/join", middle.headers[0])
+	}
+	must(0, runOrder(trypact.WithCallID(background, "inherited"), "",
+		func(ctx context.Context) error { return middle.call(ctx, "/join", nil) }))
+	expectValues(t, last.received("trypact-call"), "call/call")
+	if run := last.received("trypact-run")[0]; run == middle.received("trypact-run")[0] {
+		t.Fatalf("both blocks have the run id %q", run)
+	}
+}
+
+func TestTransportFollowsARedirectInTheSameCall(t *testing.T) {
+	for _, status := range []string{"301", "303", "307", "308"} {
+		s := serveService(t)
+		must(0, runOrder(background, "", func(ctx context.Context) error {
+			return errors.Join(s.call(ctx, "/redirect/"+status, nil), s.call(ctx, "/join", nil))
+		}))
+		expectValues(t, s.received("trypact-call"), "call", "call", "call-2")
+	}
+}
+
+func TestTransportPreventsTheCommitWhenARedirectHasNoResponse(t *testing.T) {
+	s := serveService(t)
+	s.block = func(context.Context) error { panic(http.ErrAbortHandler) }
+	err := runOrder(background, "", func(ctx context.Context) error {
+		_ = s.call(ctx, "/redirect/307", nil)
+		return nil
+	})
+	expectCode(t, err, "TRY_UNSETTLED")
+}
+
+func TestTransportReplacesCopiedHeadersAndRemovesThemOutside(t *testing.T) {
+	s := serveService(t)
+	must(0, s.call(background, "/plain", copiedHeaders()))
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		must(0, s.call(trypact.Outside(ctx), "/plain", copiedHeaders()))
+		return s.call(ctx, "/join", copiedHeaders())
+	}))
+	expectValues(t, s.received("trypact-xid")[:2], "", "")
+	expectValues(t, s.received("trypact-run")[:2], "", "")
+	expectValues(t, s.received("trypact-call"), "", "", "call")
+	expectValues(t, s.received("trypact-secret"), "", "", "")
+	expectValues(t, s.received("traceparent"), "", traceParent, traceParent)
+}
+
+func TestExplicitIDRepeatsACallButNotANumberedOne(t *testing.T) {
+	s := serveService(t)
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		pay := trypact.WithCallID(ctx, "pay")
+		must(0, s.call(pay, "/join", nil))
+		must(0, s.call(ctx, "/join", nil))
+		expectMessage(t, s.call(trypact.WithCallID(ctx, "call"), "/join", nil), "choose another id")
+		return s.call(pay, "/join", nil)
+	}))
+	expectValues(t, s.received("trypact-call"), "pay", "call", "pay")
+}
+
+func TestBeginCallRejectsAnInvalidID(t *testing.T) {
+	for _, id := range []string{"", "a/b", "a b", "é", "a\n", ".."} {
+		_, err := trypact.BeginCall(trypact.WithCallID(background, id))
+		expectMessage(t, err, "allowed: visible ASCII")
+	}
+}
+
+func TestIDInAHeaderPreventsTheCommitEvenIfTheErrorIsIgnored(t *testing.T) {
+	s := serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		pay := trypact.WithCallID(ctx, "pay")
+		expectMessage(t, s.call(pay, "/join", http.Header{"Trypact-Call": {"pay"}}), "WithCallID")
+		return s.call(pay, "/join", nil)
+	})
+	expectCode(t, err, "TRY_UNSETTLED")
+	expectValues(t, s.received("trypact-call"), "pay")
+}
+
+func TestRepetitionPreventsTheCommitUntilItHasAStatus(t *testing.T) {
+	s := serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		pay := trypact.WithCallID(ctx, "pay")
+		must(0, s.call(pay, "/join", nil))
+		must(trypact.BeginCall(pay))
+		return nil
+	})
+	expectCode(t, err, "TRY_UNSETTLED")
+}
+
+func TestCallIsRejectedAfterTheEndOfItsBlock(t *testing.T) {
+	variable(t, "TRYPACT_URL")
+	var ended context.Context
+	var call *trypact.OutgoingCall
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		ended = ctx
+		call = must(trypact.BeginCall(ctx))
+		call.SetStatus(http.StatusNotFound)
+		return nil
+	}))
+	_, err := trypact.BeginCall(ended)
+	expectMessage(t, err, "has ended")
+	expectMessage(t, call.WriteHeaders(http.Header{}), "has ended")
+}
+
+func TestCallWritesMetadataAndJudgesGRPCCodes(t *testing.T) {
+	variable(t, "TRYPACT_URL")
+	const ok, notFound, unavailable = 0, 5, 14
+	order := func(code uint32) error {
+		return runOrder(background, "", func(ctx context.Context) error {
+			call := must(trypact.BeginCall(ctx))
+			metadata := copiedHeaders()
+			must(0, call.WriteMetadata(metadata))
+			keys := slices.Sorted(maps.Keys(metadata))
+			expectValues(t, keys, "traceparent", "trypact-call", "trypact-run", "trypact-xid")
+			call.SetGRPCCode(code)
+			return nil
+		})
+	}
+	expectCode(t, order(ok), "CALL_NOT_JOINED")
+	must(0, order(notFound))
+	expectCode(t, order(unavailable), "TRY_UNSETTLED")
+}
+
+func incomingRequest() *http.Request {
+	request := httptest.NewRequest("POST", "/", nil)
+	request.Header.Set("trypact-xid", "t-1")
+	request.Header.Set("trypact-call", "call")
+	return request
+}
+
+func TestJoinRejectsMalformedHeadersBeforeItsBlock(t *testing.T) {
+	for _, name := range []string{"Trypact-Xid", "Trypact-Call", "Trypact-Secret", "Trypact-Run"} {
+		for _, values := range [][]string{{".."}, {"."}, {"a", "a"}, {"a, b"}, {"é"}} {
+			request := incomingRequest()
+			request.Header[name] = values
+			err := trypact.NewClient().Join(request, func(context.Context, *trypact.ActiveTransaction) error {
+				return fmt.Errorf("the block has run with %s: %q", name, values)
+			})
+			expectCode(t, err, "INVALID_ARGUMENT")
+			expectMessage(t, err, strings.ToLower(name))
+		}
+	}
+}
+
+func TestJoinRejectsASecondBlockInsideTheSameCall(t *testing.T) {
+	client, request := trypact.NewClient(), incomingRequest()
+	err := client.Join(request, func(ctx context.Context, _ *trypact.ActiveTransaction) error {
+		return client.Join(request.WithContext(ctx), func(context.Context, *trypact.ActiveTransaction) error {
+			return errors.New("the inner block has run")
+		})
+	})
+	expectMessage(t, err, "already joined")
+}
