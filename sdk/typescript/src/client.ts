@@ -3,15 +3,16 @@ import { readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { OutcomeUnknown, TrypactError } from "./errors.js";
-import { type ActiveTransaction, Interactive, JoinedCall, scope } from "./interactive.js";
+import { type ActiveTransaction, Interactive, JoinedCall } from "./interactive.js";
 import type { Send } from "./interactive.js";
 import { parse, stringify } from "./json.js";
 import type { Key } from "./participant.js";
+import { incomingCallOf } from "./propagation.js";
+import { scope } from "./run.js";
 
 const DEFAULT_DEADLINE_MS = 60_000;
 // The coordinator responds within 30 s, so a longer silence means a dead connection.
 const ATTEMPT_TIMEOUT_MS = 35_000;
-const JOINED_HEADERS = ["trypact-xid", "trypact-call", "trypact-secret", "traceparent"];
 
 /** A branch, which needs an `action` or a `topic`. */
 export interface Branch {
@@ -51,7 +52,7 @@ export interface TransactionOptions extends RequestOptions {
 /** A request of node:http, Express, Fastify or the Fetch API. */
 export interface IncomingRequest {
   headers: Headers | Record<string, string | string[] | undefined>;
-  res?: { headersSent: boolean };
+  res?: { headersSent: boolean; statusCode?: number };
 }
 
 /** The state of a transaction. */
@@ -98,7 +99,8 @@ export class Client {
   /**
    * Runs a block in an interactive transaction, which a `propagating` fetch passes on. It commits
    * if the block returns, and rolls back if the block throws. The block's value is returned only if
-   * the transaction is confirmed.
+   * the transaction is confirmed. The commit throws CALL_NOT_JOINED if a call has succeeded
+   * although its service has not joined.
    */
   async run<R>(name: string, options: TransactionOptions, block: (tx: Interactive) => Promise<R>) {
     return (await this.begin(name, options)).run(block, options);
@@ -116,25 +118,34 @@ export class Client {
   }
 
   /**
-   * Runs a block in the transaction of an incoming request, or throws NO_TRANSACTION. An exception
-   * cancels the transaction if the block has added to it, even if the caller ignores the response.
-   * Respond only after this method has returned.
+   * Runs a block in the transaction of an incoming request. It throws NO_TRANSACTION if the request
+   * carries none, and INVALID_ARGUMENT if its headers are malformed.
+   *
+   * If the block succeeds, the coordinator stores a receipt, without which the caller cannot commit.
+   * So respond only after this method has returned. The block fails if it throws, returns an `Error`
+   * or a `Response` with a status of 400 or above, or sets such a status in Express. This cancels
+   * the transaction if the block has added to it, even if the caller ignores the response.
    */
   async join<R>(request: IncomingRequest, block: (tx: ActiveTransaction) => Promise<R>) {
-    const { headers } = request;
-    const [xid, id, secret, traceparent] = JOINED_HEADERS.map((name) =>
-      (typeof headers.get === "function" ? headers.get(name) : (headers as any)[name])?.toString(),
-    );
-    if (!xid || !id) {
-      const detail = "the request has no transaction; the caller must propagate one";
-      throw new TrypactError(xid ?? "", 0, "NO_TRANSACTION", detail);
+    const call = incomingCallOf(request.headers);
+    // The inner block would leave a receipt, even if the outer block fails afterwards.
+    const outer = scope.getStore()?.run;
+    if (outer?.xid === call.xid && outer.callId === call.id) {
+      throw new TypeError(
+        `trypact: this code has already joined the call ${call.id} of ${call.xid}; use the ` +
+          "transaction of the enclosing block",
+      );
     }
-    return new JoinedCall(xid, this.#sender(xid), id, secret, traceparent).run(async (tx) => {
+    const checkedBlock = async (tx: ActiveTransaction) => {
       const value = await block(tx);
+      if (value instanceof Error) throw value;
       // The caller could commit before the end of the call, and would then fail only sometimes.
       if (request.res?.headersSent) throw new TypeError("trypact: respond after join, not in it");
       return value;
-    });
+    };
+    const statusOf = (value: R) =>
+      value instanceof Response ? value.status : (request.res?.statusCode ?? 200);
+    return new JoinedCall(call, this.#sender(call.xid)).run<R>(checkedBlock, statusOf);
   }
 
   /** Returns the state of a transaction. */
@@ -252,10 +263,10 @@ export class Client {
 
 /** Returns the options of a new transaction with their defaults. */
 function startOf({ independent, xid = randomUUID(), ...options }: TransactionOptions) {
-  const { transaction, traceparent } = scope.getStore() ?? {};
-  if (transaction && !independent) {
+  const { run, traceparent } = scope.getStore() ?? {};
+  if (run && !independent) {
     throw new TypeError(
-      `trypact: this code already runs in the transaction ${transaction.xid}, whose rollback ` +
+      `trypact: this code already runs in the transaction ${run.xid}, whose rollback ` +
         "would not undo a second one; add the branches to it, or set `independent`",
     );
   }

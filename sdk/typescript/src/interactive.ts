@@ -1,19 +1,11 @@
-import { AsyncLocalStorage } from "node:async_hooks";
-import { createHmac } from "node:crypto";
-
 import type { Branch, RequestOptions, Transaction } from "./client.js";
 import { OutcomeUnknown, TrypactError } from "./errors.js";
 import { parse, stringify } from "./json.js";
+import type { IncomingCall } from "./propagation.js";
+import { freeId, Run, scope } from "./run.js";
 
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
-
-/** The work that the running code belongs to. */
-export const scope = new AsyncLocalStorage<{
-  transaction?: ActiveTransaction;
-  isHandler?: boolean;
-  traceparent?: string;
-}>();
 
 /** Repeats a request about one transaction. The body of a success has the field `field`. */
 export type Send = <T = Transaction>(
@@ -23,36 +15,21 @@ export type Send = <T = Transaction>(
   options?: RequestOptions & { field?: string },
 ) => Promise<T>;
 
-/** A call to a service that joins. The transaction cannot commit until the call has a status. */
-export interface OutgoingCall {
-  /** With the same headers, a repeated call adds no other branches. */
-  headers: Record<string, string>;
-  /** Records the HTTP status. After 408 and 5xx the call may have run, so it prevents a commit. */
-  setStatus(status: number): void;
-}
-
 /** A transaction to which its initiator, or a service that has joined it, adds branches. */
 export abstract class ActiveTransaction {
+  readonly xid: string;
   protected readonly branchIds = new Set<string>();
-  /** Each Try ("id") or call ("id/") without a result -> the reason. They prevent the commit. */
-  protected readonly unsettled = new Map<string, string>();
+  /** The id of each Try without a result -> the reason. They prevent the commit. */
+  readonly #unsettled = new Map<string, string>();
   readonly #failedIds = new Set<string>();
-  /** The id of each outgoing call -> whether it has succeeded. */
-  readonly #calls = new Map<string, boolean>();
-  readonly #secret: string;
-  protected hasEnded = false;
   /** The incoming call of a joined service. */
   protected readonly call: { call_id?: string; secret?: string } = {};
 
-  /** The `prefix` begins the ids of a joined service, so that they are unique in all services. */
   constructor(
-    readonly xid: string,
+    protected readonly currentRun: Run,
     protected readonly request: Send,
-    private readonly prefix: string,
-    secret: string | undefined,
-    private readonly traceparent: string | undefined,
   ) {
-    this.#secret = secret ?? "";
+    this.xid = currentRun.xid;
   }
 
   /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */
@@ -60,11 +37,11 @@ export abstract class ActiveTransaction {
     if (branch.topic || branch.kind === "message" || branch.kind === "notice") {
       throw new TypeError("trypact: a message or notice has no Try; the initiator uses send");
     }
-    const id = this.prefix + (given ?? verbOf(branch));
-    this.requireOpen();
+    const id = this.currentRun.prefix + (given ?? verbOf(branch));
+    this.currentRun.requireOpen();
     if (!this.#failedIds.delete(id)) this.addId(id);
-    this.unsettled.set(id, `the Try of ${id} has no result`);
-    const after = branch.after?.map((earlier) => this.prefix + earlier);
+    this.#unsettled.set(id, `the Try of ${id} has no result`);
+    const after = branch.after?.map((earlier) => this.currentRun.prefix + earlier);
     const body = { ...branch, after, ...this.call };
     try {
       const options = { signal, field: "result" };
@@ -74,55 +51,36 @@ export abstract class ActiveTransaction {
         body,
         options,
       );
-      this.unsettled.delete(id);
+      this.#unsettled.delete(id);
       return answer.result;
     } catch (error) {
       this.#failedIds.add(id);
-      this.unsettled.set(id, `the Try of ${id} has failed: ${error}`);
+      this.#unsettled.set(id, `the Try of ${id} has failed: ${error}`);
       throw error;
     }
   }
 
-  /** Starts a call for a client other than `fetch`. To repeat a call, give both the same `name`. */
-  outgoing(name?: string): OutgoingCall {
-    this.requireOpen();
-    const id = name ? this.prefix + name : freeId(`${this.prefix}call`, this.#calls);
-    this.#calls.set(id, false);
-    this.unsettled.set(`${id}/`, `the call ${id} has no response`);
-    const headers: Record<string, string> = { "trypact-xid": this.xid, "trypact-call": id };
-    if (this.#secret) {
-      // Each part of the id derives a secret, so that a service can join only its own call.
-      const parts = id.slice(this.prefix.length).split("/");
-      headers["trypact-secret"] = parts.reduce(deriveSecret, this.#secret);
-    }
-    if (this.traceparent) headers.traceparent = this.traceparent;
-    const setStatus = (status: number) => {
-      this.#calls.set(id, status < 400);
-      // After other statuses, such as those of a proxy, the service may still work on the request.
-      if (status >= 200 && status < 500 && status !== 408) this.unsettled.delete(`${id}/`);
-      else this.unsettled.set(`${id}/`, `the call ${id} has the status ${status}`);
-    };
-    return { headers, setStatus };
-  }
-
   protected within<R>(block: (transaction: this) => Promise<R>): Promise<R> {
-    return scope.run({ transaction: this, traceparent: this.traceparent }, block, this);
+    const run = this.currentRun;
+    return scope.run({ run, traceparent: run.traceparent }, block, this);
   }
 
   /** Accepts no more branches and calls, and returns their ids unless one has no result. */
-  protected end(): { branches: string[]; calls?: string[] } {
-    this.hasEnded = true;
-    if (this.unsettled.size) {
-      const detail = `this run cannot commit: ${[...this.unsettled.values()].join("; ")}`;
+  protected end(): { branches: string[]; calls?: string[]; run_id?: string } {
+    this.currentRun.hasEnded = true;
+    const obstacles = [...this.#unsettled.values(), ...this.currentRun.obstacles()];
+    if (obstacles.length) {
+      const detail = `this run cannot commit: ${obstacles.join("; ")}`;
       throw new TrypactError(this.xid, 0, "TRY_UNSETTLED", detail);
     }
-    const calls = [...this.#calls].filter(([, isDone]) => isDone).map(([id]) => id);
-    return { branches: [...this.branchIds], calls: calls.length ? calls : undefined };
+    const branches = [...this.branchIds];
+    const calls = this.currentRun.successfulCalls();
+    return calls.length ? { branches, calls, run_id: this.currentRun.id } : { branches };
   }
 
   /** Requests a Cancel. An error is only logged, so that it does not hide that of the block. */
   protected async abandon(path: string[], body: object, field?: string): Promise<void> {
-    this.hasEnded = true;
+    this.currentRun.hasEnded = true;
     const signal = AbortSignal.timeout(ROLLBACK_TIMEOUT_MS);
     await this.request("POST", path, body, { signal, field }).catch((error) =>
       console.warn("trypact: %s could not be rolled back: %s", this.xid, `${error}`),
@@ -135,12 +93,6 @@ export abstract class ActiveTransaction {
       throw new TypeError(`trypact: the branch ${id} exists; give each branch its own id`);
     }
     this.branchIds.add(id);
-  }
-
-  protected requireOpen(): void {
-    if (this.hasEnded) {
-      throw new TypeError(`trypact: the block of ${this.xid} has ended; await its work inside it`);
-    }
   }
 }
 
@@ -156,7 +108,7 @@ export class Interactive extends ActiveTransaction {
     secret?: string,
     traceparent?: string,
   ) {
-    super(xid, request, "", secret, traceparent);
+    super(new Run(xid, undefined, secret, traceparent), request);
   }
 
   /**
@@ -165,7 +117,7 @@ export class Interactive extends ActiveTransaction {
    * branches in its `after` must then exist.
    */
   async send(message: Branch, { signal }: RequestOptions = {}): Promise<void> {
-    this.requireOpen();
+    this.currentRun.requireOpen();
     const id = message.id ?? freeId(verbOf(message), this.branchIds);
     // A copy, because the caller may change the payload before the commit.
     const delivery = { ...(parse(stringify(message), true) as Branch), id };
@@ -191,7 +143,7 @@ export class Interactive extends ActiveTransaction {
 
   /** Decides Cancel. Throws if the decision is Confirm. */
   rollback(reason = "", { signal }: RequestOptions = {}): Promise<Transaction> {
-    this.hasEnded = true;
+    this.currentRun.hasEnded = true;
     return this.request("POST", ["rollback"], { reason: shorten(reason) }, { signal });
   }
 
@@ -215,72 +167,55 @@ export class Interactive extends ActiveTransaction {
 /** The transaction of an incoming call, in the service that has joined it. */
 export class JoinedCall extends ActiveTransaction {
   protected override readonly call: { call_id: string; secret?: string };
+  readonly #callerRunId: string | undefined;
 
-  constructor(xid: string, request: Send, id: string, secret?: string, traceparent?: string) {
-    super(xid, request, `${id}/`, secret, traceparent);
+  constructor({ xid, id, secret, callerRunId, traceparent }: IncomingCall, request: Send) {
+    super(new Run(xid, id, secret, traceparent), request);
     this.call = { call_id: id, secret };
+    this.#callerRunId = callerRunId;
   }
 
-  /** Runs the block, and then ends the call. A commit does not cover its branches before that. */
-  async run<R>(block: (transaction: ActiveTransaction) => Promise<R>): Promise<R> {
-    const { call_id, secret } = this.call;
-    const path = ["calls", call_id, "end"];
+  /**
+   * Runs the block, and then ends the call with a receipt for the caller. The call fails instead if
+   * the block throws, or if `statusOf` returns an error status for the block's value.
+   */
+  async run<R>(
+    block: (transaction: ActiveTransaction) => Promise<R>,
+    statusOf: (value: R) => number,
+  ): Promise<R> {
     try {
       const value = await this.within(block);
-      await this.request("POST", path, { ...this.end(), secret }, { field: "ended" });
+      const status = statusOf(value);
+      if (status < 400) await this.#succeed();
+      else await this.#fail(`the response has the status ${status}`);
       return value;
     } catch (error) {
-      this.hasEnded = true;
-      if (this.branchIds.size || this.unsettled.size || this.end().calls) {
-        const failure = shorten(`in call ${call_id}: ${error}`);
-        await this.abandon(path, { failure, secret }, "ended");
-      }
+      await this.#fail(error);
       throw error;
     }
   }
-}
 
-/**
- * Returns a `fetch` that passes the transaction of the enclosing `Client.run` or `Client.join` on
- * to the called service. Outside of a transaction it changes nothing, and in a handler it throws.
- * To repeat a call, give both requests the same header `trypact-call`.
- */
-export function propagating(base: typeof fetch = fetch): typeof fetch {
-  return async (input, init) => {
-    const { transaction, isHandler } = scope.getStore() ?? {};
-    if (isHandler) {
-      throw new TypeError(
-        "trypact: a handler cannot propagate its transaction, because it holds the locks of a " +
-          "local transaction; make the call in the service that joins, or in the initiator. For " +
-          "a call that needs no transaction, use the plain fetch",
-      );
-    }
-    if (!transaction) return base(input, init);
-    const headers = new Headers(init?.headers ?? (input as Request).headers);
-    // With an xid, the headers were copied from an incoming request.
-    const name = headers.has("trypact-xid") ? null : headers.get("trypact-call");
-    const call = transaction.outgoing(name ?? undefined);
-    for (const [header, value] of Object.entries(call.headers)) {
-      if (header !== "traceparent" || !headers.has(header)) headers.set(header, value);
-    }
-    const response = await base(input, { ...init, headers });
-    call.setStatus(response.status);
-    return response;
-  };
-}
+  async #succeed(): Promise<void> {
+    const { call_id, secret } = this.call;
+    const runs = { run_id: this.currentRun.id, caller_run_id: this.#callerRunId };
+    const body = { ...this.end(), ...runs, secret };
+    await this.request("POST", ["calls", call_id, "end"], body, { field: "ended" });
+  }
 
-function deriveSecret(secret: string, part: string): string {
-  return createHmac("sha256", secret).update(part).digest("hex").slice(0, 32);
+  /** Cancels the transaction if the block may have added to it. */
+  async #fail(cause: unknown): Promise<void> {
+    const run = this.currentRun;
+    run.hasEnded = true;
+    if (this.branchIds.size || run.successfulCalls().length || run.obstacles().length) {
+      const { call_id, secret } = this.call;
+      const failure = shorten(`in call ${call_id}: ${cause}`);
+      await this.abandon(["calls", call_id, "end"], { failure, secret }, "ended");
+    }
+  }
 }
 
 function verbOf({ action, topic }: Branch): string {
   return (action ?? topic ?? "").split(".").at(-1)!;
-}
-
-function freeId(wanted: string, used: { has(id: string): boolean }): string {
-  let id = wanted;
-  for (let number = 2; used.has(id); number++) id = `${wanted}-${number}`;
-  return id;
 }
 
 /** Cuts a reason to the coordinator's limit of 1 KiB, without characters that it rejects. */

@@ -4,9 +4,9 @@ import { Client } from "./client.js";
 import { type Database, Databases } from "./databases.js";
 import { failureOf, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
 import { ROUTINES_VERSION, type Session } from "./fence.js";
-import { scope } from "./interactive.js";
 import { parse, stringify } from "./json.js";
 import { Locked } from "./lock-waits.js";
+import { scope } from "./run.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
 
 // Above the largest call, with its payload and the results of earlier steps.

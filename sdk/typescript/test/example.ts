@@ -1,6 +1,6 @@
 // The initiator of the README, which is only compiled.
 
-import { Client, propagating, TrypactError } from "../src/index.js";
+import { Client, outside, propagating, TrypactError } from "../src/index.js";
 
 const branches = [
   { action: "seats.book", payload: { show: "hamlet", count: 2 } },
@@ -26,4 +26,15 @@ export async function book(request: Request): Promise<Response> {
   const payload = await request.json();
   const seats = await client.join(request, (tx) => tx.try({ action: "seats.book", payload }));
   return Response.json(seats);
+}
+
+export async function lookUpPrice(): Promise<Response> {
+  const prices = await outside(() => send("http://prices/hamlet"));
+  return prices;
+}
+
+export async function pay(): Promise<Response> {
+  const debit = () => send("http://wallet/debits", { method: "POST", callId: "pay" });
+  const response = await debit().catch(debit);
+  return response;
 }

@@ -1,31 +1,59 @@
 // Runs the scripts of tests/sdk/languages/abilities/initiators.py, which describes them.
 
-import { createServer, type IncomingMessage } from "node:http";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { createServer, type IncomingHttpHeaders, type IncomingMessage } from "node:http";
 import { json } from "node:stream/consumers";
 
 import pg from "pg";
 
 import type { Branch, Interactive } from "../src/index.js";
-import { Client, Participant, propagating, Refuse } from "../src/index.js";
+import { beginCall, Client, outside, Participant, propagating, Refuse } from "../src/index.js";
 
 interface Step {
   do: keyof typeof actions;
   branch: Branch;
   url: string;
   id?: string;
+  outside?: boolean;
+  copy?: boolean;
+  via?: "entry";
   steps?: Step[];
   basket: number;
   ignore?: boolean;
 }
 
 const LOCK_BASKET = "SELECT FROM baskets WHERE id = $1 FOR UPDATE";
+const UNCOPIED_HEADER =
+  /^(host|connection|content-.*|transfer-encoding|accept-encoding|upgrade|http2-settings|expect)$/;
+const incomingHeaders = new AsyncLocalStorage<IncomingHttpHeaders>();
 const client = new Client();
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
 const send = propagating(fetch);
 
-async function call({ url, id, steps }: Pick<Step, "url" | "id" | "steps">) {
-  const headers = { "content-type": "application/json", ...(id && { "trypact-call": id }) };
-  const response = await send(url, { method: "POST", headers, body: JSON.stringify({ steps }) });
+/** The README's function for a client that does not propagate. */
+async function post(url: string, headers: Record<string, string>, body: string, id?: string) {
+  const call = beginCall({ id });
+  call.writeHeaders(headers);
+  const response = await fetch(url, { method: "POST", headers, body });
+  call.setStatus(response.status);
+  return response;
+}
+
+function copiedHeaders(): Record<string, string> {
+  const all = Object.entries(incomingHeaders.getStore()!);
+  const copied = all.filter(([name]) => !UNCOPIED_HEADER.test(name));
+  return Object.fromEntries(copied.map(([name, value]) => [name, `${value}`]));
+}
+
+async function call(step: Pick<Step, "url" | "id" | "steps" | "outside" | "copy" | "via">) {
+  const { url, id, steps } = step;
+  const headers = { ...(step.copy && copiedHeaders()), "content-type": "application/json" };
+  const body = JSON.stringify({ steps });
+  const request = () =>
+    step.via === "entry"
+      ? post(url, headers, body, id)
+      : send(url, { method: "POST", headers, body, callId: id });
+  const response = await (step.outside ? outside(request) : request());
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }
@@ -86,7 +114,11 @@ shop.message<number>("shop.settle", {
   },
 });
 shop.saga<string>("shop.relay", {
-  try: (_, { payload }) => call({ url: payload }).catch((error) => new Refuse(`${error}`)),
+  try(_, { payload, branch_id }) {
+    const via = branch_id === "entry" ? "entry" : undefined;
+    const relayed = call({ url: payload, outside: branch_id === "outside", via });
+    return relayed.catch((error) => new Refuse(`${error}`));
+  },
   cancel: async () => {},
 });
 
@@ -94,7 +126,7 @@ const port = Number(process.env.PORT);
 // Node would close idle connections after 5 s, which fails a call that reuses one at that moment.
 createServer({ keepAliveTimeout: 0 }, (request, response) => {
   if (request.url === "/trypact") return shop.listener(request, response);
-  return run(request).then(
+  return incomingHeaders.run(request.headers, run, request).then(
     (result) => response.end(JSON.stringify(result)),
     (error) => response.writeHead(409).end(`${error}`),
   );

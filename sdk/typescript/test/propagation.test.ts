@@ -1,0 +1,216 @@
+import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
+import { randomUUID } from "node:crypto";
+import type { IncomingHttpHeaders } from "node:http";
+import { test, type TestContext } from "node:test";
+
+import { beginCall, Client, outside, propagating } from "../src/index.js";
+import { serve } from "./bank.js";
+
+const TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+const INCOMING = { "trypact-xid": "t-1", "trypact-call": "call" };
+const COPIED = {
+  "Trypact-Xid": "other",
+  "trypact-call": "other",
+  "TRYPACT-SECRET": "other",
+  "Trypact-Run": "other",
+};
+
+const client = new Client();
+const send = propagating(fetch);
+
+function order(block: () => Promise<unknown>, xid = randomUUID()) {
+  return client.run("order", { xid, traceparent: TRACEPARENT }, block);
+}
+
+/**
+ * Serves the route /join, which joins, and /redirect, which redirects to it. Each other response has
+ * the status 200, even after an error of `join`, as with a careless error handler.
+ */
+async function serveService(t: TestContext, block = async (): Promise<unknown> => null) {
+  const requests: IncomingHttpHeaders[] = [];
+  const url = await serve(t, async (request, response) => {
+    requests.push(request.headers);
+    if (request.url === "/redirect") response.writeHead(307, { location: "/join" });
+    if (request.url === "/join") await client.join(request, block).catch(() => {});
+    response.end();
+  });
+  const received = (name: string) => requests.map((headers) => headers[name]);
+  return { join: `${url}/join`, plain: `${url}/plain`, redirect: `${url}/redirect`, received };
+}
+
+test("commit is rejected and rolls back when a service has not joined", async (t) => {
+  const service = await serveService(t);
+  const xid = randomUUID();
+  const ordered = order(() => send(service.plain), xid);
+  await assert.rejects(ordered, { code: "CALL_NOT_JOINED" });
+  assert.equal((await client.get(xid)).decision, "cancel");
+});
+
+test("repeated run needs receipts of its own", async (t) => {
+  const service = await serveService(t);
+  const xid = randomUUID();
+  await order(() => send(service.join), xid);
+  await order(() => send(service.join), xid);
+  const third = order(() => send(service.plain), xid);
+  await assert.rejects(third, { code: "CALL_NOT_JOINED" });
+});
+
+const FAILURES: Record<string, () => Promise<unknown>> = {
+  throws: () => Promise.reject(new Error("failed")),
+  "returns an error": async () => new Error("failed"),
+  "returns a response with an error status": async () => new Response(null, { status: 409 }),
+};
+
+for (const [failure, fail] of Object.entries(FAILURES)) {
+  test(`join leaves no receipt when its block ${failure}`, async (t) => {
+    const service = await serveService(t, fail);
+    const ordered = order(() => send(service.join));
+    await assert.rejects(ordered, { code: "CALL_NOT_JOINED" });
+  });
+
+  test(`join cancels when its block has made a call and ${failure}`, async (t) => {
+    const last = await serveService(t);
+    const middle = await serveService(t, () => send(last.join).then(fail));
+    const ordered = order(() => send(middle.join));
+    await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED" });
+  });
+}
+
+test("join leaves no receipt when its block sets an error status in Express", async () => {
+  const ordered = order(async () => {
+    const request = { headers: {}, res: { headersSent: false, statusCode: 200 } };
+    const call = beginCall();
+    call.writeHeaders(request.headers);
+    await client.join(request, async () => (request.res.statusCode = 409));
+    call.setStatus(200);
+  });
+  await assert.rejects(ordered, { code: "CALL_NOT_JOINED" });
+});
+
+test("join leaves no receipt when a proxy drops the run header", async () => {
+  const ordered = order(async () => {
+    const headers = new Headers();
+    const call = beginCall();
+    call.writeHeaders(headers);
+    headers.delete("trypact-run");
+    await client.join({ headers }, async () => {});
+    call.setStatus(200);
+  });
+  await assert.rejects(ordered, { code: "CALL_NOT_JOINED" });
+});
+
+test("join cancels when a further service has not joined", async (t) => {
+  const last = await serveService(t);
+  const middle = await serveService(t, () => send(last.plain));
+  const ordered = order(() => send(middle.join));
+  await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED", message: /CALL_NOT_JOINED/ });
+});
+
+test("joined block has a run id of its own", async (t) => {
+  const last = await serveService(t);
+  const middle = await serveService(t, () => send(last.join));
+  await order(() => send(middle.join, { callId: "pay" }));
+  assert.deepEqual(last.received("trypact-call"), ["pay/call"]);
+  assert.notDeepEqual(last.received("trypact-run"), middle.received("trypact-run"));
+});
+
+test("propagating fetch follows a redirect in the same call", async (t) => {
+  const service = await serveService(t);
+  const plainFetch: typeof fetch = send;
+  await order(() => plainFetch(service.redirect));
+  assert.deepEqual(service.received("trypact-call"), ["call", "call"]);
+});
+
+test("propagating fetch replaces copied headers, and removes them outside", async (t) => {
+  const service = await serveService(t);
+  await send(new Request(service.plain, { headers: COPIED }));
+  await order(async () => {
+    await outside(() => send(service.plain, { headers: COPIED }));
+    await send(service.join, { headers: COPIED });
+  });
+  assert.deepEqual(service.received("trypact-xid").slice(0, 2), [undefined, undefined]);
+  assert.deepEqual(service.received("trypact-run").slice(0, 2), [undefined, undefined]);
+  assert.deepEqual(service.received("trypact-call"), [undefined, undefined, "call"]);
+  assert.deepEqual(service.received("trypact-secret"), [undefined, undefined, undefined]);
+  assert.deepEqual(service.received("traceparent"), [undefined, TRACEPARENT, TRACEPARENT]);
+});
+
+test("call replaces the headers of a plain object in any case", async () => {
+  const headers: Record<string, string> = { ...COPIED, TraceParent: "own" };
+  await order(async () => {
+    const call = beginCall();
+    call.writeHeaders(headers);
+    call.setStatus(404);
+  });
+  const names = Object.keys(headers);
+  assert.deepEqual(names, ["TraceParent", "trypact-xid", "trypact-call", "trypact-run"]);
+  beginCall().writeHeaders(headers);
+  assert.deepEqual(headers, { TraceParent: "own" });
+});
+
+test("explicit id repeats a call, but not a numbered one", async (t) => {
+  const service = await serveService(t);
+  await order(async () => {
+    await send(service.join, { callId: "pay" });
+    await send(service.join);
+    await assert.rejects(send(service.join, { callId: "call" }), /choose another id/);
+    await send(service.join, { callId: "pay" });
+  });
+  assert.deepEqual(service.received("trypact-call"), ["pay", "call", "pay"]);
+});
+
+test("beginCall rejects an invalid id", () => {
+  for (const id of ["", "a/b", "a b", "é", "a\n", ".."]) {
+    assert.throws(() => beginCall({ id }), /allowed: a string of visible ASCII/);
+  }
+});
+
+test("id in a header prevents the commit even if the error is ignored", async (t) => {
+  const service = await serveService(t);
+  const ordered = order(async () => {
+    const headers = { "Trypact-Call": "pay" };
+    await send(service.join, { headers, callId: "pay" }).catch(() => {});
+    await send(service.join, { callId: "pay" });
+  });
+  await assert.rejects(ordered, { code: "TRY_UNSETTLED", message: /`callId`/ });
+  assert.deepEqual(service.received("trypact-call"), ["pay"]);
+});
+
+test("repetition prevents the commit until it has a status", async () => {
+  for (const isBegunAgain of [true, false]) {
+    const ordered = order(async () => {
+      const call = beginCall({ id: "pay" });
+      call.setStatus(404);
+      if (isBegunAgain) beginCall({ id: "pay" });
+      else call.writeHeaders({});
+    });
+    await assert.rejects(ordered, { code: "TRY_UNSETTLED" });
+  }
+});
+
+test("call is rejected after the end of its block", async () => {
+  const { call, beginInBlock } = await client.run("order", {}, async () => {
+    const call = beginCall();
+    call.setStatus(404);
+    return { call, beginInBlock: AsyncResource.bind(() => beginCall()) };
+  });
+  assert.throws(beginInBlock, /has ended/);
+  assert.throws(() => call.writeHeaders({}), /has ended/);
+});
+
+test("join rejects malformed headers before its block", async () => {
+  for (const name of ["trypact-xid", "trypact-call", "trypact-secret", "trypact-run"]) {
+    for (const value of ["..", ".", ["a", "a"], "a, b", "é"]) {
+      const headers = { ...INCOMING, [name]: value };
+      const joined = client.join({ headers }, () => assert.fail("the block has run"));
+      await assert.rejects(joined, { code: "INVALID_ARGUMENT", message: new RegExp(name) });
+    }
+  }
+});
+
+test("join rejects a second block inside the same call", async () => {
+  const request = { headers: INCOMING };
+  const inner = () => client.join(request, () => assert.fail("the inner block has run"));
+  await assert.rejects(client.join(request, inner), /already joined/);
+});
