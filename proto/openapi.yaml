@@ -105,6 +105,11 @@ paths:
               properties:
                 branches: {$ref: "#/components/schemas/BranchIds"}
                 calls: {$ref: "#/components/schemas/CallIds"}
+                run_id: {$ref: "#/components/schemas/RunId"}
+                caller_run_id:
+                  type: string
+                  maxLength: 64
+                  description: The header trypact-run of the request that the service has received.
                 secret: {$ref: "#/components/schemas/CallSecret"}
                 failure:
                   type: string
@@ -121,6 +126,7 @@ paths:
                 required: [ended]
                 properties:
                   ended: {const: true}
+        "409": {$ref: "#/components/responses/Cancelled"}
         "422": {$ref: "#/components/responses/OtherContent"}
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
@@ -145,6 +151,7 @@ paths:
               properties:
                 branches: {$ref: "#/components/schemas/BranchIds"}
                 calls: {$ref: "#/components/schemas/CallIds"}
+                run_id: {$ref: "#/components/schemas/RunId"}
                 deliveries: {$ref: "#/components/schemas/Deliveries"}
             example: {branches: [fee]}
       responses:
@@ -467,9 +474,15 @@ components:
       items: {$ref: "#/components/schemas/BranchId"}
     CallIds:
       type: array
-      description: The successful calls to services that may have joined.
+      description: The propagated calls that this run takes for a success.
       maxItems: 256
       items: {$ref: "#/components/schemas/BranchId"}
+    RunId:
+      type: string
+      maxLength: 64
+      description: >-
+        A random id of this execution of the block, which its calls carry in the header trypact-run.
+        Each listed call needs a receipt for it. Without it, as in release 0.3, none is checked.
     CallSecret:
       type: string
       description: The header trypact-secret of the request that a joined service has received.

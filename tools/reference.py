@@ -31,6 +31,8 @@ LIMIT_DESCRIPTIONS = {
     "DECIMAL_EXPONENT_MAX": "The positive or negative exponent of a decimal in a payload; a "
     "decimal must also be below 1.8e308",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
+    "RECEIPTS_MAX": "Receipts of these calls, one for each run; a further one replaces the oldest",
+    "RUN_ID_BYTES_MAX": "The id of a run; visible ASCII",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "SHARED_RESULTS_MAX": "The results of earlier steps that one branch receives",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",

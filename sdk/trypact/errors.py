@@ -374,6 +374,23 @@ class BranchConflict(XidConflict):
     code = "BRANCH_CONFLICT"
 
 
+class CallNotJoined(RequestRefused):
+    """A propagating call has succeeded, but no service has joined and finished it in this run.
+
+    Either the called service must join the transaction, or the call belongs inside
+    `trypact.outside()`. If the service does join, a gateway or an error handler has responded in
+    its place. The block rolls the transaction back, unless another run has confirmed it.
+
+    >>> async with client.transaction("order", xid="order-23") as tx:
+    ...     call = await tx.outgoing("prices/get")
+    ...     call.set_status(200)
+    Traceback (most recent call last):
+    trypact.errors.CallNotJoined: the call 'get' of transaction order-23 (trying) has a ...
+    """
+
+    code = "CALL_NOT_JOINED"
+
+
 class AlreadyConfirmed(RequestRefused):
     """The transaction is already confirmed; a decision never changes.
 

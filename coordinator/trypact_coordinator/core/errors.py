@@ -158,6 +158,12 @@ class XidConflict(CallerError):
     reason = "XID_CONFLICT"
 
 
+class CallNotJoined(CallerError):
+    """A run takes a call for a success, but no service has joined and finished it in this run."""
+
+    reason = "CALL_NOT_JOINED"
+
+
 class BranchConflict(CallerError):
     """This branch id already names a branch with other content."""
 

@@ -129,21 +129,27 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class CallEnded(msgspec.Struct, frozen=True, gc=False):
-    """A joined service has added all branches of an incoming call."""
+    """A joined service has added all branches of an incoming call, and finished without error."""
 
     call_id: str
-    # The branches of this delivery of the call, and its calls to services that may have joined.
+    # The branches of this delivery of the call, and the further calls that it takes for a success.
     branch_ids: tuple[str, ...] = ()
     call_ids: tuple[str, ...] = ()
+    # Identifies this delivery, which is a run of the service's block. Empty in release 0.3.
+    run_id: str = ""
+    # The run that has sent the call. Empty if the call has not named one.
+    caller_run_id: str = ""
 
 
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
     """The initiator requested Confirm. Its deliveries are admitted with the decision."""
 
     deliveries: tuple[BranchSpec, ...] = ()
-    # The other branches of the initiator's run, and its calls to services that may have joined.
+    # The other branches of the initiator's run, and the calls that it takes for a success.
     branch_ids: tuple[str, ...] = ()
     call_ids: tuple[str, ...] = ()
+    # Identifies the run. Empty in release 0.3, and optional for a run without calls.
+    run_id: str = ""
 
 
 class RollbackRequested(msgspec.Struct, frozen=True, gc=False):

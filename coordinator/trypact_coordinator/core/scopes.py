@@ -172,13 +172,15 @@ class Rights:
         )
 
     def require_call(self, tx: Transaction, call: JoinedCall) -> None:
-        """Require that the caller has received a call of the transaction, or owns it.
+        """Require that the caller has received a call of the transaction.
 
-        An interactive transaction without an owner has no secret, so any initiator can join it.
+        The owner needs the call's secret too, because it may have taken the xid and the call's id
+        from a request that anyone can send. An interactive transaction without an owner has no
+        secret, so any initiator can join it. A one-shot transaction has no calls.
         """
-        if not tx.spec.interactive or self.owns(tx):
-            self.require_owner(tx)
-        elif tx.spec.initiator and not is_secret_of_call(call.secret, tx.spec.secret, call.id):
+        if tx.spec.interactive and not tx.spec.secret:
+            return
+        if not is_secret_of_call(call.secret, tx.spec.secret, call.id):
             raise NotAllowed(
                 f"{self.name!r} lacks the secret of this call of transaction {tx.xid}. Pass on "
                 "all headers of the call, including `trypact-secret`"

@@ -4,12 +4,13 @@ A step copies the transaction into a `Draft` and applies the event to it. `Draft
 decides, sends calls and settles. Every kind of branch and every event takes this path.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX
+from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX, RECEIPTS_MAX
 
 from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core import runs
 from trypact_coordinator.core.answers import answered, reported
 from trypact_coordinator.core.causes import branch_cause_id
 from trypact_coordinator.core.dependencies import new_branches
@@ -207,7 +208,7 @@ def _registered(draft: Draft, event: Registered) -> None:
     new = not_yet_admitted(draft.current(), branches)
     _require_admissible(draft.tx, new)
     for spec in new:
-        if "/" in spec.id and _is_in_call(spec.id, draft.tx.ended_calls):
+        if "/" in spec.id and runs.is_in_call(spec.id, draft.tx.ended_calls):
             raise XidConflict(
                 f"{with_state(draft.tx)} has a call that ended without a branch {spec.id!r}"
             )
@@ -216,15 +217,21 @@ def _registered(draft: Draft, event: Registered) -> None:
 
 def _call_ended(draft: Draft, event: CallEnded) -> None:
     tx = draft.tx
-    _require_same_branches(draft, f"{event.call_id}/", event.branch_ids, event.call_ids)
-    if tx.decided or tx.auto_commit or event.call_id in tx.ended_calls:
+    runs.require_complete(tx, f"{event.call_id}/", event.run_id, event.branch_ids, event.call_ids)
+    if tx.decision is Decision.CANCEL or tx.pruned:
         return
-    if len(tx.ended_calls) >= JOINED_CALLS_MAX:
-        why = f"is call {JOINED_CALLS_MAX + 1} that has joined the transaction"
-        raise LimitExceeded("call_id", why, f"at most {JOINED_CALLS_MAX}")
-    draft.update(ended_calls=(*tx.ended_calls, event.call_id))
-    draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
-    draft.write_forced()
+    if event.call_id not in tx.ended_calls:
+        if len(tx.ended_calls) >= JOINED_CALLS_MAX:
+            why = f"is call {JOINED_CALLS_MAX + 1} that has joined the transaction"
+            raise LimitExceeded("call_id", why, f"at most {JOINED_CALLS_MAX}")
+        draft.update(ended_calls=(*tx.ended_calls, event.call_id))
+        draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
+        draft.write_forced()
+    # Even after Confirm, because a repeated run needs receipts of its own to get that outcome.
+    receipt = runs.receipt_for(event)
+    if receipt is not None and receipt not in tx.receipts:
+        draft.update(receipts=(*tx.receipts, receipt)[-RECEIPTS_MAX:])
+        draft.write_forced()
 
 
 def _commit_requested(draft: Draft, event: CommitRequested) -> None:
@@ -233,7 +240,7 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
         raise already_cancelled(tx)
     _require_admissible(tx, not_yet_admitted(draft.current(), event.deliveries))
     added = [as_submitted(spec).id for spec in event.deliveries]
-    _require_same_branches(draft, "", event.branch_ids, event.call_ids, added)
+    runs.require_complete(tx, "", event.run_id, event.branch_ids, event.call_ids, added)
     if tx.decided or tx.auto_commit:
         return
     # After a recovery, Tries without a recorded OK are sent again, and the decision waits for them.
@@ -258,44 +265,6 @@ def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
         )
     elif new and (tx.decided or tx.auto_commit):
         raise XidConflict(f"{with_state(tx)} was committed without a branch {new[0].id!r}")
-
-
-def _require_same_branches(
-    draft: Draft,
-    prefix: str,
-    branch_ids: Sequence[str],
-    call_ids: Sequence[str],
-    added: Sequence[str] = (),
-) -> None:
-    """Raise XidConflict unless the branches with a prefix are those that a run or call lists.
-
-    A caller does not see the branches of its calls. They count only if the called service has
-    ended the call, because a service may have stopped between a debit and its credit.
-    """
-    tx = draft.tx
-    known = [as_submitted(branch.spec).id for branch in tx.branches]
-    listed, calls = {*branch_ids, *added}, set(call_ids)
-    others = [id_ for id_ in known if id_.startswith(prefix) and id_ not in listed]
-    ended = set(tx.ended_calls)
-    for other in others:
-        if not _is_in_call(other, calls):
-            raise XidConflict(
-                f"{with_state(tx)} has a branch {other!r} of another run or of a failed call"
-            )
-        if not tx.decided and not _is_in_call(other, ended):
-            raise XidConflict(
-                f"{with_state(tx)} has a branch {other!r} of a call that its service has not "
-                "completed"
-            )
-    if missing := sorted(listed.difference(known, added)):
-        raise XidConflict(f"{with_state(tx)} has no branch {missing[0]!r}")
-
-
-def _is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
-    """Whether a branch id begins with one of the call ids and a slash."""
-    return any(
-        branch_id[:end] in call_ids for end, character in enumerate(branch_id) if character == "/"
-    )
 
 
 def _has_outstanding_try(tx: Transaction) -> bool:

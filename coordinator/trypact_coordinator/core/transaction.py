@@ -414,6 +414,17 @@ class Cancellation(
         )
 
 
+class Receipt(msgspec.Struct, frozen=True, gc=False):
+    """The evidence that a service has joined a call of one run, and finished it without error."""
+
+    call_id: str
+    # The run that has sent the call, or ANY_RUN.
+    run_id: str
+
+
+# The run of a receipt from a service of release 0.3, which does not pass on the id of the run.
+ANY_RUN = ""
+
 # Later than every real instant.
 NEVER = 1 << 62
 # Values of `Transaction.due_at` that are no instants. IN_FLIGHT: calls are in flight under the
@@ -451,6 +462,8 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
     cancellation: Cancellation | None = None
     # The incoming calls to which joined services have added all their branches.
     ended_calls: tuple[str, ...] = ()
+    # The runs for which these calls were ended, oldest first; see `runs`.
+    receipts: tuple[Receipt, ...] = ()
     timeline: tuple[Entry, ...] = ()
     # For an outcome: the participants of the branches that were removed.
     former_participants: tuple[str, ...] = ()

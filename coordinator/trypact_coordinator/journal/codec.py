@@ -27,6 +27,7 @@ from trypact_coordinator.core.transaction import (
     Entry,
     Failure,
     FenceStatus,
+    Receipt,
     Spec,
     State,
     Transaction,
@@ -75,6 +76,7 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     decided_at: int
     settled_at: int
     cancellation: Cancellation | None
+    # With the receipts; see `_stored_calls`.
     ended_calls: tuple[str, ...]
     timeline: tuple[Entry, ...]
     deadline_at: int
@@ -130,12 +132,21 @@ def encode_progress(tx: Transaction) -> bytes:
             tx.decided_at,
             tx.settled_at,
             tx.cancellation,
-            tx.ended_calls,
+            _stored_calls(tx) if tx.receipts else tx.ended_calls,
             tx.timeline,
             tx.deadline_at,
             tx.doubt,
         )
     )
+
+
+def _stored_calls(tx: Transaction) -> tuple[str, ...]:
+    """Return the ids of the ended calls, followed by each receipt as "CALL RUN".
+
+    A coordinator of release 0.3 would reject a field for the receipts. It keeps these entries, and
+    they match none of its calls, because an id has no spaces.
+    """
+    return (*tx.ended_calls, *(f"{each.call_id} {each.run_id}" for each in tx.receipts))
 
 
 def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
@@ -159,4 +170,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
             request.branches, roles_of(request.branches), progress.branches, strict=True
         )
     )
+    if stored := progress.ended_calls:
+        fields["ended_calls"] = tuple(each for each in stored if " " not in each)
+        fields["receipts"] = tuple(Receipt(*each.split(" ", 1)) for each in stored if " " in each)
     return Transaction(**fields)

@@ -36,7 +36,7 @@ def outcome_of(tx: Transaction) -> Transaction:
     """Return a closed transaction without everything that its outcome does not need."""
     spec = replace(tx.spec, labels=(), trace_parent="", metadata=())
     tx = replace(tx, spec=spec, former_participants=participants_of(tx))
-    return replace(tx, branches=(), ended_calls=(), timeline=())
+    return replace(tx, branches=(), ended_calls=(), receipts=(), timeline=())
 
 
 def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]:

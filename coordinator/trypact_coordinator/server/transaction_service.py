@@ -127,11 +127,10 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         xid, call = wire.xid_of(request.xid), wire.joined_call_of(request.call_id, request.secret)
         if request.failure:
             await self._coordinator.initiators.fail_call(xid, call, request.failure, _rights())
-        else:
-            await self._coordinator.initiators.end_call(
-                xid, wire.ended_call_of(request), _rights(), call.secret
-            )
-        return initiator_pb2.EndCallResponse()
+            return initiator_pb2.EndCallResponse()
+        ended = wire.ended_call_of(request)
+        await self._coordinator.initiators.end_call(xid, ended, _rights(), call.secret)
+        return initiator_pb2.EndCallResponse(receipts_checked=bool(ended.run_id))
 
     async def Commit(
         self, request: initiator_pb2.CommitRequest, context: object
@@ -143,7 +142,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             wire.wait_until_of(request.wait_until),
             _rights(),
         )
-        return initiator_pb2.CommitResponse(outcome=wire.transaction_outcome(tx))
+        return initiator_pb2.CommitResponse(
+            outcome=wire.transaction_outcome(tx), receipts_checked=bool(request.run_id)
+        )
 
     async def Rollback(
         self, request: initiator_pb2.RollbackRequest, context: object

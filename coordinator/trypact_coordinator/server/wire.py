@@ -178,7 +178,13 @@ def ended_call_of(request: initiator_pb2.EndCallRequest) -> CallEnded:
     """Convert the branches and calls that an EndCall lists."""
     for branch_id in request.branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
-    return CallEnded(request.call_id, tuple(request.branch_ids), tuple(request.call_ids))
+    return CallEnded(
+        request.call_id,
+        tuple(request.branch_ids),
+        tuple(request.call_ids),
+        _run_id_of("run_id", request.run_id),
+        _run_id_of("caller_run_id", request.caller_run_id),
+    )
 
 
 def commit_of(request: initiator_pb2.CommitRequest) -> CommitRequested:
@@ -186,7 +192,14 @@ def commit_of(request: initiator_pb2.CommitRequest) -> CommitRequested:
     for branch_id in request.branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
     deliveries = branch_specs(request.deliveries, "deliveries")
-    return CommitRequested(deliveries, tuple(request.branch_ids), tuple(request.call_ids))
+    run_id = _run_id_of("run_id", request.run_id)
+    return CommitRequested(deliveries, tuple(request.branch_ids), tuple(request.call_ids), run_id)
+
+
+def _run_id_of(field: str, run_id: str) -> str:
+    if run_id:
+        check_id(field, run_id, limits.RUN_ID_BYTES_MAX)
+    return run_id
 
 
 def wait_until_of(wait_until: int) -> WaitUntil:

@@ -465,6 +465,8 @@ class EndCallRequest(_message.Message):
     CALL_IDS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    CALLER_RUN_ID_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     call_id: _builtins.str
     """The incoming call. The ids of its branches and of its own calls begin with it and a slash."""
@@ -472,6 +474,12 @@ class EndCallRequest(_message.Message):
     """The secret of the incoming call."""
     failure: _builtins.str
     """Why the call has failed, at most 1 KiB; empty if it has succeeded."""
+    run_id: _builtins.str
+    """A random id of this delivery of the call, as in CommitRequest. Set it even without calls,
+    because a request without it counts as that of release 0.3, whose receipt is valid for any run.
+    """
+    caller_run_id: _builtins.str
+    """The header `trypact-run` of the incoming call: the run for which the receipt is valid."""
     @_builtins.property
     def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The branches that the service has added in this delivery of the call."""
@@ -489,10 +497,12 @@ class EndCallRequest(_message.Message):
         call_ids: _abc.Iterable[_builtins.str] | None = ...,
         secret: _builtins.str = ...,
         failure: _builtins.str = ...,
+        run_id: _builtins.str = ...,
+        caller_run_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "failure", b"failure", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "caller_run_id", b"caller_run_id", "failure", b"failure", "run_id", b"run_id", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -502,12 +512,17 @@ Global___EndCallRequest: _TypeAlias = EndCallRequest  # noqa: Y015
 class EndCallResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    RECEIPTS_CHECKED_FIELD_NUMBER: _builtins.int
+    receipts_checked: _builtins.bool
+    """As in CommitResponse."""
     def __init__(
         self,
+        *,
+        receipts_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["receipts_checked", b"receipts_checked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -522,8 +537,13 @@ class CommitRequest(_message.Message):
     WAIT_UNTIL_FIELD_NUMBER: _builtins.int
     BRANCH_IDS_FIELD_NUMBER: _builtins.int
     CALL_IDS_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     wait_until: Global___WaitUntil.ValueType
+    run_id: _builtins.str
+    """A random id of this run, which its calls carry in the header `trypact-run`: 1 to 64 visible
+    ASCII characters. Without it, as in release 0.3, a call needs no receipt.
+    """
     @_builtins.property
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[_transaction_pb2.Branch]:
         """Messages and notices to add together with the decision."""
@@ -534,8 +554,8 @@ class CommitRequest(_message.Message):
 
     @_builtins.property
     def call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The successful calls of this run to services that may have joined. A call covers the branches
-        whose ids begin with its id and a slash, if their service has sent EndCall.
+        """The propagated calls that this run takes for a success. A call covers the branches whose ids
+        begin with its id and a slash.
         """
 
     def __init__(
@@ -546,10 +566,11 @@ class CommitRequest(_message.Message):
         wait_until: Global___WaitUntil.ValueType = ...,
         branch_ids: _abc.Iterable[_builtins.str] | None = ...,
         call_ids: _abc.Iterable[_builtins.str] | None = ...,
+        run_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_ids", b"call_ids", "deliveries", b"deliveries", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_ids", b"call_ids", "deliveries", b"deliveries", "run_id", b"run_id", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -560,16 +581,22 @@ class CommitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOME_FIELD_NUMBER: _builtins.int
+    RECEIPTS_CHECKED_FIELD_NUMBER: _builtins.int
+    receipts_checked: _builtins.bool
+    """The request has a `run_id`, and each of its calls has a receipt. A coordinator of release 0.3
+    ignores that field, and leaves this one false.
+    """
     @_builtins.property
     def outcome(self) -> _transaction_pb2.TransactionOutcome: ...
     def __init__(
         self,
         *,
         outcome: _transaction_pb2.TransactionOutcome | None = ...,
+        receipts_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "receipts_checked", b"receipts_checked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,7 +31,7 @@ class TransactionServiceStub(object):
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     def __init__(self, channel):
@@ -113,7 +113,7 @@ class TransactionServiceServicer(object):
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     def Execute(self, request, context):
@@ -149,17 +149,17 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def EndCall(self, request, context):
-        """Declares that a joined service has added all branches of a call. Rejected unless the call has
-        exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
-        decides Cancel instead.
+        """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
+        Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
+        Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Commit(self, request, context):
-        """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
-        listed branches.
+        """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
+        this run, and the transaction has exactly the listed branches and those of the listed calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,7 +299,7 @@ class TransactionService(object):
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     @staticmethod

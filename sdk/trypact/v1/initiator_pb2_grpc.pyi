@@ -32,7 +32,7 @@ class TransactionServiceStub:
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     @_typing.overload
@@ -55,13 +55,13 @@ class TransactionServiceStub:
     first result, even after the decision.
     """
     EndCall: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]
-    """Declares that a joined service has added all branches of a call. Rejected unless the call has
-    exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
-    decides Cancel instead.
+    """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
+    Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
+    Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
     """
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
-    """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
-    listed branches.
+    """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
+    this run, and the transaction has exactly the listed branches and those of the listed calls.
     """
     Rollback: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]
     """Decides Cancel."""
@@ -91,7 +91,7 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -111,13 +111,13 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     first result, even after the decision.
     """
     EndCall: _aio.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]  # type: ignore[assignment]
-    """Declares that a joined service has added all branches of a call. Rejected unless the call has
-    exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
-    decides Cancel instead.
+    """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
+    Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
+    Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
     """
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
-    """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
-    listed branches.
+    """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
+    this run, and the transaction has exactly the listed branches and those of the listed calls.
     """
     Rollback: _aio.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]  # type: ignore[assignment]
     """Decides Cancel."""
@@ -146,7 +146,7 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     google.rpc.ErrorInfo with a stable reason.
 
     A transaction belongs to the name of the token that started it. Other tokens can call only Try,
-    EndCall and Get, with the secret of a call that they have received.
+    EndCall and Get. A request that names a call needs the call's secret, even from the owner.
     """
 
     @_abc_1.abstractmethod
@@ -194,9 +194,9 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.EndCallRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.EndCallResponse, _abc.Awaitable[_initiator_pb2.EndCallResponse]]:
-        """Declares that a joined service has added all branches of a call. Rejected unless the call has
-        exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
-        decides Cancel instead.
+        """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
+        Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
+        Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
         """
 
     @_abc_1.abstractmethod
@@ -205,8 +205,8 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.CommitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.CommitResponse, _abc.Awaitable[_initiator_pb2.CommitResponse]]:
-        """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
-        listed branches.
+        """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
+        this run, and the transaction has exactly the listed branches and those of the listed calls.
         """
 
     @_abc_1.abstractmethod

@@ -35,7 +35,7 @@ def plain_transaction() -> Transaction:
         replace(each, database="", spec=replace(each.spec, share_result=False, id_prefix=""))
         for each in tx.branches
     )
-    return replace(tx, branches=tuple(branches))
+    return replace(tx, branches=tuple(branches), receipts=())
 
 
 def last_release(repository: Path = ROOT) -> Release:

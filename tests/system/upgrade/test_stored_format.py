@@ -30,7 +30,13 @@ from tests.system.upgrade.last_release import plain_transaction
 
 FORMATS = Path(__file__).with_name("formats")
 SAMPLES = pytest.mark.parametrize(
-    ("number", "tx"), [(1, plain_transaction()), (2, full_transaction())], ids=["plain", "full"]
+    ("number", "tx"),
+    [
+        (1, plain_transaction()),
+        (2, msgspec.structs.replace(full_transaction(), receipts=())),
+        (3, full_transaction()),
+    ],
+    ids=["plain", "without receipts", "full"],
 )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 
+import structlog
 from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
 
@@ -28,7 +29,7 @@ from trypact_coordinator.core.events import (
     Reported,
     RollbackRequested,
 )
-from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.scopes import INITIATOR, UNRESTRICTED, JoinedCall, Rights
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
@@ -60,6 +61,18 @@ from trypact_coordinator.runtime.transactions.wait_conditions import (
     exists,
     settled_or_conflicting,
     tried,
+)
+
+log = structlog.get_logger(__name__)
+
+_WARNING_INTERVAL_US = 3600 * SECOND
+_UNCHECKED_INITIATOR = (
+    "an initiator has committed without a run id, so the coordinator cannot check that the "
+    "services which it has called have joined"
+)
+_UNCHECKED_SERVICE = (
+    "a service has ended a call without a run id, so the coordinator cannot check which run has "
+    "sent the call, nor that the services which it has called have joined"
 )
 
 
@@ -99,6 +112,8 @@ class Initiators:
         self._tokens = tokens
         self._clock = clock
         self._policy = policy
+        # A problem and the name of a token -> the earliest instant of its next warning.
+        self._next_warning_at: dict[tuple[str, str], int] = {}
 
     async def execute(
         self,
@@ -193,14 +208,20 @@ class Initiators:
     async def end_call(
         self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
     ) -> None:
-        """Record that a call is complete. Raises XidConflict if it has other branches."""
-        await self._authorize(xid, rights, JoinedCall(ended.call_id, secret))
+        """Record that a call is complete, with a receipt for the run that has sent it.
+
+        Raises XidConflict if the call has other branches, and CallNotJoined if one of its own calls
+        has no receipt.
+        """
+        tx = await self.get(xid, rights, JoinedCall(ended.call_id, secret))
         await self._driver.initiator_request(xid, ended)
+        if not ended.run_id:
+            self._warn_of_missing_run_id(_UNCHECKED_SERVICE, tx.xid, rights)
 
     async def fail_call(self, xid: str, call: JoinedCall, reason: str, rights: Rights) -> None:
         """Decide Cancel, because a joined service has failed. Raises AlreadyConfirmed."""
         check_size("failure", reason, REASON_BYTES_MAX)
-        await self._authorize(xid, rights, call)
+        await self.get(xid, rights, call)
         await self._driver.initiator_request(xid, RollbackRequested(reason, actor=rights.name))
 
     async def commit(
@@ -208,13 +229,17 @@ class Initiators:
     ) -> Transaction:
         """Decide Confirm.
 
-        Raises AlreadyCancelled, XidConflict unless the transaction has exactly the branches of the
-        run, or TryUnsettled unless every Try is OK.
+        Raises AlreadyCancelled, CallNotJoined unless each call of the run has a receipt,
+        XidConflict unless the transaction has exactly the branches of the run and of its calls, or
+        TryUnsettled unless every Try is OK.
         """
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, run.deliveries, rights)
         branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
-        await self._driver.initiator_request(xid, CommitRequested(new, branch_ids, run.call_ids))
+        request = CommitRequested(new, branch_ids, run.call_ids, run.run_id)
+        await self._driver.initiator_request(xid, request)
+        if run.call_ids and not run.run_id:
+            self._warn_of_missing_run_id(_UNCHECKED_INITIATOR, xid, rights)
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def rollback(
@@ -254,10 +279,18 @@ class Initiators:
             rights.require_call(tx, call)
         return tx
 
-    async def _authorize(self, xid: str, rights: Rights, call: JoinedCall | None = None) -> None:
+    async def _authorize(self, xid: str, rights: Rights) -> None:
         """Check the caller before a request. The owner never changes, so this is no race."""
         if not rights.is_unrestricted:
-            await self.get(xid, rights, call)
+            await self.get(xid, rights)
+
+    def _warn_of_missing_run_id(self, problem: str, xid: str, rights: Rights) -> None:
+        """Log what cannot be checked for a service of release 0.3, once an hour for each token."""
+        now = self._clock.now()
+        if now >= self._next_warning_at.get((problem, rights.name), 0):
+            self._next_warning_at[problem, rights.name] = now + _WARNING_INTERVAL_US
+            remedy = "upgrade the library of this service to 0.4, or send `run_id` yourself"
+            log.warning(problem, xid=xid, service=rights.name, remedy=remedy)
 
     async def _find(self, xid: str) -> Transaction:
         check_xid(xid)

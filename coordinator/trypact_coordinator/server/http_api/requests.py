@@ -142,8 +142,9 @@ _TRANSACTION = _object(
 )
 _IDS = _array(_text)
 _TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES, "call_id": _text, "secret": _text})
-_END_CALL = _object({"branches": _IDS, "calls": _IDS, "secret": _text, "failure": _text})
-_COMMIT = _object({"branches": _IDS, "calls": _IDS, "deliveries": _BRANCHES}, "branches")
+_RUN_FIELDS = {"branches": _IDS, "calls": _IDS, "run_id": _text}
+_END_CALL = _object({**_RUN_FIELDS, "caller_run_id": _text, "secret": _text, "failure": _text})
+_COMMIT = _object({**_RUN_FIELDS, "deliveries": _BRANCHES}, "branches")
 _ROLLBACK = _object({"reason": _text, "deliveries": _BRANCHES})
 _REPORT = _object(
     {
@@ -216,7 +217,11 @@ def commit(body: Any, xid: str) -> initiator_pb2.CommitRequest:
     fields = _COMMIT(body, "")
     ids = fields["branches"]
     return initiator_pb2.CommitRequest(
-        xid=xid, branch_ids=ids, call_ids=fields.get("calls"), deliveries=_deliveries(fields, ids)
+        xid=xid,
+        branch_ids=ids,
+        call_ids=fields.get("calls"),
+        run_id=fields.get("run_id"),
+        deliveries=_deliveries(fields, ids),
     )
 
 
