@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from trypact.client.async_client import Client
     from trypact.client.branches import Branch, message, notice, saga, tcc
     from trypact.client.outcome import Attempt, BranchOutcome, DecisionStatus, Outcome, ReportResult
-    from trypact.client.outgoing_call import OutgoingCall
+    from trypact.client.outgoing_call import OutgoingCall, call_id, outside
     from trypact.client.sync_client import SyncClient
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
     from trypact.client.transaction import JoinedTransaction, Transaction
@@ -97,6 +97,7 @@ __all__ = [
     "TrypactError",
     "WaitUntil",
     "batch_handler",
+    "call_id",
     "errors",
     "fence",
     "instrumentation",
@@ -104,6 +105,7 @@ __all__ = [
     "message",
     "new_xid",
     "notice",
+    "outside",
     "saga",
     "statement",
     "tcc",
@@ -119,7 +121,7 @@ __getattr__ = lazy_exports(
         "client.async_client": ["Client"],
         "client.branches": ["Branch", "message", "notice", "saga", "tcc"],
         "client.outcome": ["Attempt", "BranchOutcome", "DecisionStatus", "Outcome", "ReportResult"],
-        "client.outgoing_call": ["OutgoingCall"],
+        "client.outgoing_call": ["OutgoingCall", "call_id", "outside"],
         "client.sync_client": ["SyncClient"],
         "client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
         "client.transaction": ["JoinedTransaction", "Transaction"],

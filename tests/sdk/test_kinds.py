@@ -167,7 +167,7 @@ async def test_interactive_transaction_uses_results_after_restart(
         await world.stop()
         await world.start()
         rent = await tx.try_("bank.pay", {"amount": seat["frozen"] // 3}, kind="saga")
-        tx.message("bank.mail", {"seat": seat["frozen"], "rent": rent["frozen"]})
+        await tx.message("bank.mail", {"seat": seat["frozen"], "rent": rent["frozen"]})
     outcome = tx.outcome
     async for state in states_of(client, "17", "mail"):
         if state == {BranchState.DELIVERED}:
@@ -188,8 +188,8 @@ async def test_interactive_transaction_supports_attempts_and_topics(
     with pytest.raises(trypact.TransactionCancelled) as caught:
         async with client.transaction("trip.book", xid="17") as tx:
             await tx.try_("bank.freeze", freeze(10))
-            tx.message(topic="order.paid", payload={"order": "none"}, on="any")
-            tx.notice("bank.mail", {}, on="cancel", attempts=1, retry_for=5.0)
+            await tx.message(topic="order.paid", payload={"order": "none"}, on="any")
+            await tx.notice("bank.mail", {}, on="cancel", attempts=1, retry_for=5.0)
             await tx.try_("office.step", kind="saga", id="rent", attempts=2, retry_for=60.0)
     async for state in states_of(client, "17", "paid#1", "mail"):
         if state == {BranchState.DELIVERED}:

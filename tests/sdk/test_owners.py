@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -253,9 +254,11 @@ async def test_secret_of_a_call_opens_no_other_call_or_transaction(services: Ser
         async with shop.transaction("order", xid="17") as tx:
             await tx.try_("bank.freeze", {"amount": 1})
             call = await tx.outgoing("sell")
-            call.set_status(200)
-            for change in ({"trypact-call": "pay"}, {"trypact-xid": "18"}, {"trypact-secret": ""}):
-                async with services.client("other") as other:
+            call.set_status(403)
+            changes = [{"trypact-call": "pay"}, {"trypact-xid": "18"}, {"trypact-secret": ""}]
+            # The owner is no exception, because it may have taken the headers from any request.
+            for change, name in itertools.product(changes, ["other", "shop"]):
+                async with services.client(name) as other:
                     with pytest.raises(errors.NotAllowed, match="trypact-secret"):
                         async with other.joined((call.headers | change).items()) as joined:
                             await joined.try_("bank.freeze", {"amount": 50})
@@ -285,3 +288,13 @@ async def test_joined_service_cancels_by_failing_and_reads_only_its_own_results(
     results = {branch.id: bool(branch.result) for branch in cancelled.value.outcome.branches}
     assert results == {"freeze": False, "sell/freeze": True}
     assert ("decided cancel", "seller") in await services.timeline("17")
+
+
+async def test_owner_cannot_join_its_one_shot_transaction_through_a_forged_call(
+    services: Services,
+) -> None:
+    async with services.client("shop") as shop:
+        await shop.execute("order", [trypact.tcc("bank.freeze", {"amount": 1})], xid="17")
+        with pytest.raises(errors.NotAllowed, match="trypact-secret"):
+            async with shop.joined([("trypact-xid", "17"), ("trypact-call", "call")]):
+                pass

@@ -106,9 +106,9 @@ class Submit:
             for each in replace(self, create=with_coupons(coupons)).branches():
                 action, payload, delay = each.action, each.payload, each.delay_ms / 1000
                 if each.kind is Kind.MESSAGE:
-                    tx.message(action, payload, topic=each.topic, id=each.id, delay=delay)
+                    await tx.message(action, payload, topic=each.topic, id=each.id, delay=delay)
                 elif each.kind is Kind.NOTICE:
-                    tx.notice(action, payload, id=each.id, on=each.on)
+                    await tx.notice(action, payload, id=each.id, on=each.on)
                 elif action != coupon.USE.name:
                     await tx.try_(action, payload, id=each.id)
 

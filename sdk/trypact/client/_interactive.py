@@ -1,15 +1,16 @@
 """Blocks of interactive transactions, without I/O: the initiator's, and those of joined services.
 
 Both kinds of block cancel the transaction if they end with an exception, or if a Try or call made
-in them has no result. Only the initiator's block commits. Each execution of that block is a run,
-and all runs with the same xid share one transaction.
+in them has no result. Only the initiator's block commits. Each execution of a block is a run, and
+all runs with the same xid share one transaction.
 """
 
 import logging
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import Any, TypedDict, TypeVar
+from typing import Any, Generic, TypedDict, TypeVar
 
 from google.protobuf.message import Message
 
@@ -17,7 +18,12 @@ from trypact import errors
 from trypact.action import Action
 from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
-from trypact.client._propagation import TransactionContext, bind_transaction, current_transaction
+from trypact.client._propagation import (
+    TransactionContext,
+    bind_transaction,
+    current_transaction,
+    reject_nesting,
+)
 from trypact.client._requests import (
     cancellation_error,
     parse_wait_until,
@@ -36,10 +42,15 @@ from trypact.v1 import initiator_pb2
 logger = logging.getLogger("trypact.client")
 
 RequestT = TypeVar("RequestT")
+# The id of a message or notice; in an `async with` block, a coroutine that returns it.
+BranchIdT = TypeVar("BranchIdT")
 
 # How long an exception may be delayed by the rollback. If the coordinator does not answer within
 # this time, the transaction's deadline cancels it.
 ROLLBACK_TIMEOUT_S = 5.0
+
+# Acquired for the warning about an old coordinator and never released, so that it is logged once.
+_warned_of_old_coordinator = threading.Lock()
 
 
 class TryOptions(TypedDict, total=False):
@@ -150,7 +161,6 @@ class BranchRegistrar:
     def _outgoing(self, name: str) -> RpcSteps[OutgoingCall]:
         """Return the headers for a call, after the transaction was begun at the coordinator."""
         self._require_open(name)
-        # Before Begin, whose replies come in any order: each run must give a call the same id.
         call = OutgoingCall(self._context, name)
         yield from self._ensure_begun()
         return call
@@ -210,12 +220,23 @@ class BranchRegistrar:
         reasons = "; ".join(self._context.unsettled.values())
         return errors.TryUnsettled(f"this run of transaction {self.xid} cannot commit: {reasons}")
 
+    def _warn_unless_checked(self, reply: Any) -> None:
+        """Log a warning if the coordinator has accepted the run's calls without receipts."""
+        is_unchecked = self._context.call_ids and not reply.receipts_checked
+        if is_unchecked and _warned_of_old_coordinator.acquire(blocking=False):
+            logger.warning(
+                "the coordinator at %s cannot check that the services which transaction %s has "
+                "called have joined it; upgrade the coordinator to 0.4",
+                self._rpc_client.endpoint,
+                self.xid,
+            )
+
     @property
     def _rollback_timeout(self) -> float:
         return min(self._rpc_client.request_timeout, ROLLBACK_TIMEOUT_S)
 
 
-class InitiatedTransaction(BranchRegistrar):
+class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
     """An interactive transaction in its initiator's block."""
 
     def __init__(
@@ -225,25 +246,27 @@ class InitiatedTransaction(BranchRegistrar):
         xid_is_new: bool,
         wait_until: WaitUntil | str | None,
         observer: TransactionObserver | None = None,
+        is_independent: bool = False,
     ) -> None:
         super().__init__(rpc_client, TransactionContext(begin.xid, begin=self._begin_now))
         self._begin = begin
         self._xid_is_new = xid_is_new
         self._observer = observer
+        self._is_independent = is_independent
         self._wait_until = parse_wait_until(wait_until)
         # The coordinator has accepted a Begin or Try of this block.
         self._begun = False
         # The number of requests in flight or without a response that may have begun it. A rejected
         # request did not, and the xid may be that of other content, so it is not rolled back.
         self._ambiguous_begins = 0
-        # The ids of branches and deliveries that were sent with a Try.
-        self._registered: set[str] = set()
         self._deliveries: list[Branch] = []
-        # The deliveries that the coordinator has accepted with a Begin.
-        self._begun_with: list[Branch] = []
 
     def _begin_now(self) -> Any:
         """Begin the transaction at the coordinator, before a call propagates it."""
+        raise NotImplementedError
+
+    def _run_delivery(self, steps: RpcSteps[str]) -> BranchIdT:
+        """Run the steps that add a message or notice."""
         raise NotImplementedError
 
     def __repr__(self) -> str:
@@ -253,6 +276,8 @@ class InitiatedTransaction(BranchRegistrar):
         return f"<{type(self).__name__} {self.xid} {self._begin.name!r}: {state}>"
 
     def _context_managers(self) -> Iterator[AbstractContextManager[None]]:
+        if not self._is_independent:
+            reject_nesting()
         yield from super()._context_managers()
         yield transaction_span(self._observer, self._begin)
 
@@ -278,12 +303,16 @@ class InitiatedTransaction(BranchRegistrar):
         after: Sequence[str] = (),
         on: DeliverOn | str = DeliverOn.CONFIRM,
         delay: float = 0.0,
-    ) -> str:
+    ) -> BranchIdT:
         """Add a message that is delivered after the decision; return its branch id.
 
-        Takes the same arguments as `trypact.message`. A message with `on="cancel"` or `on="any"` is
-        sent to the coordinator with the next Try or propagating call, so that it is also delivered
-        if a refusal or the deadline cancels the transaction. Others are sent with the commit.
+        Takes the same arguments as `trypact.message`. In an `async with` block, await it.
+
+        The coordinator stores a message with `on="cancel"` or `on="any"` at once, so that neither a
+        crash nor a refusal can lose it. The branches in its `after` must then exist. Other messages
+        are sent with the commit.
+
+        Raises the errors of `try_` if a message that is stored at once is rejected.
         """
         return self._add_delivery(
             message(action, payload, topic=topic, id=id, after=after, on=on, delay=delay)
@@ -300,7 +329,7 @@ class InitiatedTransaction(BranchRegistrar):
         delay: float = 0.0,
         attempts: int = 0,
         retry_for: float = 0.0,
-    ) -> str:
+    ) -> BranchIdT:
         """Add a notice that is delivered after the decision; return its branch id.
 
         Takes the same arguments as `trypact.notice`. See `message` for when it is sent to the
@@ -319,34 +348,49 @@ class InitiatedTransaction(BranchRegistrar):
             )
         )
 
-    def _add_delivery(self, branch: Branch) -> str:
+    def _add_delivery(self, branch: Branch) -> BranchIdT:
         branch = self._with_id(branch)
+        # Set here, because the steps below do not run if the caller never awaits them.
+        self._context.unsettled[branch.id] = (
+            f"the {branch.kind} {branch.id} was not awaited; write `await tx.{branch.kind}(...)`"
+        )
+        return self._run_delivery(self._delivery_steps(branch))
+
+    def _delivery_steps(self, branch: Branch) -> RpcSteps[str]:
+        # Again: a task may run this after the end of the block.
+        self._require_open(branch.id)
+        try:
+            if branch.on is not DeliverOn.CONFIRM:
+                yield from self._store_delivery(branch)
+        except errors.TrypactError:
+            # A repetition after an error needs the same id, or the message is delivered twice.
+            self._context.release_id(branch.id)
+            del self._context.unsettled[branch.id]
+            raise
         self._deliveries.append(branch)
+        del self._context.unsettled[branch.id]
         return branch.id
 
+    def _store_delivery(self, branch: Branch) -> RpcSteps[None]:
+        """Send a delivery with a Begin. Raises the error of a Cancel that has preceded it."""
+        request = initiator_pb2.BeginRequest(begin=self._begin, deliveries=[to_wire(branch)])
+        try:
+            reply = yield from self._call_and_begin(_rpc.BEGIN, request)
+        except errors.AlreadyCancelled as error:
+            raise _as_refusal((yield from self._cancellation_error(error))) from error
+        outcome = outcome_of(reply.outcome)
+        # A message to a topic becomes the branches ID#1, ID#2 and so on.
+        is_stored = any(branch.id in (b.id, b.id.rpartition("#")[0]) for b in outcome.branches)
+        # If an earlier run has stored it, this run goes on, and takes the same path as that one.
+        if outcome.cancelled and not is_stored:
+            raise _as_refusal(cancellation_error(outcome))
+
     def _register(self, branch: Branch) -> RpcSteps[BranchOutcome]:
-        self._registered.add(branch.id)
         request = initiator_pb2.TransactionServiceTryRequest(
-            xid=self.xid,
-            begin=None if self._begun else self._begin,
-            branch=to_wire(branch),
-            deliveries=[to_wire(delivery) for delivery in self._early_deliveries()],
+            xid=self.xid, begin=None if self._begun else self._begin, branch=to_wire(branch)
         )
         reply = yield from self._call_and_begin(_rpc.TRY, request)
         return self._read_branch(reply)
-
-    def _early_deliveries(self) -> list[Branch]:
-        """Return the deliveries that precede the commit: those for a Cancel whose `after` is sent.
-
-        The coordinator ignores those that it has already.
-        """
-        deliveries, calls = [], self._context.call_ids
-        for delivery in self._deliveries:
-            own = (each for each in delivery.after if each.partition("/")[0] not in calls)
-            if delivery.on is not DeliverOn.CONFIRM and self._registered.issuperset(own):
-                deliveries.append(delivery)
-                self._registered.add(delivery.id)
-        return deliveries
 
     def _call_and_begin(self, rpc: Rpc[Any], request: Message) -> RpcSteps[Any]:
         """Send a request that begins the transaction if nothing has before."""
@@ -372,14 +416,10 @@ class InitiatedTransaction(BranchRegistrar):
         return reply
 
     def _ensure_begun(self) -> RpcSteps[None]:
-        """Send Begin, so that another service can join, and a Cancel has its deliveries."""
-        deliveries = self._early_deliveries()
-        if not self._begun or deliveries != self._begun_with:
-            begin = initiator_pb2.BeginRequest(
-                begin=self._begin, deliveries=map(to_wire, deliveries)
-            )
+        """Send Begin unless a request has begun the transaction, so that a service can join."""
+        if not self._begun:
+            begin = initiator_pb2.BeginRequest(begin=self._begin)
             yield from self._call_and_begin(_rpc.BEGIN, begin)
-            self._begun_with = deliveries
 
     def _commit(self) -> RpcSteps[None]:
         """Send Commit. Does nothing for a block without branches and deliveries."""
@@ -389,17 +429,20 @@ class InitiatedTransaction(BranchRegistrar):
         if not self._begun and not self._deliveries:
             return
         warn_of_open_transaction(self._begin.name)
+        call_ids = self._context.call_ids
         request = initiator_pb2.CommitRequest(
             xid=self.xid,
             deliveries=[to_wire(branch) for branch in self._deliveries],
             wait_until=self._wait_until,
             branch_ids=self._context.branch_ids,
-            call_ids=self._context.call_ids,
+            call_ids=call_ids,
+            run_id=self._context.run_id if call_ids else "",
         )
         try:
-            if not self._begun:
-                yield from self._ensure_begun()
-            outcome = yield from self._rpc_client.call_for_outcome(_rpc.COMMIT, request, self.xid)
+            yield from self._ensure_begun()
+            outcome = yield from self._rpc_client.call_for_outcome(
+                _rpc.COMMIT, request, self.xid, on_reply=self._warn_unless_checked
+            )
         except errors.AlreadyCancelled as error:
             raise (yield from self._cancellation_error(error)) from error
         except errors.RequestRefused as error:
@@ -412,9 +455,8 @@ class InitiatedTransaction(BranchRegistrar):
         """Send Rollback. Logs errors instead of raising; the deadline cancels then."""
         if not self._begun and not self._ambiguous_begins:
             return
-        deliveries = [branch for branch in self._deliveries if branch.on is not DeliverOn.CONFIRM]
         try:
-            yield from self._request_rollback(reason, deliveries)
+            yield from self._request_rollback(reason)
         except errors.TrypactError as error:
             logger.warning(
                 "transaction %s could not be rolled back; its deadline cancels it: %s",
@@ -422,13 +464,9 @@ class InitiatedTransaction(BranchRegistrar):
                 error,
             )
 
-    def _request_rollback(self, reason: str, deliveries: Sequence[Branch]) -> RpcSteps[None]:
-        """Send Rollback, and repeat it without the deliveries if they are rejected."""
+    def _request_rollback(self, reason: str) -> RpcSteps[None]:
         request = initiator_pb2.RollbackRequest(
-            xid=self.xid,
-            reason=shorten(reason),
-            deliveries=[to_wire(branch) for branch in deliveries],
-            wait_until=WaitUntil.DECIDED.wire,
+            xid=self.xid, reason=shorten(reason), wait_until=WaitUntil.DECIDED.wire
         )
         try:
             reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, self._rollback_timeout)
@@ -441,18 +479,9 @@ class InitiatedTransaction(BranchRegistrar):
             logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
             with suppress(errors.TrypactError):
                 self._outcome = yield from self._get()
-        except errors.RequestRefused as error:
-            if not deliveries:
-                raise
-            # Releasing reservations is more important than the deliveries.
-            logger.warning(
-                "transaction %s is rolled back without its messages and notices: %s",
-                self.xid,
-                error,
-            )
-            yield from self._request_rollback(reason, ())
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
+        self._context.has_ended = True
         return self._commit() if error is None else self._rollback(describe_exit(error))
 
 
@@ -490,6 +519,8 @@ class JoinedTransactionBase(BranchRegistrar):
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
         """Cancel the transaction if the block added branches or called a service, and failed."""
+        if self._ends_call:
+            self._context.has_ended = True
         failure = self._unsettled_error() if error is None else error
         if failure is None:
             if self._ends_call:
@@ -497,7 +528,8 @@ class JoinedTransactionBase(BranchRegistrar):
             else:
                 self._context.end = self._end_call_now
             return
-        # Its calls count too, because the service may report its failure with the status 200.
+        self._context.has_failed = True
+        # Its calls count too, because an initiator of release 0.3 commits without a receipt.
         if self._has_branches or self._context.call_ids:
             yield from self._cancel(describe_exit(error) if error is not None else str(failure))
         if error is None:
@@ -508,7 +540,10 @@ class JoinedTransactionBase(BranchRegistrar):
         raise NotImplementedError
 
     def _end_call(self) -> RpcSteps[None]:
-        """Send EndCall, without which Commit does not cover the branches. Raises XidConflict."""
+        """Send EndCall, which leaves the receipt that the caller needs to commit.
+
+        Raises XidConflict or CallNotJoined, and then cancels the transaction.
+        """
         context = self._context
         request = initiator_pb2.EndCallRequest(
             xid=self.xid,
@@ -516,12 +551,17 @@ class JoinedTransactionBase(BranchRegistrar):
             branch_ids=context.branch_ids,
             call_ids=context.call_ids,
             secret=context.secret,
+            run_id=context.run_id,
+            caller_run_id=context.caller_run_id,
         )
         try:
-            yield from self._rpc_client.call_for_branch(_rpc.END_CALL, request, self._get_request)
-        except errors.XidConflict as conflict:
-            yield from self._cancel(str(conflict))
+            reply = yield from self._rpc_client.call_for_branch(
+                _rpc.END_CALL, request, self._get_request
+            )
+        except (errors.XidConflict, errors.CallNotJoined) as rejection:
+            yield from self._cancel(str(rejection))
             raise
+        self._warn_unless_checked(reply)
 
     def _cancel(self, reason: str) -> RpcSteps[None]:
         """End the call with a failure, which cancels the transaction. Errors are only logged."""

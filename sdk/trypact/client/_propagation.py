@@ -3,16 +3,20 @@
 Branch ids must be unique across all these processes without coordination. So every outgoing call
 has an id, which prefixes the ids of the branches that its receiver adds: `reserve/hold`, or
 `reserve/Charge/freeze` one service further on. A repeated call adds the same branches.
+
+The id of a call is the same in every run of a block, whereas the id of the run is random. A call
+carries both, so that the coordinator can tell in which run a service has joined it.
 """
 
 import base64
 import hashlib
+import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from trypact.client.branches import Branch, with_ids
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
@@ -22,10 +26,13 @@ from trypact.protocol.ids import free_id
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"
+RUN_ID_KEY = "trypact-run"
 SECRET_KEY = "trypact-secret"  # noqa: S105
+KEYS = frozenset({XID_KEY, CALL_ID_KEY, RUN_ID_KEY, SECRET_KEY})
 # In a longer call id, a digest replaces the last part, which leaves room for a branch's own id.
 _READABLE_BYTES_MAX = 32
 _DIGEST_BYTES = 6
+_RUN_ID_RANDOM_BYTES = 8
 # Allows at least four levels of calls, and leaves room for a shortened verb in a branch id.
 CALL_ID_BYTES_MAX = 56
 
@@ -36,31 +43,47 @@ Metadata = Iterable[tuple[str, str | bytes]]
 
 @dataclass(eq=False)
 class TransactionContext:
-    """The part of a transaction that one block or one incoming call adds.
+    """One run: the part of a transaction that the initiator's block or one incoming call adds.
 
     Attributes:
         xid: the transaction.
         call_id: the incoming call; empty in the initiator's block.
         secret: of the call, or of the transaction once it is begun; empty without tokens.
+        caller_run_id: the run that has sent the incoming call; empty if the call has named none.
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
         branch_ids: the branches that this block or call has added.
         end: ends the incoming call at the coordinator; None if no block has joined it.
+        has_failed: a block of the incoming call has failed, so that the call must leave no receipt.
+        has_ended: the run makes no more calls. Tasks that it has started still inherit it.
     """
 
     xid: str
     call_id: str = ""
     secret: str = field(default="", repr=False)
+    caller_run_id: str = ""
     begin: Callable[[], Any] | None = None
     branch_ids: list[str] = field(default_factory=list)
     end: Callable[[], Any] | None = None
+    has_failed: bool = False
+    has_ended: bool = False
+    _run_id: str = ""
     _ids: set[str] = field(default_factory=set)
+    # The ids that the user has given to calls -> the name of the called method.
+    _explicit_calls: dict[str, str] = field(default_factory=dict)
     _successful_calls: set[str] = field(default_factory=set)
     _unsettled: dict[str, str] = field(default_factory=dict)
     # Synchronous calls that were in flight at the last look.
     _pending_calls: list[tuple[str, Any]] = field(default_factory=list)
     # Several threads may add branches to one block.
     _ids_lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def run_id(self) -> str:
+        """The random id of this run. It is drawn at its first use, because few runs need it."""
+        with self._ids_lock:
+            self._run_id = self._run_id or secrets.token_hex(_RUN_ID_RANDOM_BYTES)
+            return self._run_id
 
     @property
     def unsettled(self) -> dict[str, str]:
@@ -95,15 +118,26 @@ class TransactionContext:
             self.branch_ids.append(named.id)
         return named
 
-    def register_call(self, method: str, call_id: str = "") -> str:
+    def release_id(self, branch_id: str) -> None:
+        """Forget a branch that was not added, so that its repetition gets the same id."""
+        with self._ids_lock:
+            self._ids.remove(branch_id)
+            self.branch_ids.remove(branch_id)
+
+    def register_call(self, method: str, explicit_id: str = "") -> str:
         """Return the id of an outgoing call, which is unsettled until it has a status.
 
-        The caller can pass an id of its own, in order to repeat the call with the same id. Raises
-        InvalidRequest if the calls are nested too deeply.
+        Calls with the same `explicit_id` are one call and its repetitions. Raises InvalidRequest if
+        that id belongs to another call, if the run has ended, or if calls are nested too deeply.
         """
+        if self.has_ended:
+            raise InvalidRequest(
+                f"transaction {self.xid}: its block has ended; make the call of {method} inside "
+                "the block, or inside `trypact.outside()` if it needs no transaction"
+            )
         with self._ids_lock:
-            if call_id:
-                call_id = f"{self._prefix}{call_id}"
+            if explicit_id:
+                call_id = self._claim_explicit_id(method, explicit_id)
             else:
                 call_id = free_id(f"{self._prefix}{method.rpartition('/')[2]}", self._ids)
             self._ids.add(call_id)
@@ -117,9 +151,20 @@ class TransactionContext:
         self._unsettled[call_id] = f"the call {call_id} of {method} has no answer"
         return call_id
 
+    def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
+        call_id = f"{self._prefix}{explicit_id}"
+        # The coordinator would take an equal branch of the second call for a repetition.
+        if call_id in self._ids and self._explicit_calls.get(call_id) != method:
+            raise InvalidRequest(
+                f"call_id: {explicit_id!r} is in use in transaction {self.xid}, and the call of "
+                f"{method} is no repetition; allowed: an id for each call"
+            )
+        self._explicit_calls[call_id] = method
+        return call_id
+
     def headers(self, call_id: str) -> dict[str, str]:
         """Return the metadata of an outgoing call. The transaction must be begun."""
-        headers = {XID_KEY: self.xid, CALL_ID_KEY: call_id}
+        headers = {XID_KEY: self.xid, CALL_ID_KEY: call_id, RUN_ID_KEY: self.run_id}
         if self.secret:
             headers[SECRET_KEY] = derive_secret(self.secret, call_id.removeprefix(self._prefix))
         return headers
@@ -174,26 +219,60 @@ _AMBIGUOUS_STATUSES = frozenset(
     )
 )
 
-_current: ContextVar[TransactionContext | None] = ContextVar("trypact.transaction", default=None)
+
+class Scope(NamedTuple):
+    """What the calls of the running code carry."""
+
+    transaction: TransactionContext | None = None
+    # Inside `call_id`: the id of the calls.
+    call_id: str = ""
+    # Inside `outside`, where even a handler may call through a propagating client.
+    is_outside: bool = False
+
+
+_NO_SCOPE = Scope()
+_current: ContextVar[Scope] = ContextVar("trypact.scope", default=_NO_SCOPE)
+
+
+def current_scope() -> Scope:
+    """Return the scope of the running code."""
+    return _current.get()
 
 
 def current_transaction() -> TransactionContext | None:
     """Return the transaction of the running code; None outside of any."""
-    return _current.get()
+    return _current.get().transaction
+
+
+@contextmanager
+def bind_scope(scope: Scope) -> Iterator[None]:
+    """Make a scope the current one."""
+    token = _current.set(scope)
+    try:
+        yield
+    finally:
+        _current.reset(token)
 
 
 @contextmanager
 def bind_transaction(transaction: TransactionContext | None) -> Iterator[None]:
     """Make a transaction the current one, also for log records."""
-    token = _current.set(transaction)
-    try:
+    with bind_scope(Scope(transaction)):
         if transaction is None:
             yield
         else:
             with bound(Context(transaction.xid)):
                 yield
-    finally:
-        _current.reset(token)
+
+
+def reject_nesting() -> None:
+    """Raise InvalidRequest if the running code belongs to a run that has not ended."""
+    outer = current_transaction()
+    if outer is not None and not outer.has_ended:
+        raise InvalidRequest(
+            f"this code already runs in the transaction {outer.xid}, whose rollback would not undo "
+            "a second one; add the branches to it, or pass independent=True"
+        )
 
 
 def extract(metadata: Metadata | None) -> TransactionContext | None:
@@ -211,7 +290,8 @@ def extract(metadata: Metadata | None) -> TransactionContext | None:
             f"metadata: {XID_KEY} is {xid!r} without a {CALL_ID_KEY}; allowed: both or none, the "
             "second unique for each call of the transaction"
         )
-    return TransactionContext(str(xid), str(call_id), str(found.get(SECRET_KEY, "")))
+    secret = str(found.get(SECRET_KEY, ""))
+    return TransactionContext(str(xid), str(call_id), secret, str(found.get(RUN_ID_KEY, "")))
 
 
 def reject_in_handler() -> None:
@@ -220,8 +300,8 @@ def reject_in_handler() -> None:
     if running is not None and running.operation is not None:
         raise NoTransaction(
             "a participant's handler cannot add branches to its transaction; add them in the "
-            "initiator, or in the service method that joins the transaction. For a call that needs "
-            "no transaction, use a channel without the interceptor"
+            "initiator, or in the service method that joins the transaction. Make a call that "
+            "needs no transaction inside `trypact.outside()`"
         )
 
 

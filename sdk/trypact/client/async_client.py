@@ -7,7 +7,7 @@ from typing import Any, Self, TypeVar, cast
 
 from trypact.client import _requests
 from trypact.client._connection import Connections
-from trypact.client._propagation import Metadata, require_incoming
+from trypact.client._propagation import Metadata, reject_nesting, require_incoming
 from trypact.client._rpc import (
     CHANNEL_OPTIONS,
     CLOSED,
@@ -106,6 +106,7 @@ class Client:
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
+        independent: bool = False,
     ) -> Outcome:
         """Run a one-shot transaction and return its outcome.
 
@@ -126,12 +127,16 @@ class Client:
                 also waits for the Cancels, "decided" waits only for the decision, and "begun" waits
                 only until the transaction is durable.
             trace_parent: the caller's W3C traceparent; by default, the observer provides it.
+            independent: permits this transaction inside the block of another one, or in a call
+                that carries one. The rollback of that transaction will not undo this one.
 
         If a Confirm is decided but not settled within the request timeout, the outcome is returned
         with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing
         branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
         RequestRefused for an invalid request.
         """
+        if not independent:
+            reject_nesting()
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         steps = _requests.execute(
             self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
@@ -149,16 +154,18 @@ class Client:
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
+        independent: bool = False,
     ) -> Transaction:
         """Open an interactive transaction: `async with client.transaction(...) as tx`.
 
         The end of the block commits it. An exception in the block, or the task's cancellation,
-        rolls it back. Nothing is sent before the first Try. The arguments have the same meaning as
-        in `execute`.
+        rolls it back. Nothing is sent before the first Try, propagating call or message for a
+        Cancel. The arguments have the same meaning as in `execute`.
 
         A block with the same xid and the same Tries can run again, in any process and even at the
         same time. It gets the stored results, continues an undecided transaction, and ends with the
-        same outcome. A run with different Tries raises XidConflict.
+        same outcome. A run with different Tries raises XidConflict. A run that has called a service
+        successfully raises CallNotJoined unless that service has joined.
         """
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return Transaction(
@@ -167,6 +174,7 @@ class Client:
             xid is None,
             wait_until,
             self._observer,
+            independent,
             run=self._run,
             run_shielded=self._run_shielded,
         )
@@ -175,8 +183,10 @@ class Client:
         """Join the transaction of an incoming call: `async with client.joined() as tx`.
 
         `tx.try_` adds branches. The end of the block does not commit, because only the initiator
-        decides. An exception cancels the transaction if the block has added a branch. Use one block
-        for each call, unless the server has an interceptor.
+        decides. It reports that the call has finished, without which the caller cannot commit. So
+        a service that only calls further services joins too. An exception cancels the transaction
+        if the block has added a branch. Use one block for each call, unless the server has an
+        interceptor.
 
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler

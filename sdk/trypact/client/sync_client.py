@@ -10,7 +10,7 @@ import grpc
 
 from trypact._private_names import private_attribute
 from trypact.client import _requests
-from trypact.client._propagation import Metadata, require_incoming
+from trypact.client._propagation import Metadata, reject_nesting, require_incoming
 from trypact.client._routes import Route
 from trypact.client._rpc import (
     CHANNEL_OPTIONS,
@@ -112,8 +112,11 @@ class SyncClient:
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
+        independent: bool = False,
     ) -> Outcome:
         """Run a one-shot transaction; see `Client.execute`."""
+        if not independent:
+            reject_nesting()
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         steps = _requests.execute(
             self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
@@ -131,11 +134,18 @@ class SyncClient:
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
+        independent: bool = False,
     ) -> SyncTransaction:
         """Open an interactive transaction: `with client.transaction(...) as tx`."""
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return SyncTransaction(
-            self._rpc_client, begin, xid is None, wait_until, self._observer, run=self._run
+            self._rpc_client,
+            begin,
+            xid is None,
+            wait_until,
+            self._observer,
+            independent,
+            run=self._run,
         )
 
     def joined(self, metadata: Metadata | None = None) -> SyncJoinedTransaction:

@@ -70,7 +70,7 @@ class _Block(BranchRegistrar):
         return call
 
 
-class SyncTransaction(_Block, InitiatedTransaction):
+class SyncTransaction(_Block, InitiatedTransaction[str]):
     """An interactive transaction; see `SyncClient.transaction`.
 
     >>> with sync_client.transaction("order", timeout=10.0) as tx:
@@ -81,6 +81,10 @@ class SyncTransaction(_Block, InitiatedTransaction):
 
     def _begin_now(self) -> Any:
         return self._run(self._ensure_begun())
+
+    def _run_delivery(self, steps: RpcSteps[str]) -> str:
+        branch_id: str = self._run(steps)
+        return branch_id
 
 
 class SyncJoinedTransaction(_Block, JoinedTransactionBase):

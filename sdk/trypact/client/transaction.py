@@ -84,15 +84,10 @@ class _Block(BranchRegistrar):
         return self._run(self._try(action, payload, returns, **options))
 
     async def outgoing(self, name: str) -> OutgoingCall:
-        """Return the headers that let a service called over HTTP join the transaction.
+        """Begin a call to a service that joins this transaction, as `OutgoingCall.begin` does.
 
         Pass the response's status to `set_status`; the block does not commit without it. gRPC
         channels with `trypact.contrib.interceptors.ClientInterceptor` do both automatically.
-
-        Args:
-            name: the called method, "inventory/reserve"; the last part becomes the call's id.
-
-        Raises InvalidRequest, and the errors of beginning the transaction.
 
             call = await tx.outgoing("inventory/reserve")
             response = await http.post(url, json=request, headers=call.headers)
@@ -102,18 +97,21 @@ class _Block(BranchRegistrar):
         return call
 
 
-class Transaction(_Block, InitiatedTransaction):
+class Transaction(_Block, InitiatedTransaction[Coroutine[Any, Any, str]]):
     """An interactive transaction; see `Client.transaction`.
 
     >>> async with client.transaction("order", timeout=10.0) as tx:
     ...     held = await tx.try_("inventory.reserve", {"pieces": 2})
-    ...     points = tx.message("member.add_points", {"points": 10 * held["pieces"]})
+    ...     points = await tx.message("member.add_points", {"points": 10 * held["pieces"]})
     >>> str(tx.outcome.decision)
     'confirm'
     """
 
     def _begin_now(self) -> Any:
         return self._run(self._ensure_begun())
+
+    def _run_delivery(self, steps: RpcSteps[str]) -> Coroutine[Any, Any, str]:
+        return self._run(steps)
 
 
 class JoinedTransaction(_Block, JoinedTransactionBase):

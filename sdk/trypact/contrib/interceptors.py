@@ -6,33 +6,24 @@
     channel = grpc.intercept_channel(grpc.insecure_channel(target), SyncClientInterceptor())
     server = grpc.server(executor, interceptors=[SyncServerInterceptor()])
 
-Inside a transaction's block, the client interceptors add the metadata `trypact-xid` and
-`trypact-call`, the call's id, to unary calls. With tokens they also add `trypact-secret`, which
-lets the called service join. To make a call repeatable, pass your own id:
-`stub.Reserve(request, metadata=[("trypact-call", "first")])`. After UNAVAILABLE, DEADLINE_EXCEEDED
-and other ambiguous statuses the block does not commit unless the call is repeated successfully.
-Calls outside of a block are not changed, but in a participant's handler they raise NoTransaction.
+Inside a transaction's block, the client interceptors add the metadata of an `OutgoingCall` to unary
+calls. The block commits only if the service of each successful call has joined, so make other calls
+inside `trypact.outside()`. After UNAVAILABLE, DEADLINE_EXCEEDED and other ambiguous statuses it
+does not commit, unless the call is repeated successfully inside the same `trypact.call_id(...)`.
+Calls outside of a block carry no transaction, and in a participant's handler they raise
+NoTransaction.
 """
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 
-from trypact.client._propagation import (
-    CALL_ID_KEY,
-    SECRET_KEY,
-    XID_KEY,
-    Metadata,
-    TransactionContext,
-    current_transaction,
-    reject_in_handler,
-)
+from trypact.client._propagation import KEYS
+from trypact.client.outgoing_call import OutgoingCall
 from trypact.contrib.joining import bind_incoming
-from trypact.errors import InvalidRequest
 
 _Handler = Any
 
@@ -47,25 +38,15 @@ class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[t
         request: Any,
     ) -> Any:
         """Send one call with the transaction's metadata."""
-        transaction = current_transaction()
-        if transaction is None:
-            reject_in_handler()
-            return await continuation(client_call_details, request)
-        # Before Begin, whose replies come in any order: each run must give a call the same id.
-        call_id = _register_call(transaction, client_call_details)
-        if transaction.begin is not None:
-            begun = transaction.begin()
-            if inspect.isawaitable(begun):
-                await begun
-        metadata = _outgoing_metadata(transaction, call_id, client_call_details)
+        outgoing = await OutgoingCall.begin(_method_of(client_call_details))
+        metadata = _metadata_of(outgoing, client_call_details)
         details = client_call_details._replace(metadata=grpc.aio.Metadata(*metadata))
         call = await continuation(details, request)
         try:
-            status = await call.code()
+            outgoing.set_status(await call.code())
         except asyncio.CancelledError:
             call.cancel()
             raise
-        transaction.set_call_status(call_id, status.name)
         return call
 
 
@@ -76,15 +57,10 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
         self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
     ) -> Any:
         """Send one call with the transaction's metadata."""
-        transaction = current_transaction()
-        if transaction is None:
-            reject_in_handler()
-            return continuation(client_call_details, request)
-        call_id = _register_call(transaction, client_call_details)
-        _begin(transaction)
-        metadata = _outgoing_metadata(transaction, call_id, client_call_details)
+        outgoing = OutgoingCall.begin_sync(_method_of(client_call_details))
+        metadata = _metadata_of(outgoing, client_call_details)
         call = continuation(_Details.of(client_call_details, metadata), request)
-        transaction.track_call(call_id, call)
+        outgoing.track(call)
         return call
 
 
@@ -122,32 +98,17 @@ def _wrap_handler(handler: _Handler) -> _Handler:
     )
 
 
-def _begin(transaction: TransactionContext) -> None:
-    begun = transaction.begin() if transaction.begin is not None else None
-    if inspect.iscoroutine(begun):
-        begun.close()
-        raise InvalidRequest(
-            f"transaction {transaction.xid} was opened by a Client, and this call is synchronous; "
-            "open it with SyncClient, or use a grpc.aio channel"
-        )
+def _method_of(details: Any) -> str:
+    return details.method.decode() if isinstance(details.method, bytes) else str(details.method)
 
 
-def _register_call(transaction: TransactionContext, details: Any) -> str:
-    """Return the id of an outgoing call."""
-    method = details.method.decode() if isinstance(details.method, bytes) else details.method
-    own_id = next((str(value) for key, value in details.metadata or () if key == CALL_ID_KEY), "")
-    return transaction.register_call(method, own_id)
-
-
-def _outgoing_metadata(
-    transaction: TransactionContext, call_id: str, details: Any
-) -> list[tuple[str, str | bytes]]:
-    """Return the metadata of an outgoing call, with the transaction."""
-    metadata: Metadata = details.metadata or ()
-    kept = [
-        (key, value) for key, value in metadata if key not in (XID_KEY, CALL_ID_KEY, SECRET_KEY)
-    ]
-    return [*kept, *transaction.headers(call_id).items()]
+def _metadata_of(outgoing: OutgoingCall, details: Any) -> list[tuple[str, str | bytes]]:
+    """Return the metadata to send. Unlike headers in a dict, its other keys can be repeated."""
+    given = list(details.metadata or ())
+    headers = {key: value for key, value in given if key in KEYS}
+    others = [(key, value) for key, value in given if key not in KEYS]
+    outgoing.write_headers(headers)
+    return [*others, *headers.items()]
 
 
 class _Details(NamedTuple):

@@ -11,7 +11,8 @@ import asyncio
 import functools
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -129,9 +130,9 @@ def _bind_async(method: Any) -> Any:
     async def run(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
-            with bind_transaction(extract(context.invocation_metadata())):
+            with _incoming_call(context):
                 response = await method(*arguments)
-                if end := _end_of_call():
+                if end := _end_of_call(context):
                     await (end() if inspect.iscoroutinefunction(end) else asyncio.to_thread(end))
                 return response
         except TrypactError as error:
@@ -144,9 +145,9 @@ def _bind_sync(method: Any) -> Any:
     def run(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
-            with bind_transaction(extract(context.invocation_metadata())):
+            with _incoming_call(context):
                 response = method(*arguments)
-                if end := _end_of_call():
+                if end := _end_of_call(context):
                     if inspect.iscoroutinefunction(end):
                         raise InvalidRequest(
                             "a synchronous method joined with a Client; allowed: a SyncClient"
@@ -159,19 +160,36 @@ def _bind_sync(method: Any) -> Any:
     return run
 
 
-def _end_of_call() -> Callable[[], Any] | None:
-    """Return the function that ends the call, if a block has joined it.
+@contextmanager
+def _incoming_call(context: Any) -> Iterator[None]:
+    """Make the transaction of a call the current one, until its method ends."""
+    transaction = extract(context.invocation_metadata())
+    try:
+        with bind_transaction(transaction):
+            yield
+    finally:
+        if transaction is not None:
+            transaction.has_ended = True
+
+
+def _end_of_call(context: Any) -> Callable[[], Any] | None:
+    """Return the function that ends the call, if a block has joined it and nothing has failed.
 
     Raises TryUnsettled if a Try or call of the method has no result.
     """
     transaction = current_transaction()
     if transaction is None:
         return None
+    transaction.has_ended = True
     if transaction.unsettled:
         reasons = "; ".join(transaction.unsettled.values())
         raise TryUnsettled(
             f"call {transaction.call_id} of transaction {transaction.xid}: {reasons}"
         )
+    # A synchronous method of a `grpc.aio` server has a context without `code`.
+    status = context.code() if hasattr(context, "code") else None
+    if transaction.has_failed or status not in (None, grpc.StatusCode.OK):
+        return None
     return transaction.end
 
 

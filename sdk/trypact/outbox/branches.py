@@ -78,6 +78,7 @@ class BranchPublisher:
                 xid=message.id,
                 labels={label: value for label, value in labels.items() if value},
                 wait_until="decided",
+                independent=True,
             )
         except _UNKNOWN_RESULT as error:
             return Unknown(str(error))

@@ -79,4 +79,5 @@ async def start_transaction(client: Client, message: Message) -> None:
             labels=begin.labels,
             metadata=begin.metadata,
             wait_until="begun",
+            independent=True,
         )

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from functools import partial
 
 import pytest
 import trypact
@@ -15,7 +16,7 @@ from tests.support.world import Frozen, World, freeze
 async def test_delayed_message_is_cancelled(world: World, client: trypact.Client) -> None:
     async with client.transaction("order.submit", xid="17") as tx:
         await tx.try_("bank.freeze", freeze(30))
-        tx.message("bank.mail", {}, id="timer", delay=3_600)
+        await tx.message("bank.mail", {}, id="timer", delay=3_600)
 
     assert [await client.cancel_delivery("17", "timer") for _ in range(2)] == [True, True]
     outcome = await client.wait("17")
@@ -30,13 +31,13 @@ async def test_interactive_block_commits_at_its_end(world: World, client: trypac
         money = await tx.try_("bank.freeze", freeze(30), returns=Frozen)
         again = await tx.try_("bank.freeze", freeze(5))
         await tx.try_("bank.pay", freeze(1), kind="saga")
-        tx.message("bank.mail", {"frozen": money.frozen})
-        tx.notice("bank.mail", {"sorry": True}, on="cancel")
+        await tx.message("bank.mail", {"frozen": money.frozen})
+        await tx.notice("bank.mail", {"sorry": True}, on="cancel")
     await world.bank.until(lambda: ("deliver", "mail") in world.bank.calls)
 
     assert (money, again) == (Frozen(30), {"frozen": 5})
     assert tx.outcome.state is State.CONFIRMED
-    assert [b.id for b in tx.outcome.branches] == ["freeze", "freeze-2", "pay", "mail", "mail-2"]
+    assert [b.id for b in tx.outcome.branches] == ["freeze", "freeze-2", "pay", "mail-2", "mail"]
     assert tx.outcome.branch("mail-2").state is BranchState.NOT_NEEDED
     assert world.bank.account == (64, 1)
 
@@ -99,9 +100,9 @@ async def test_interactive_messages_for_cancel_are_delivered_after_refusal(
 ) -> None:
     with pytest.raises(trypact.BranchRefused):
         async with client.transaction("order", xid="17") as tx:
-            tx.message("bank.mail", {"sorry": True}, on="cancel", id="sorry")
-            tx.notice("bank.mail", {"any": True}, on="any", id="either", after=["too-much"])
-            tx.message("bank.mail", {"glad": True}, id="glad")
+            await tx.message("bank.mail", {"sorry": True}, on="cancel", id="sorry")
+            await tx.notice("bank.mail", {"any": True}, on="any", id="either")
+            await tx.message("bank.mail", {"glad": True}, id="glad")
             await tx.try_("bank.freeze", freeze(500), id="too-much")
 
     await world.bank.until(lambda: ("deliver", "sorry") in world.bank.calls)
@@ -115,7 +116,7 @@ async def test_interactive_block_with_exception_is_rolled_back(
     with pytest.raises(KeyError, match="price"):
         async with client.transaction("order", xid="17") as tx:
             await tx.try_("bank.freeze", freeze(30))
-            tx.notice("bank.mail", {"sorry": True}, on="cancel", id="sorry")
+            await tx.notice("bank.mail", {"sorry": True}, on="cancel", id="sorry")
             raise KeyError("price")
 
     outcome = await client.wait("17")
@@ -125,17 +126,85 @@ async def test_interactive_block_with_exception_is_rolled_back(
     assert world.bank.account == (100, 0)
 
 
-async def test_interactive_rollback_succeeds_without_invalid_deliveries(
-    world: World, client: trypact.Client, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("action", "after", "error"),
+    [
+        ("unknown.mail", [], errors.UnknownParticipant),
+        ("bank.mail", ["later"], errors.InvalidRequest),
+    ],
+)
+async def test_message_for_cancel_is_rejected_at_once_and_leaves_its_id_free(
+    world: World, client: trypact.Client, action: str, after: list[str], error: type[Exception]
 ) -> None:
-    with pytest.raises(KeyError):
+    async with client.transaction("order") as tx:
+        await tx.try_("bank.freeze", freeze(30))
+        with pytest.raises(error):
+            await tx.notice(action, on="any", after=after)
+        assert await tx.notice("bank.mail", on="any") == "mail"
+
+    assert [branch.id for branch in tx.outcome.branches] == ["freeze", "mail"]
+
+
+async def test_message_for_cancel_raises_when_the_cancel_has_preceded_it(
+    world: World, client: trypact.Client
+) -> None:
+    with pytest.raises(errors.TryUnsettled):
+        async with client.transaction("order") as tx:
+            with pytest.raises(trypact.BranchRefused):
+                await tx.try_("bank.freeze", freeze(500))
+            with pytest.raises(trypact.BranchRefused):
+                await tx.message("bank.mail", on="cancel")
+
+
+@pytest.mark.parametrize("on", ["confirm", "any"])
+async def test_interactive_block_is_rolled_back_when_a_message_is_not_awaited(
+    world: World, client: trypact.Client, on: str
+) -> None:
+    with pytest.raises(errors.TryUnsettled, match=r"write `await tx\.message\(\.\.\.\)`"):
         async with client.transaction("order", xid="17") as tx:
             await tx.try_("bank.freeze", freeze(30))
-            tx.notice("unknown.mail", on="any")
-            raise KeyError("price")
+            tx.message("bank.mail", on=on).close()
 
     assert (await client.wait("17")).cancelled
-    assert "without its messages and notices" in caplog.text
+
+
+async def test_second_transaction_in_a_block_is_rejected_unless_it_is_independent(
+    world: World, client: trypact.Client
+) -> None:
+    fee = [trypact.tcc("bank.freeze", freeze(1))]
+    rejected = partial(pytest.raises, errors.InvalidRequest, match="in the transaction 17,.*indep")
+    with trypact.SyncClient(world.endpoint) as sync_client, pytest.raises(KeyError):
+        async with client.transaction("order", xid="17"):
+            with rejected():
+                await client.execute("fee", fee)
+            with rejected():
+                await client.transaction("fee").__aenter__()
+            with rejected():
+                sync_client.execute("fee", fee)
+            with rejected():
+                sync_client.transaction("fee").__enter__()
+            await client.execute("fee", fee, independent=True)
+            async with client.transaction("fee", independent=True) as inner:
+                await inner.try_("bank.freeze", freeze(2))
+            raise KeyError("price")
+
+    assert world.bank.account == (97, 0)
+
+
+async def test_task_of_a_block_can_start_a_transaction_after_the_block(
+    world: World, client: trypact.Client
+) -> None:
+    ended = asyncio.Event()
+
+    async def follow_up() -> trypact.Outcome:
+        await ended.wait()
+        return await client.execute("fee", [trypact.tcc("bank.freeze", freeze(1))])
+
+    async with client.transaction("order"):
+        task = asyncio.create_task(follow_up())
+    ended.set()
+
+    assert (await task).confirmed
 
 
 async def test_interactive_block_in_cancelled_task_is_rolled_back(
@@ -224,7 +293,7 @@ async def test_interactive_methods_are_rejected_outside_the_block(
     with pytest.raises(errors.InvalidRequest, match=r"ended; use bank\.freeze inside"):
         await tx.try_("bank.freeze", freeze(1))
     with pytest.raises(errors.InvalidRequest, match="its block has ended"):
-        tx.message("bank.mail")
+        await tx.message("bank.mail")
     with pytest.raises(errors.InvalidRequest, match="entered before; open a new"):
         async with tx:
             pass
@@ -237,7 +306,7 @@ async def test_interactive_block_with_only_a_message_is_confirmed(
     world: World, client: trypact.Client
 ) -> None:
     async with client.transaction("order") as tx:
-        tx.message("bank.mail", {"hello": 1}, id="hello")
+        await tx.message("bank.mail", {"hello": 1}, id="hello")
     await world.bank.until(lambda: ("deliver", "hello") in world.bank.calls)
 
     assert tx.outcome.confirmed

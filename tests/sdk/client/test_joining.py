@@ -36,15 +36,27 @@ FREEZE = Action("bank.freeze", request=Struct, result=Struct)
 
 
 @pytest.fixture
-async def sell(client: trypact.Client) -> AsyncIterator[Callable[..., Awaitable[Struct]]]:
-    """A stub of a service whose method is decorated with `joins`."""
+async def seller(client: trypact.Client) -> AsyncIterator[str]:
+    """The address of a service whose method is decorated with `joins`."""
 
     @trypact.joins(client, FREEZE)
     async def Sell(request: Struct, context: Any) -> Struct:  # noqa: N802
         return amount(-1)
 
-    async with serving(Sell=Sell) as address, calling(address, "Sell") as stub:
+    async with serving(Sell=Sell) as address:
+        yield address
+
+
+@pytest.fixture
+async def sell(seller: str) -> AsyncIterator[Callable[..., Awaitable[Struct]]]:
+    async with calling(seller, "Sell") as stub:
         yield stub
+
+
+@pytest.fixture
+async def sell_without_interceptor(seller: str) -> AsyncIterator[Any]:
+    async with grpc.aio.insecure_channel(seller) as channel:
+        yield stub(channel, "Sell")
 
 
 async def test_joined_grpc_call_is_a_confirmed_branch(
@@ -89,7 +101,8 @@ async def test_joined_call_repeated_with_its_id_is_the_same_branch(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     async with client.transaction("order") as tx:
-        answers = [await sell(amount(30), metadata=(("trypact-call", "first"),)) for _ in range(2)]
+        with trypact.call_id("first"):
+            answers = [await sell(amount(30)) for _ in range(2)]
 
     assert answers[0] == answers[1]
     assert [b.id for b in tx.outcome.branches] == ["first/freeze"]
@@ -101,29 +114,31 @@ async def test_joined_call_repeated_with_other_content_is_rejected(
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="BRANCH_CONFLICT"):
         async with client.transaction("order"):
-            await sell(amount(30), metadata=(("trypact-call", "first"),))
-            await sell(amount(31), metadata=(("trypact-call", "first"),))
+            with trypact.call_id("first"):
+                await sell(amount(30))
+                await sell(amount(31))
 
 
 @pytest.mark.parametrize(
     ("xid", "reason"), [("never", "UNKNOWN_TRANSACTION"), ("confirmed", "XID_CONFLICT")]
 )
 async def test_joining_unknown_or_confirmed_xid_is_rejected(
-    client: trypact.Client, sell: Any, xid: str, reason: str
+    client: trypact.Client, sell: Any, sell_without_interceptor: Any, xid: str, reason: str
 ) -> None:
     async with client.transaction("order", xid="confirmed"):
         await sell(amount(1))
 
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await sell(amount(1), metadata=(("trypact-xid", xid), ("trypact-call", "late")))
+        metadata = (("trypact-xid", xid), ("trypact-call", "late"))
+        await sell_without_interceptor(amount(1), metadata=metadata)
 
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert str(caught.value.details()).startswith(reason)
 
 
-async def test_joining_without_a_call_id_is_rejected(sell: Any) -> None:
+async def test_joining_without_a_call_id_is_rejected(sell_without_interceptor: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match=r"INVALID_ARGUMENT.*without a trypact-call"):
-        await sell(amount(1), metadata=(("trypact-xid", "17"),))
+        await sell_without_interceptor(amount(1), metadata=(("trypact-xid", "17"),))
 
 
 async def test_joins_rejects_calls_without_transaction(world: World, sell: Any) -> None:
@@ -192,7 +207,8 @@ async def test_transaction_propagates_through_several_services(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     async def pass_on(request: Struct, servicer: Any) -> Struct:
-        return await sell(request)  # type: ignore[no-any-return]
+        async with client.joined():
+            return await sell(request)  # type: ignore[no-any-return]
 
     async with (
         serving(Order=pass_on) as address,
@@ -205,6 +221,53 @@ async def test_transaction_propagates_through_several_services(
     ids = [b.id for b in tx.outcome.branches]
     assert ids == ["Order/Sell/freeze", "Order-2/Sell/freeze"]
     assert world.bank.account == (65, 0)
+
+
+@pytest.mark.parametrize("fault", ["no block", "a later block fails", "an error status"])
+async def test_method_leaves_no_receipt_unless_it_has_joined_and_finished(
+    world: World, client: trypact.Client, sell: Any, fault: str
+) -> None:
+    async def pass_on(request: Struct, servicer: Any) -> Struct:
+        await sell(request)
+        if fault != "no block":
+            async with client.joined():
+                pass
+        if fault == "an error status":
+            servicer.set_code(grpc.StatusCode.NOT_FOUND)
+        if fault == "a later block fails":
+            with contextlib.suppress(KeyError):
+                async with client.joined():
+                    raise KeyError("price")
+        return request
+
+    async with serving(Order=pass_on) as address, grpc.aio.insecure_channel(address) as channel:
+        with pytest.raises((errors.CallNotJoined, errors.TransactionCancelled)):
+            async with client.transaction("order", xid="17"):
+                call = await trypact.OutgoingCall.begin("Order")
+                # A gateway reports every response as a success.
+                await stub(channel, "Order")(amount(30), metadata=(*call.headers.items(),)).code()
+                call.set_status(200)
+
+    assert (await client.wait("17")).cancelled
+    assert world.bank.account == (100, 0)
+
+
+async def test_interceptor_keeps_repeated_keys_of_other_metadata(client: trypact.Client) -> None:
+    seen: list[Any] = []
+
+    async def look(request: Struct, servicer: Any) -> Struct:
+        async with client.joined():
+            seen.extend(value for key, value in servicer.invocation_metadata() if key == "shop")
+        return request
+
+    async with (
+        serving(Look=look) as address,
+        calling(address, "Look") as call,
+        client.transaction("order"),
+    ):
+        await call(amount(1), metadata=(("shop", "north"), ("shop", "south")))
+
+    assert seen == ["north", "south"]
 
 
 async def test_block_with_unanswered_call_is_rolled_back(
@@ -283,7 +346,7 @@ async def test_call_after_the_end_of_its_block_starts_nothing(
         late_call = asyncio.create_task(call_late())
     ended.set()
 
-    with pytest.raises(grpc.aio.AioRpcError, match="UNKNOWN_TRANSACTION"):
+    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
         await late_call
     assert world.bank.account == (100, 0)
 
@@ -396,7 +459,7 @@ async def test_sync_call_is_settled_before_slow_callbacks_end(
         blocked = BlockedCallbacks()
         with (
             trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client,
-            serving_on_threads(Sell=lambda request, servicer: request) as address,
+            serving_on_threads(Sell=trypact.joins(client, FREEZE)(lambda *_: None)) as address,
             grpc.insecure_channel(address) as channel,
         ):
             sell = stub(grpc.intercept_channel(channel, SyncClientInterceptor(), blocked), "Sell")

@@ -36,7 +36,7 @@ async def execute_async(mail: trypact.Participant) -> None:
 
 async def block_async(mail: trypact.Participant) -> None:
     async with Environment([mail]) as env, env.transaction("order") as tx:
-        tx.message("mail.send")
+        await tx.message("mail.send")
 
 
 DECISIONS: dict[str, Callable[[trypact.Participant], None]] = {

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+import trypact
 from trypact import errors, tcc
 from trypact.client._propagation import (
     CALL_ID_BYTES_MAX,
@@ -146,9 +147,62 @@ def test_http_call_id_has_the_prefix_of_the_incoming_call() -> None:
     incoming = TransactionContext("17", "Order")
     first = OutgoingCall(incoming, "https://inventory/reserve")
 
-    assert first.headers == {"trypact-xid": "17", "trypact-call": "Order/reserve"}
+    ids = {"trypact-xid": "17", "trypact-call": "Order/reserve", "trypact-run": incoming.run_id}
+    assert first.headers == ids
     assert OutgoingCall(incoming, "reserve").headers["trypact-call"] == "Order/reserve-2"
     assert repr(first) == "<OutgoingCall Order/reserve of 17>"
+
+
+def test_each_delivery_of_a_call_is_a_run_with_an_id_of_its_own() -> None:
+    initiator = TransactionContext("17")
+    headers = OutgoingCall(initiator, "reserve").headers.items()
+    deliveries: Any = [extract(headers), extract(headers)]
+
+    assert [each.caller_run_id for each in deliveries] == [initiator.run_id] * 2
+    assert len({initiator.run_id, *(each.run_id for each in deliveries)}) == 3
+
+
+def test_call_replaces_copied_headers_in_any_case_and_removes_them_outside() -> None:
+    copied = {"Trypact-Xid": "9", "TRYPACT-CALL": "x", "Trypact-Secret": "s", "Accept": "*/*"}
+    with bind_transaction(TransactionContext("17")):
+        inside = OutgoingCall.begin_sync()
+        with trypact.outside():
+            outside = OutgoingCall.begin_sync()
+
+    for call in (inside, outside, OutgoingCall.begin_sync()):
+        headers = dict(copied)
+        call.write_headers(headers)
+        assert headers == {"Accept": "*/*", **(inside.headers if call is inside else {})}
+
+
+def test_call_with_an_id_in_a_header_fails_and_stays_unsettled() -> None:
+    transaction = TransactionContext("17")
+    with pytest.raises(errors.InvalidRequest, match=r"inside `trypact\.call_id"):
+        OutgoingCall(transaction, "reserve").write_headers({"Trypact-Call": "mine"})
+
+    assert list(transaction.unsettled) == ["reserve"]
+
+
+def test_explicit_call_id_is_rejected_for_another_call() -> None:
+    with bind_transaction(TransactionContext("17")):
+        OutgoingCall.begin_sync("debit")
+        with trypact.call_id("debit"), pytest.raises(errors.InvalidRequest, match="is in use"):
+            OutgoingCall.begin_sync("debit")
+        with trypact.call_id("payment"):
+            OutgoingCall.begin_sync("wallet/debit")
+            with pytest.raises(errors.InvalidRequest, match="points/debit is no repetition"):
+                OutgoingCall.begin_sync("points/debit")
+
+
+def test_explicit_call_id_does_not_apply_in_an_inner_block() -> None:
+    with trypact.call_id("payment"), bind_transaction(TransactionContext("17")):
+        assert OutgoingCall.begin_sync().headers["trypact-call"] == "call"
+
+
+@pytest.mark.parametrize("text", ["", "a/b", "two words", "größe", 17])
+def test_explicit_call_id_must_be_one_part_of_a_header(text: Any) -> None:
+    with pytest.raises(errors.InvalidRequest, match=r"id: is .*; allowed: "):
+        trypact.call_id(text)
 
 
 @pytest.mark.parametrize("name", ["", "inventory/", "two words", "line\r\nbreak", "größe", "\t"])

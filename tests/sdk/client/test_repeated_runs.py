@@ -41,21 +41,26 @@ class Initiator:
             if isinstance(step, BaseException):
                 raise step
             if isinstance(step, str):
-                tx.message("bank.mail", {"text": step}, on="any")
-                return None
+                return tx.message("bank.mail", {"text": step}, on="any")
             return tx.try_("bank.freeze", {"amount": step} if isinstance(step, int) else step)
+
+        def keep(result: Any) -> None:
+            """Keep the result of a Try, but not the id of a message."""
+            if not isinstance(result, str):
+                results.append(result)
 
         if isinstance(tx, trypact.SyncTransaction):
 
             def run_sync() -> None:
                 with tx:
-                    results.extend(filter(None, map(start, steps)))
+                    for step in steps:
+                        keep(start(step))
 
             await asyncio.to_thread(run_sync)
         else:
             async with tx:
-                for trying in filter(None, map(start, steps)):
-                    results.append(await trying)  # noqa: PERF401 - a Try can raise
+                for step in steps:
+                    keep(await start(step))
         return tx.outcome
 
 
@@ -124,7 +129,7 @@ async def test_run_confirms_nothing_that_an_earlier_run_has_left(
     world: World, client: trypact.Client, initiator: Initiator, steps: tuple[Step, ...]
 ) -> None:
     async with undecided_run(client) as earlier:
-        earlier.message("bank.mail", {"text": "sorry"}, on="any")
+        await earlier.message("bank.mail", {"text": "sorry"}, on="any")
         await earlier.try_("bank.freeze", {"amount": 30})
         await earlier.try_("bank.freeze", {"amount": 5})
 
@@ -140,7 +145,7 @@ async def test_run_does_not_roll_back_when_its_first_request_is_rejected(
 ) -> None:
     async with client.transaction("order", xid=XID) as tx:
         await tx.try_("bank.freeze", {"amount": 30})
-        with pytest.raises(errors.XidConflict):
+        with pytest.raises(errors.XidConflict), trypact.outside():
             await initiator.run(31)
 
     assert tx.outcome.confirmed
@@ -518,7 +523,7 @@ async def stopped(client: trypact.Client, headers: dict[str, str]) -> AsyncItera
 async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
     world: World, client: trypact.Client
 ) -> None:
-    with pytest.raises(errors.XidConflict, match="its service has not completed"):
+    with pytest.raises(errors.CallNotJoined, match="the call 'transfer'"):
         async with client.transaction("order", xid=XID) as tx:
             call = await tx.outgoing("transfer")
             async with stopped(client, call.headers) as joined:

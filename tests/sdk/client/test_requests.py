@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from trypact import errors, tcc
 from trypact.client import _requests
-from trypact.client._interactive import InitiatedTransaction
 from trypact.client._rpc import RpcFailure
+from trypact.client.sync_transaction import SyncTransaction
 from trypact.enums import Decision, State
 from trypact.v1 import initiator_pb2, transaction_pb2
 
@@ -30,22 +30,22 @@ BRANCH_REFUSED = initiator_pb2.TransactionServiceTryResponse(
         id="freeze", kind=1, action="bank.freeze", state=4, reason="no money"
     )
 )
-BEGUN = initiator_pb2.BeginResponse()
+BEGUN = initiator_pb2.BeginResponse(outcome=outcome(transaction_pb2.TRANSACTION_STATE_TRYING))
 COMMITTED = initiator_pb2.CommitResponse(outcome=outcome())
 ROLLED_BACK = initiator_pb2.RollbackResponse(outcome=outcome(CANCELLED))
 GOT_CANCELLED = initiator_pb2.GetResponse(outcome=outcome(CANCELLED))
 SETTLED = initiator_pb2.GetDecisionResponse(decision=transaction_pb2.DECISION_CANCEL)
 
 
-def opened(script: Script, request_timeout: float = 10.0) -> InitiatedTransaction:
+def opened(script: Script, request_timeout: float = 10.0) -> SyncTransaction:
     begin = _requests.build_begin("order", "17", 5.0, {"order": "17"}, "")
-    tx = InitiatedTransaction(script.rpc_client(request_timeout), begin, True, "settled")
+    tx = SyncTransaction(script.rpc_client(request_timeout), begin, True, "settled", run=script.run)
     # As `_enter` does, without the context managers.
     tx._entered = True
     return tx
 
 
-def try_(tx: InitiatedTransaction, branch_id: str = "") -> Any:
+def try_(tx: SyncTransaction, branch_id: str = "") -> Any:
     return tx._try("bank.freeze", {"amount": 1}, Any, kind="tcc", id=branch_id)
 
 
@@ -93,16 +93,17 @@ def test_interactive_block_with_only_deliveries_is_committed() -> None:
     assert [(d.id, d.kind, d.on) for d in request.deliveries] == [("mail", 3, 1), ("mail-2", 4, 3)]
 
 
-def test_interactive_rollback_sends_deliveries_for_cancel() -> None:
-    script = Script([TRIED, ROLLED_BACK])
+def test_interactive_block_stores_only_deliveries_for_cancel_before_its_rollback() -> None:
+    script = Script([BEGUN, TRIED, ROLLED_BACK])
     tx = opened(script)
     tx.message("m.paid")
     tx.message("m.sorry", on="cancel")
     script.run(try_(tx))
     script.run(tx._rollback("KeyError: 'x'" + "é" * 1000))
 
-    request: Any = script.sent[1].request
-    assert [d.id for d in request.deliveries] == ["sorry"]
+    requests: Any = [send.request for send in script.sent]
+    assert [[d.id for d in each.deliveries] for each in requests] == [["sorry"], [], []]
+    request = requests[-1]
     assert len(request.reason.encode()) <= 1024
     assert tx.outcome.decision is Decision.CANCEL
 
@@ -207,9 +208,9 @@ def test_interactive_transaction_repr_has_its_state() -> None:
     seen.append(repr(tx))
 
     assert seen == [
-        "<InitiatedTransaction 17 'order': not begun>",
-        "<InitiatedTransaction 17 'order': trying>",
-        "<InitiatedTransaction 17 'order': confirmed>",
+        "<SyncTransaction 17 'order': not begun>",
+        "<SyncTransaction 17 'order': trying>",
+        "<SyncTransaction 17 'order': confirmed>",
     ]
 
 
@@ -281,7 +282,6 @@ def test_interactive_rollback_after_confirm_is_logged(
 ) -> None:
     script = Script([TRIED, refusal("ALREADY_CONFIRMED"), refusal("INTERNAL")])
     tx = opened(script)
-    tx.notice("m.sorry", on="any")
     script.run(try_(tx))
     script.run(tx._rollback("why"))
 
