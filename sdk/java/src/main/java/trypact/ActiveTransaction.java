@@ -5,14 +5,18 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.security.SecureRandom;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.HexFormat;
+import java.util.IdentityHashMap;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.function.UnaryOperator;
 
 /**
  * A transaction to which its initiator, or a service that has joined it, adds branches. It is
@@ -28,9 +32,14 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   static final String XID = "trypact-xid";
   static final String CALL = "trypact-call";
   static final String SECRET = "trypact-secret";
+  static final String RUN = "trypact-run";
+  static final List<String> HEADERS = List.of(XID, CALL, SECRET, RUN);
   static final String TRACE_PARENT = "traceparent";
+  private static final SecureRandom RANDOM = new SecureRandom();
 
   final Client client;
+  // A called service passes this on to the coordinator, as evidence that it has joined in this run.
+  final String runId = HexFormat.of().toHexDigits(RANDOM.nextLong());
   final Set<String> branchIds = new LinkedHashSet<>();
   String secret = "";
   String traceParent = ThreadScope.get().traceParent();
@@ -39,9 +48,13 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   private final String prefix;
   private final Set<String> failedIds = new LinkedHashSet<>();
   private final Set<String> callIds = new LinkedHashSet<>();
+  private final Set<String> numberedCallIds = new HashSet<>();
+  private final Map<Object, String> callIdsByRequest = new IdentityHashMap<>();
   private final Set<String> successfulCallIds = new LinkedHashSet<>();
   // Each Try ("id") or call ("id/") without a result -> the reason. They prevent the commit.
   private final Map<String, String> unsettled = new LinkedHashMap<>();
+  // The reasons against a commit that no repetition removes.
+  private final Set<String> violations = new LinkedHashSet<>();
   private boolean hasEnded;
 
   ActiveTransaction(Client client, String xid, String prefix) {
@@ -107,47 +120,81 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Makes this the current transaction while the block runs, for example on another thread. */
   public <R, E extends Exception> R within(Block<R, E> block) throws E {
-    try (var bound = new ThreadScope(this, false, traceParent).bind()) {
+    var scope = new ThreadScope(this, false, traceParent, ThreadScope.get().explicitId());
+    try (var bound = scope.bind()) {
       return block.run(this);
     }
   }
 
-  /** Starts a call to a service that joins, for an HTTP client without an interceptor. */
-  public OutgoingCall outgoing() {
-    return outgoing(header -> null);
-  }
+  /** Records that the application's code has used this transaction. */
+  void markUsed() {}
 
-  /** Starts a call for a request that has these headers so far. */
-  synchronized OutgoingCall outgoing(UnaryOperator<String> request) {
+  /** Throws if this thread must not call a service with this transaction. */
+  synchronized void checkCall() {
     requireOpen();
-    String id = callIdOf(request);
-    callIds.add(id);
-    unsettled.put(id + "/", "the call " + id + " has no response");
+  }
+
+  /**
+   * Returns the id of a request's call: that of its earlier attempts, or else the explicit id, or
+   * else the next number.
+   */
+  synchronized String callIdOf(Object request, ExplicitId explicit) {
+    requireOpen();
+    String id = callIdsByRequest.get(request);
+    if (id == null) {
+      id = explicit == null ? takeNumberedId() : takeExplicitId(explicit);
+      callIds.add(id);
+      callIdsByRequest.put(request, id);
+    }
+    return id;
+  }
+
+  private String takeNumberedId() {
+    String id = freeId(prefix + "call", callIds);
+    numberedCallIds.add(id);
+    return id;
+  }
+
+  private String takeExplicitId(ExplicitId explicit) {
+    // Sharing the id could merge two debits, and a new id could turn a retry into a second debit.
+    if (!explicit.take()) {
+      throw reject(
+          "the block of withCallId(\"%s\") makes a second call; put a retry loop around the block,"
+                  .formatted(explicit.value)
+              + " and give another call its own block, or wrap it in Transaction.outside");
+    }
+    String id = prefix + explicit.value;
+    if (numberedCallIds.contains(id)) {
+      throw reject(
+          "the call id %s is in use by an earlier call without an explicit id; choose another id"
+              .formatted(explicit.value));
+    }
+    return id;
+  }
+
+  /** Prevents the commit until the call has a status. */
+  synchronized void beginRequest(String callId) {
+    requireOpen();
+    unsettled.put(callId + "/", "the call " + callId + " has no response");
+  }
+
+  synchronized Map<String, String> headersOf(String callId) {
     start();
-    var headers = new HashMap<>(Map.of(XID, xid, CALL, id));
+    var headers = new HashMap<>(Map.of(XID, xid, CALL, callId, RUN, runId));
     if (!secret.isEmpty()) {
-      headers.put(SECRET, secretOf(id));
+      headers.put(SECRET, secretOf(callId));
     }
-    if (traceParent != null && request.apply(TRACE_PARENT) == null) {
-      headers.put(TRACE_PARENT, traceParent);
-    }
-    return new OutgoingCall(headers, status -> setStatus(id, status));
+    return headers;
   }
 
-  /** Prevents the commit, because the caller has got a substitute for the response of a call. */
-  synchronized void addFallback(String method) {
-    String remedy = "; wrap a call that may be omitted in Transaction.outside";
-    unsettled.put("fallback/", "a circuit breaker or its fallback has replaced " + method + remedy);
+  synchronized void preventCommit(String reason) {
+    violations.add(reason);
   }
 
-  private String callIdOf(UnaryOperator<String> request) {
-    String given = request.apply(CALL);
-    if (given != null && request.apply(XID) == null) {
-      return prefix + given;
-    }
-    // A retry of the HTTP client has our headers. Others were copied from an incoming request.
-    boolean isRetry = xid.equals(request.apply(XID)) && callIds.contains(given);
-    return isRetry ? given : freeId(prefix + "call", callIds);
+  /** Returns the error for a wrong call, and prevents the commit even if a fallback hides it. */
+  IllegalStateException reject(String reason) {
+    preventCommit(reason);
+    return new IllegalStateException(reason);
   }
 
   /** Each part of the id derives a secret, so that a service can join only its own call. */
@@ -160,7 +207,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     return derived;
   }
 
-  private synchronized void setStatus(String callId, int status) {
+  synchronized void setStatus(String callId, int status) {
     // A proxy may send these while the service still works on the request.
     if (status < 200 || status >= 500 || status == 408) {
       unsettled.put(callId + "/", "the call " + callId + " has the status " + status);
@@ -177,9 +224,9 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     hasEnded = true;
   }
 
-  /** Whether the block has added a branch itself, or has a call without a result. */
+  /** Whether the block has added a branch itself, or has a call that prevents the commit. */
   synchronized boolean hasOpenWork() {
-    return !branchIds.isEmpty() || !unsettled.isEmpty();
+    return !branchIds.isEmpty() || !unsettled.isEmpty() || !violations.isEmpty();
   }
 
   synchronized boolean hasSuccessfulCalls() {
@@ -192,12 +239,17 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Returns the ids of all branches and successful calls, unless one of them has no result. */
   synchronized ObjectNode completedWork() {
-    if (!unsettled.isEmpty()) {
-      String reasons = String.join("; ", unsettled.values());
-      throw new TrypactException(xid, "TRY_UNSETTLED", "this run cannot commit: " + reasons);
+    var reasons = new ArrayList<>(violations);
+    reasons.addAll(unsettled.values());
+    if (!reasons.isEmpty()) {
+      throw new TrypactException(
+          xid, "TRY_UNSETTLED", "this run cannot commit: " + String.join("; ", reasons));
     }
     ObjectNode body = Json.MAPPER.createObjectNode().putPOJO("branches", branchIds);
-    return successfulCallIds.isEmpty() ? body : body.putPOJO("calls", successfulCallIds);
+    if (hasSuccessfulCalls()) {
+      body.putPOJO("calls", successfulCallIds).put("run_id", runId);
+    }
+    return body;
   }
 
   void requireOpen() {

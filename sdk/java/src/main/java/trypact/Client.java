@@ -35,7 +35,7 @@ public final class Client {
       Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
   // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
   private static final Set<String> FINAL =
-      Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED");
+      Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED", "CALL_NOT_JOINED");
   private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
   private static final boolean HAS_SPRING =
       Client.class.getResource("/org/springframework/transaction/TransactionStatus.class") != null;
@@ -137,6 +137,9 @@ public final class Client {
    * JoiningFilter}. An exception cancels the transaction if the block has added to it. Respond only
    * after this method has returned.
    *
+   * <p>If the thread has already joined this call, as behind a JoiningFilter, the block continues
+   * that run, and the call ends with the request.
+   *
    * @param headers returns the value of a header, or null
    * @throws TrypactException NO_TRANSACTION if the request carries none
    */
@@ -147,15 +150,24 @@ public final class Client {
       throw new TrypactException(
           "", "NO_TRANSACTION", "the request has no transaction; the caller must propagate one");
     }
-    R value;
-    try {
-      value = call.within(block);
+    // Two runs for one request would give the same ids to different calls.
+    if (ThreadScope.get().transaction() instanceof JoinedCall outer && outer.isSameCall(call)) {
+      outer.markUsed();
+      return runJoined(outer, block);
+    }
+    R value = runJoined(call, block);
+    call.complete();
+    return value;
+  }
+
+  private static <R, E extends Exception> R runJoined(
+      JoinedCall call, ActiveTransaction.Block<R, E> block) throws E {
+    try (var bound = new ThreadScope(call, false, call.traceParent).bind()) {
+      return block.run(call);
     } catch (Exception error) {
       call.fail(error.toString());
       throw error;
     }
-    call.complete();
-    return value;
   }
 
   /** Whether the thread has an open transaction of Spring. */

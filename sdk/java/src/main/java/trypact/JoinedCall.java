@@ -5,14 +5,25 @@ import static java.lang.System.Logger.Level.WARNING;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Objects;
 import java.util.function.UnaryOperator;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** The transaction of an incoming call, in the service that has joined it. */
 final class JoinedCall extends ActiveTransaction {
+  private static final String INSIDE_LOCAL_TRANSACTION =
+      "a joined service adds a branch or calls a service inside a transaction of Spring, whose"
+          + " rows no Cancel undoes, and whose connection a Try may need; remove @Transactional"
+          + " from this method, and write the rows in the handlers of a branch";
+
   private final String id;
+  // Empty if the caller is of release 0.3.
+  private final String callerRunId;
+  private volatile boolean isUsed;
+  private volatile boolean hasFailed;
 
   private JoinedCall(Client client, UnaryOperator<String> headers) {
     super(client, headers.apply(XID), headers.apply(CALL) + "/");
     id = headers.apply(CALL);
+    callerRunId = Objects.requireNonNullElse(headers.apply(RUN), "");
     secret = Objects.requireNonNullElse(headers.apply(SECRET), "");
     traceParent = headers.apply(TRACE_PARENT);
   }
@@ -23,20 +34,38 @@ final class JoinedCall extends ActiveTransaction {
     if (xid == null) {
       return null;
     }
-    if (Objects.toString(headers.apply(CALL), "").isEmpty()) {
+    if (xid.isBlank() || Objects.toString(headers.apply(CALL), "").isBlank()) {
       throw new TrypactException(
-          xid, "INVALID_ARGUMENT", "the request has " + XID + " without " + CALL + "; send both");
+          "",
+          "INVALID_ARGUMENT",
+          "the header %s or %s is empty or missing; send both, or neither".formatted(XID, CALL));
     }
     return new JoinedCall(client, headers);
   }
 
-  /** Reports the branches of this call, which a commit does not cover before. Otherwise fails. */
+  boolean isSameCall(JoinedCall other) {
+    return xid().equals(other.xid()) && id.equals(other.id);
+  }
+
+  boolean isUsed() {
+    return isUsed;
+  }
+
+  /**
+   * Reports the branches of this call, even if it has none, because its caller cannot commit
+   * without this evidence. If the coordinator rejects them, the call fails.
+   */
   void complete() {
     end();
+    if (hasFailed) {
+      return;
+    }
     try {
-      if (!isEmpty()) {
-        send(client, completedWork());
+      ObjectNode body = completedWork().put("run_id", runId);
+      if (!callerRunId.isEmpty()) {
+        body.put("caller_run_id", callerRunId);
       }
+      send(client, body);
     } catch (TrypactException error) {
       fail(error.getMessage());
       throw error;
@@ -54,6 +83,10 @@ final class JoinedCall extends ActiveTransaction {
    */
   void fail(String reason, boolean hasErrorStatus) {
     end();
+    if (hasFailed) {
+      return;
+    }
+    hasFailed = true;
     try {
       if (hasOpenWork() || (hasSuccessfulCalls() && !hasErrorStatus)) {
         String failure = Client.shorten("in call " + id + ": " + reason);
@@ -64,16 +97,23 @@ final class JoinedCall extends ActiveTransaction {
     }
   }
 
-  static IllegalStateException insideLocalTransaction() {
-    return new IllegalStateException(
-        "a joined service adds a branch or calls a service inside a transaction of Spring, whose"
-            + " rows no Cancel undoes, and whose connection a Try may need; remove @Transactional"
-            + " from this method, and write the rows in the handlers of a branch");
-  }
-
   private void send(Client sender, ObjectNode body) {
     String path = "/calls/" + Client.escape(id) + "/end";
     sender.repeat("POST", xid(), path, body.put("secret", secret), "ended");
+  }
+
+  @Override
+  void markUsed() {
+    isUsed = true;
+  }
+
+  @Override
+  void checkCall() {
+    super.checkCall();
+    if (Client.isInsideLocalTransaction()
+        && !TransactionSynchronizationManager.isCurrentTransactionReadOnly()) {
+      throw reject(INSIDE_LOCAL_TRANSACTION);
+    }
   }
 
   @Override
@@ -82,7 +122,7 @@ final class JoinedCall extends ActiveTransaction {
   @Override
   void prepareTry(ObjectNode body) {
     if (Client.isInsideLocalTransaction()) {
-      throw insideLocalTransaction();
+      throw new IllegalStateException(INSIDE_LOCAL_TRANSACTION);
     }
     body.put("call_id", id).put("secret", secret);
   }

@@ -13,6 +13,10 @@ import org.springframework.web.util.WebUtils;
 /**
  * Makes the transaction of each request the {@link Transaction#current} one. Declare it as a bean.
  *
+ * <p>A request joins only if its code uses the transaction, with {@link Transaction#current}, a
+ * propagating call or {@link Client#join}. After any other request the caller cannot commit,
+ * because the route may have written rows that no Cancel undoes.
+ *
  * <p>If a request has added branches, an exception or a status of 400 or above cancels the
  * transaction. An uncaught {@link TrypactException.Cancelled} gets the status 409.
  */
@@ -48,7 +52,13 @@ public class JoiningFilter extends OncePerRequestFilter {
       HttpServletRequest request, HttpServletResponse response, FilterChain chain)
       throws ServletException, IOException {
     HeldResponse held = WebUtils.getNativeResponse(response, HeldResponse.class);
-    JoinedCall call = held == null ? JoinedCall.of(client, request::getHeader) : held.call;
+    JoinedCall call;
+    try {
+      call = held == null ? JoinedCall.of(client, request::getHeader) : held.call;
+    } catch (TrypactException malformed) {
+      response.sendError(HttpServletResponse.SC_BAD_REQUEST, malformed.getMessage());
+      return;
+    }
     if (held == null && call != null) {
       response = held = new HeldResponse(response, call);
     }
@@ -76,8 +86,10 @@ public class JoiningFilter extends OncePerRequestFilter {
     int status = response.getStatus();
     if (exception != null || status >= 400) {
       response.call.fail(Objects.toString(exception, "the status " + status), status >= 400);
-    } else {
+    } else if (response.call.isUsed()) {
       response.call.complete();
+    } else {
+      response.call.end();
     }
     response.copyBodyToResponse();
   }

@@ -1,11 +1,11 @@
 package trypact;
 
-import java.util.Map;
-import java.util.function.UnaryOperator;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
-
-/** The work of a thread. The transaction and the W3C traceparent are null if it has none. */
-record ThreadScope(ActiveTransaction transaction, boolean isHandler, String traceParent) {
+/**
+ * The work of a thread. The transaction, the W3C traceparent and the id for its next call are null
+ * if it has none.
+ */
+record ThreadScope(
+    ActiveTransaction transaction, boolean isHandler, String traceParent, ExplicitId explicitId) {
   /** Restores the previous scope. */
   interface Bound extends AutoCloseable {
     @Override
@@ -14,6 +14,10 @@ record ThreadScope(ActiveTransaction transaction, boolean isHandler, String trac
 
   private static final ThreadScope NONE = new ThreadScope(null, false, null);
   private static final ThreadLocal<ThreadScope> CURRENT = ThreadLocal.withInitial(() -> NONE);
+
+  ThreadScope(ActiveTransaction transaction, boolean isHandler, String traceParent) {
+    this(transaction, isHandler, traceParent, null);
+  }
 
   static ThreadScope get() {
     return CURRENT.get();
@@ -25,22 +29,8 @@ record ThreadScope(ActiveTransaction transaction, boolean isHandler, String trac
     return previous == NONE ? CURRENT::remove : () -> CURRENT.set(previous);
   }
 
-  /** Returns the call for a request with these headers; outside of a transaction it adds none. */
-  OutgoingCall outgoing(UnaryOperator<String> request) {
-    checkCall();
-    return transaction == null
-        ? new OutgoingCall(Map.of(), status -> {})
-        : transaction.outgoing(request);
-  }
-
-  /** Throws if this thread must not call a service with its transaction. */
-  void checkCall() {
-    rejectHandler();
-    if (transaction instanceof JoinedCall
-        && Client.isInsideLocalTransaction()
-        && !TransactionSynchronizationManager.isCurrentTransactionReadOnly()) {
-      throw JoinedCall.insideLocalTransaction();
-    }
+  ThreadScope with(ExplicitId id) {
+    return new ThreadScope(transaction, isHandler, traceParent, id);
   }
 
   void rejectHandler() {

@@ -6,11 +6,22 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
-import java.util.concurrent.Callable;
 import trypact.TrypactException.Cancelled;
 
 /** A transaction of an initiator: one-shot with {@link #execute}, interactive with {@link #run}. */
 public final class Transaction extends ActiveTransaction implements AutoCloseable {
+  /** Code with a value. */
+  @FunctionalInterface
+  public interface Code<R, E extends Throwable> {
+    R run() throws E;
+  }
+
+  /** Code without a value. */
+  @FunctionalInterface
+  public interface VoidCode<E extends Throwable> {
+    void run() throws E;
+  }
+
   private final ObjectNode options;
   private final List<ObjectNode> deliveries = new ArrayList<>();
   private ActiveTransaction enclosing = ThreadScope.get().transaction();
@@ -24,7 +35,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   /**
-   * Returns the transaction of the enclosing {@link #run}, or that of the incoming request.
+   * Returns the transaction of the enclosing {@link #run}, or that of the incoming request, which
+   * thereby joins it.
    *
    * @throws TrypactException NO_TRANSACTION if there is none, so that no work runs without it
    */
@@ -38,14 +50,58 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
           "this thread has no transaction. The caller needs Transaction.run and a propagating"
               + " client, this service a JoiningFilter, and another thread transaction.within");
     }
+    scope.transaction().markUsed();
     return scope.transaction();
   }
 
-  /** Runs code whose calls carry no transaction, such as those to a third party or in a handler. */
-  public static <T> T outside(Callable<T> code) throws Exception {
+  /**
+   * Runs code whose calls carry no transaction. Calls to a service that does not join need this,
+   * and so do calls from a handler.
+   */
+  public static <R, E extends Throwable> R outside(Code<R, E> code) throws E {
     try (var bound = new ThreadScope(null, false, ThreadScope.get().traceParent()).bind()) {
-      return code.call();
+      return code.run();
     }
+  }
+
+  public static <E extends Throwable> void outside(VoidCode<E> code) throws E {
+    outside(returningNull(code));
+  }
+
+  /**
+   * Runs code that makes exactly one propagating call, and gives that call an id instead of a
+   * number. Calls with the same id are one call and its repetitions. A second call in the code
+   * throws, unless it is made {@link #outside}.
+   *
+   * @param id visible ASCII characters without a slash
+   */
+  public static <R, E extends Throwable> R withCallId(String id, Code<R, E> code) throws E {
+    var explicit = new ExplicitId(id);
+    ThreadScope scope = ThreadScope.get();
+    R value;
+    try (var bound = scope.with(explicit).bind()) {
+      value = code.run();
+    }
+    // A call on another thread has got a number, so its repetition would count as a second call.
+    if (scope.transaction() != null && !explicit.isTaken()) {
+      scope
+          .transaction()
+          .preventCommit(
+              "the block of withCallId(\"%s\") has made no propagating call on its thread"
+                  .formatted(id));
+    }
+    return value;
+  }
+
+  public static <E extends Throwable> void withCallId(String id, VoidCode<E> code) throws E {
+    withCallId(id, returningNull(code));
+  }
+
+  private static <E extends Throwable> Code<Void, E> returningNull(VoidCode<E> code) {
+    return () -> {
+      code.run();
+      return null;
+    };
   }
 
   /** Sets the time after which the coordinator cancels the transaction unless it is decided. */

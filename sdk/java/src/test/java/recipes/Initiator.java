@@ -2,20 +2,30 @@ package recipes;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.zaxxer.hikari.HikariDataSource;
 import feign.Feign;
 import feign.HeaderMap;
 import feign.RequestLine;
 import feign.Retryer;
 import jakarta.servlet.DispatcherType;
+import jakarta.servlet.http.HttpServletRequest;
+import java.io.IOException;
 import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublishers;
+import java.net.http.HttpResponse.BodyHandlers;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.EnumSet;
-import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.TreeMap;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
 import org.apache.catalina.startup.Tomcat;
 import org.springframework.http.HttpEntity;
 import org.springframework.http.HttpHeaders;
@@ -27,6 +37,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
@@ -37,6 +48,7 @@ import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
 import trypact.JoiningFilter;
+import trypact.OutgoingCall;
 import trypact.Participant;
 import trypact.ParticipantServlet;
 import trypact.PropagatingCapability;
@@ -55,7 +67,16 @@ public class Initiator {
     String post(URI url, @HeaderMap Map<String, String> headers, String body);
   }
 
+  /** Runs a request as a circuit breaker does, and may replace its result. */
+  interface Breaker {
+    String run(Callable<String> request) throws Exception;
+  }
+
   private static final String LOCK_BASKET = "SELECT FROM baskets WHERE id = ? FOR UPDATE";
+  private static final String NOT_COPIED =
+      "(?i)host|connection|content-.*|transfer-encoding|accept-encoding|upgrade|http2-settings|expect";
+  private static final HttpClient HTTP =
+      HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
   private static final ObjectMapper JSON = new ObjectMapper();
   private static final Client CLIENT = new Client();
   private static final HikariDataSource POOL = new HikariDataSource();
@@ -71,31 +92,44 @@ public class Initiator {
           .retryer(new Retryer.Default(1, 1, 2))
           .target(Peer.class, "http://unused");
 
-  /**
-   * Like a circuit breaker with a fallback: calls on another thread, or not at all if it is open.
-   */
-  private static Peer behindBreaker(boolean isOpen) {
+  /** Returns a breaker with a fallback. It calls on another thread, or not at all if it is open. */
+  private static Breaker breaker(String state) {
+    return switch (state) {
+      case "open" -> request -> "[]";
+      case "closed" ->
+          request -> {
+            var task = new FutureTask<>(request);
+            new Thread(task).start();
+            try {
+              return task.get();
+            } catch (ExecutionException error) {
+              return "[]";
+            }
+          };
+      default -> Callable::call;
+    };
+  }
+
+  private static Peer behind(Breaker breaker) {
     return Feign.builder()
         .addCapability(new PropagatingCapability())
         .invocationHandlerFactory(
             (target, methods) ->
                 (proxy, method, values) ->
-                    isOpen
-                        ? "[]"
-                        : CompletableFuture.supplyAsync(
-                                () -> {
-                                  try {
-                                    return methods.get(method).invoke(values);
-                                  } catch (Throwable error) {
-                                    return "[]";
-                                  }
-                                })
-                            .get())
+                    breaker.run(
+                        () -> {
+                          try {
+                            return (String) methods.get(method).invoke(values);
+                          } catch (Throwable error) {
+                            throw new ExecutionException(error);
+                          }
+                        }))
         .target(Peer.class, "http://unused");
   }
 
   @PostMapping("/run")
-  Object run(@RequestBody JsonNode script) throws Exception {
+  Object run(@RequestBody JsonNode script, @RequestHeader Map<String, String> incoming)
+      throws Exception {
     if (script.has("get")) {
       var found = CLIENT.get(script.get("get").asText());
       return List.of(found.decision(), found.reason());
@@ -114,14 +148,33 @@ public class Initiator {
           start.get("branches").valueStream().map(Initiator::branch).toArray(Branch[]::new));
       return JSON.nullNode();
     }
-    Object results = transaction.run(tx -> perform(script.path("steps")));
-    perform(script.path("after"));
+    Object results = transaction.run(tx -> perform(script.path("steps"), incoming));
+    perform(script.path("after"), incoming);
     return results;
   }
 
   @PostMapping("/join")
-  Object join(@RequestBody JsonNode script) throws Exception {
-    return perform(script.path("steps"));
+  Object join(@RequestBody JsonNode script, @RequestHeader Map<String, String> incoming)
+      throws Exception {
+    Transaction.current(); // This route joins even if its script is empty.
+    return perform(script.path("steps"), incoming);
+  }
+
+  /** Joins only if a step uses the transaction. */
+  @PostMapping("/join-lazily")
+  Object joinLazily(@RequestBody JsonNode script) throws Exception {
+    return perform(script.path("steps"), Map.of());
+  }
+
+  /** Runs the first step in the block of `join`, and the others behind the filter alone. */
+  @PostMapping("/join-explicitly")
+  Object joinExplicitly(@RequestBody JsonNode script, HttpServletRequest request) throws Exception {
+    var others = (ArrayNode) script.get("steps");
+    JsonNode first = others.remove(0);
+    var results = new ArrayList<>();
+    results.add(CLIENT.join(request::getHeader, tx -> performStep(first, Map.of())));
+    results.addAll(perform(others, Map.of()));
+    return results;
   }
 
   @PostMapping("/join-async")
@@ -131,7 +184,7 @@ public class Initiator {
     new Thread(
             () -> {
               try {
-                result.complete(joined.within(tx -> join(script)));
+                result.complete(joined.within(tx -> joinLazily(script)));
               } catch (Exception error) {
                 result.completeExceptionally(error);
               }
@@ -151,12 +204,13 @@ public class Initiator {
     return ResponseEntity.status(409).body(error.toString());
   }
 
-  private static List<Object> perform(JsonNode steps) throws Exception {
+  private static List<Object> perform(JsonNode steps, Map<String, String> incoming)
+      throws Exception {
     var results = new ArrayList<>();
     for (JsonNode step : steps) {
       try {
-        results.add(performStep(step));
-      } catch (RuntimeException error) {
+        results.add(performStep(step, incoming));
+      } catch (IOException | RuntimeException error) {
         if (!step.path("ignore").asBoolean()) {
           throw error;
         }
@@ -166,21 +220,27 @@ public class Initiator {
     return results;
   }
 
-  private static Object performStep(JsonNode step) throws Exception {
+  private static Object performStep(JsonNode step, Map<String, String> incoming) throws Exception {
     switch (step.get("do").asText()) {
       case "try", "send" -> {
         return Transaction.current().add(branch(step.get("branch")), Object.class);
       }
       case "call" -> {
-        return JSON.readTree(call(step));
+        return JSON.readTree(call(step, incoming));
       }
       case "order" -> order(step, Transaction.current().xid());
       case "try-in-transaction" ->
           new TransactionTemplate(MANAGER)
               .executeWithoutResult(local -> Transaction.current().add(branch(step.get("branch"))));
-      case "call-outside" -> Transaction.outside(() -> call(step));
       case "nest" -> CLIENT.transaction("inner").execute(branch(step.get("branch")));
-      case "call-in-transaction" -> new TransactionTemplate(MANAGER).execute(local -> call(step));
+      case "call-in-transaction" -> {
+        var local = MANAGER.getTransaction(null);
+        try {
+          call(step, incoming);
+        } finally {
+          MANAGER.rollback(local);
+        }
+      }
       case "pause" -> pause(step);
       case "fail-with-200" -> throw new UnsupportedOperationException();
       default -> throw new IllegalStateException("the script has failed");
@@ -196,19 +256,28 @@ public class Initiator {
     return branch;
   }
 
-  private static String call(JsonNode step) {
+  private static String call(JsonNode step, Map<String, String> incoming) throws Exception {
+    var fields = new TreeMap<String, String>(String.CASE_INSENSITIVE_ORDER);
+    if (step.path("copy").asBoolean()) {
+      fields.putAll(incoming);
+      fields.keySet().removeIf(name -> name.matches(NOT_COPIED));
+    }
+    fields.put("content-type", "application/json");
+    Transaction.Code<String, Exception> send = () -> send(step, fields);
+    Transaction.Code<String, Exception> named =
+        step.has("id") ? () -> Transaction.withCallId(step.get("id").asText(), send) : send;
+    return step.path("outside").asBoolean() ? Transaction.outside(named) : named.run();
+  }
+
+  private static String send(JsonNode step, TreeMap<String, String> fields) throws Exception {
     var url = URI.create(step.get("url").asText());
     String body = JSON.createObjectNode().set("steps", step.get("steps")).toString();
-    var fields = new HashMap<>(Map.of("content-type", "application/json"));
-    if (step.has("id")) {
-      fields.put("trypact-call", step.get("id").asText());
-    }
+    Breaker breaker = breaker(step.path("breaker").asText());
     var headers = new HttpHeaders();
     headers.setAll(fields);
     return switch (step.path("via").asText("RestClient")) {
-      case "Feign" -> FEIGN.post(url, fields, body);
-      case "closed breaker" -> behindBreaker(false).post(url, fields, body);
-      case "open breaker" -> behindBreaker(true).post(url, fields, body);
+      case "entry" -> post(url, fields, body, breaker);
+      case "Feign" -> (step.has("breaker") ? behind(breaker) : FEIGN).post(url, fields, body);
       case "RestTemplate" ->
           TEMPLATE.postForObject(url, new HttpEntity<>(body, headers), String.class);
       default ->
@@ -219,6 +288,29 @@ public class Initiator {
               .retrieve()
               .body(String.class);
     };
+  }
+
+  /** The example of the README. */
+  private static String post(URI url, Map<String, String> given, String body, Breaker breaker)
+      throws Exception {
+    var headers = new TreeMap<String, String>(String.CASE_INSENSITIVE_ORDER);
+    headers.putAll(given);
+    return OutgoingCall.run(
+        call -> {
+          call.writeHeaders(headers::get, headers::put, headers::remove);
+          var request = HttpRequest.newBuilder(url).POST(BodyPublishers.ofString(body));
+          headers.forEach(request::header);
+          return breaker.run(() -> call.attempt(() -> exchange(call, request.build())));
+        });
+  }
+
+  private static String exchange(OutgoingCall call, HttpRequest request) throws Exception {
+    var response = HTTP.send(request, BodyHandlers.ofString());
+    call.setStatus(response.statusCode());
+    if (response.statusCode() >= 400) {
+      throw new IOException(response.body());
+    }
+    return response.body();
   }
 
   private static void pause(JsonNode step) {
@@ -245,9 +337,12 @@ public class Initiator {
 
   private static Call.Accepted relay(Call<String> call) throws Exception {
     var step = JSON.createObjectNode().put("url", call.payload());
+    step.put("outside", call.branchId().equals("outside"));
+    if (call.branchId().equals("entry")) {
+      step.put("via", "entry");
+    }
     try {
-      return call.result(
-          call.branchId().equals("outside") ? Transaction.outside(() -> call(step)) : call(step));
+      return call.result(call(step, Map.of()));
     } catch (RuntimeException error) {
       throw new Refusal(error.getMessage());
     }

@@ -250,9 +250,7 @@ class ClientTest {
     assertEquals("NO_TRANSACTION", missing.code());
 
     try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(10))) {
-      OutgoingCall call = transaction.outgoing();
-      assertEquals(AMOUNT, client.join(call.headers()::get, pay));
-      call.setStatus(200);
+      assertEquals(AMOUNT, transaction.within(tx -> OutgoingCallTest.callService(pay)));
       assertEquals(AMOUNT, transaction.commit().result("call/debit", BigDecimal.class));
     }
   }

@@ -1,0 +1,361 @@
+package trypact;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import feign.Feign;
+import feign.InvocationHandlerFactory;
+import feign.RequestLine;
+import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Queue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicReference;
+import javax.tools.ToolProvider;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.http.client.ClientHttpRequestInterceptor;
+import org.springframework.http.client.support.HttpRequestWrapper;
+import org.springframework.web.client.RestClient;
+
+/** Needs a coordinator at TRYPACT_URL. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@Timeout(120)
+class OutgoingCallTest {
+  interface Service {
+    @RequestLine("POST")
+    void pay();
+
+    default void payTwice() {
+      pay();
+      pay();
+    }
+  }
+
+  private static final Client CLIENT = new Client();
+  private static final String REPLACED = "has replaced the response";
+  private static final String TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+  // The service responds with these statuses first. Afterwards it joins, and responds with 200.
+  private final Queue<Integer> statuses = new ConcurrentLinkedQueue<>();
+  private final List<String> receivedIds = new CopyOnWriteArrayList<>();
+  private HttpServer server;
+  private String url;
+
+  @BeforeEach
+  void serve() throws IOException {
+    server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+    server.createContext("/", this::respond);
+    server.start();
+    url = "http://127.0.0.1:" + server.getAddress().getPort();
+  }
+
+  @AfterEach
+  void stop() {
+    server.stop(0);
+  }
+
+  private void respond(HttpExchange exchange) throws IOException {
+    receivedIds.add(exchange.getRequestHeaders().getFirst("trypact-call"));
+    Integer status = statuses.poll();
+    if (status == null) {
+      status = CLIENT.join(exchange.getRequestHeaders()::getFirst, tx -> 200);
+    }
+    exchange.getResponseHeaders().set("retry-after", "0");
+    exchange.sendResponseHeaders(status, -1);
+    exchange.close();
+  }
+
+  /** Calls a service in this process, which joins and runs the block. */
+  static <R> R callService(ActiveTransaction.Block<R, RuntimeException> block) {
+    return OutgoingCall.run(call -> call.attempt(() -> deliver(call, block)));
+  }
+
+  private static <R> R deliver(
+      OutgoingCall call, ActiveTransaction.Block<R, RuntimeException> block) {
+    R value = CLIENT.join(written(call, Map.of())::get, block);
+    call.setStatus(200);
+    return value;
+  }
+
+  private static Map<String, String> written(OutgoingCall call, Map<String, String> given) {
+    var headers = new HashMap<>(given);
+    call.writeHeaders(headers::get, headers::put, headers::remove);
+    return headers;
+  }
+
+  /** Makes a call to which the status is the only response, and returns its headers. */
+  private static Map<String, String> callWithStatus(int status, Map<String, String> given) {
+    return OutgoingCall.run(
+        call -> {
+          Map<String, String> headers = written(call, given);
+          return call.attempt(
+              () -> {
+                call.setStatus(status);
+                return headers;
+              });
+        });
+  }
+
+  private static String idOfNextCall() {
+    return callWithStatus(404, Map.of()).get("trypact-call");
+  }
+
+  private static void failAttempt(OutgoingCall call) {
+    written(call, Map.of());
+    Transaction.Code<?, IOException> overloaded =
+        () -> {
+          call.setStatus(429);
+          throw new IOException("429");
+        };
+    assertThrows(IOException.class, () -> call.attempt(overloaded));
+  }
+
+  private static void commit(Transaction.VoidCode<Exception> code) throws Exception {
+    CLIENT
+        .transaction("order")
+        .timeout(Duration.ofMinutes(10))
+        .traceParent(TRACE)
+        .run(
+            tx -> {
+              code.run();
+              return null;
+            });
+  }
+
+  private static void assertCannotCommit(String reason, Transaction.VoidCode<Exception> code) {
+    String message = assertThrows(TrypactException.class, () -> commit(code)).getMessage();
+    assertTrue(message.contains(reason), message);
+  }
+
+  private static void assertRejected(String reason, Runnable code) {
+    assertCannotCommit(reason, () -> assertThrows(IllegalStateException.class, code::run));
+  }
+
+  private Feign.Builder feign() {
+    return Feign.builder().addCapability(new PropagatingCapability());
+  }
+
+  @Test
+  void successCommitsOnlyIfTheServiceHasJoined() throws Exception {
+    commit(() -> callService(tx -> callService(further -> "nothing added")));
+    assertCannotCommit("CALL_NOT_JOINED", () -> callWithStatus(200, Map.of()));
+    assertCannotCommit("CALL_NOT_JOINED", () -> callService(tx -> callWithStatus(200, Map.of())));
+  }
+
+  @Test
+  void copiedHeadersAreReplacedInATransactionAndRemovedOutside() throws Exception {
+    commit(
+        () -> {
+          Map<String, String> first = callWithStatus(404, Map.of());
+          var copy = new HashMap<>(first);
+          copy.put("trypact-secret", "copied");
+          assertEquals(
+              Map.of("traceparent", TRACE), Transaction.outside(() -> callWithStatus(200, copy)));
+          Map<String, String> second = callWithStatus(404, copy);
+          assertEquals("call-2", second.get("trypact-call"));
+          assertNotEquals("copied", second.get("trypact-secret"));
+          String joinedRun = callService(tx -> callWithStatus(404, copy).get("trypact-run"));
+          assertNotEquals(first.get("trypact-run"), joinedRun);
+        });
+  }
+
+  @Test
+  void idInAHeaderPreventsTheCommit() {
+    assertRejected("withCallId", () -> callWithStatus(404, Map.of("trypact-call", "pay")));
+  }
+
+  @Test
+  void explicitIdNamesOneCallAndItsRepetitions() throws Exception {
+    Service service = feign().target(Service.class, url);
+    commit(
+        () -> {
+          Transaction.withCallId("pay", () -> callWithStatus(503, Map.of()));
+          Transaction.withCallId(
+              "pay",
+              () -> {
+                Transaction.outside(() -> callWithStatus(200, Map.of()));
+                service.pay();
+              });
+          service.pay();
+        });
+    assertEquals(List.of("pay", "call"), receivedIds);
+  }
+
+  @Test
+  void explicitIdIsRejectedWhenItIsInvalidOrAmbiguous() {
+    for (String id : List.of("", "a/b", "a b", "é")) {
+      assertThrows(IllegalArgumentException.class, () -> Transaction.withCallId(id, () -> {}));
+    }
+    assertRejected(
+        "second call", () -> Transaction.withCallId("pay", () -> idOfNextCall() + idOfNextCall()));
+    assertRejected("is in use", () -> Transaction.withCallId(idOfNextCall(), () -> idOfNextCall()));
+    assertCannotCommit("no propagating call", () -> Transaction.withCallId("pay", () -> {}));
+  }
+
+  @Test
+  void fallbackPreventsTheCommit() {
+    assertCannotCommit(REPLACED, () -> OutgoingCall.run(call -> "the breaker is open"));
+    assertCannotCommit(
+        REPLACED,
+        () ->
+            OutgoingCall.run(
+                call -> {
+                  failAttempt(call);
+                  return null;
+                }));
+    assertCannotCommit(
+        REPLACED,
+        () ->
+            OutgoingCall.run(
+                call -> {
+                  call.attempt(() -> deliver(call, tx -> "arrives while the fallback runs"));
+                  return "fallback";
+                }));
+  }
+
+  @Test
+  void timeLimitPreventsTheCommitWhenTheResponseArrivesLater() {
+    var sent = new CompletableFuture<Void>();
+    var timedOut = new CompletableFuture<Void>();
+    var response = new AtomicReference<CompletableFuture<String>>();
+    OutgoingCall.Invocation<String, TimeoutException> limited =
+        call -> {
+          Transaction.Code<String, RuntimeException> slow =
+              () -> {
+                sent.complete(null);
+                timedOut.join();
+                return deliver(call, tx -> "paid");
+              };
+          response.set(CompletableFuture.supplyAsync(() -> call.attempt(slow)));
+          sent.join();
+          throw new TimeoutException();
+        };
+    assertCannotCommit(
+        REPLACED,
+        () -> {
+          assertThrows(TimeoutException.class, () -> OutgoingCall.run(limited));
+          timedOut.complete(null);
+          assertEquals("paid", response.get().join());
+        });
+  }
+
+  @Test
+  void definiteFailurePermitsTheCommitButNoLaterAttempt() throws Exception {
+    var ended = new AtomicReference<OutgoingCall>();
+    OutgoingCall.Invocation<String, TimeoutException> limited =
+        call -> {
+          ended.set(call);
+          failAttempt(call);
+          throw new TimeoutException();
+        };
+    commit(
+        () -> {
+          assertThrows(TimeoutException.class, () -> OutgoingCall.run(limited));
+          assertThrows(IllegalStateException.class, () -> ended.get().attempt(() -> "retry"));
+        });
+  }
+
+  @Test
+  void retryNeedsAStatusAgain() {
+    assertCannotCommit(
+        "has no response",
+        () ->
+            OutgoingCall.run(
+                call -> {
+                  failAttempt(call);
+                  return call.attempt(() -> "sent one-way");
+                }));
+  }
+
+  @Test
+  void futureCanRecordTheStatusAfterTheInvocation() throws Exception {
+    var response = new CompletableFuture<Integer>();
+    var headers = new HashMap<String, String>();
+    commit(
+        () -> {
+          CompletableFuture<Void> future =
+              OutgoingCall.run(
+                  call -> {
+                    headers.putAll(written(call, Map.of()));
+                    return call.attempt(() -> response.thenAcceptAsync(call::setStatus));
+                  });
+          response.complete(CLIENT.join(headers::get, tx -> 200));
+          future.join();
+        });
+  }
+
+  @Test
+  void callIsRejectedAfterTheBlock() {
+    ActiveTransaction ended = CLIENT.transaction("order").run(tx -> tx);
+    assertThrows(IllegalStateException.class, () -> ended.within(tx -> idOfNextCall()));
+  }
+
+  @Test
+  void retriesOfAnInterceptorAreOneCall() throws Exception {
+    var propagating = new PropagatingInterceptor();
+    // Spring 6 runs the later interceptors only once, whereas Spring 7 runs them for each retry.
+    ClientHttpRequestInterceptor retrying =
+        (request, body, execution) -> {
+          propagating.intercept(new HttpRequestWrapper(request), body, execution).close();
+          return propagating.intercept(new HttpRequestWrapper(request), body, execution);
+        };
+    var rest = RestClient.builder().requestInterceptor(retrying).build();
+    statuses.add(503);
+    commit(
+        () -> {
+          rest.post().uri(url).retrieve().toBodilessEntity();
+          rest.post().uri(url).retrieve().toBodilessEntity();
+        });
+    assertEquals(List.of("call", "call", "call-2", "call-2"), receivedIds);
+  }
+
+  @Test
+  void retriesOfFeignAreOneCallAndADefaultMethodMakesSeveral() throws Exception {
+    statuses.add(503);
+    commit(() -> feign().target(Service.class, url).payTwice());
+    assertEquals(List.of("call", "call", "call-2"), receivedIds);
+  }
+
+  @Test
+  void fallbackOfAVoidFeignMethodPreventsTheCommitWhenTheResponseArrivesMeanwhile() {
+    InvocationHandlerFactory late =
+        (target, methods) ->
+            (proxy, method, arguments) -> {
+              methods.get(method).invoke(arguments);
+              return null;
+            };
+    Service service = feign().invocationHandlerFactory(late).target(Service.class, url);
+    assertCannotCommit(REPLACED, service::pay);
+  }
+
+  @Test
+  void builtInClientsCompileInAnotherPackage(@TempDir Path folder) throws IOException {
+    var arguments = new ArrayList<>(List.of("-proc:none", "-d", folder.toString()));
+    for (String name : List.of("PropagatingInterceptor.java", "PropagatingCapability.java")) {
+      String source = Files.readString(Path.of("src/main/java/trypact", name));
+      String moved = source.replace("package trypact;", "package other; import trypact.*;");
+      arguments.add(Files.writeString(folder.resolve(name), moved).toString());
+    }
+    var compiler = ToolProvider.getSystemJavaCompiler();
+    assertEquals(0, compiler.run(null, null, null, arguments.toArray(String[]::new)));
+  }
+}
