@@ -25,6 +25,7 @@
     │   ├── UnknownBranch
     │   ├── XidConflict
     │   │   └── BranchConflict
+    │   ├── CallNotJoined
     │   ├── AlreadyConfirmed
     │   ├── AlreadyCancelled
     │   ├── NotDecided
