@@ -8,8 +8,10 @@ import json
 import os
 import sys
 import urllib.request
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
+from contextvars import ContextVar
 from typing import Any
 
 import flask
@@ -25,13 +27,24 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
 LOCK_BASKET = text("SELECT FROM baskets WHERE id = :id FOR UPDATE")
+NOT_COPIED = ("host", "connection", "content-", "transfer-encoding", "accept-encoding")
 
+incoming_headers: ContextVar[list[tuple[str, str]]] = ContextVar("incoming_headers")
 app = flask.Flask(__name__)
 client = trypact.SyncClient(sys.argv[1])
 http = httpx.Client(timeout=None)
 engine = postgresql_engine(os.environ["DATABASE_URL"], pool_size=20)
 shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
 wallet = trypact.Participant("wallet", fence=SqlAlchemyFence(engine))
+
+
+class HiddenError(Exception):
+    """An error that the service reports as a success, as many error handlers do."""
+
+
+@app.before_request
+def before_request() -> None:
+    remember_headers(flask.request.headers.items())
 
 
 @app.post("/run")
@@ -59,8 +72,7 @@ def run() -> Any:
 
 @app.post("/join")
 def join() -> Any:
-    with client.joined(flask.request.headers.items()) as tx:
-        return perform(tx, flask.request.get_json()["steps"])
+    return serve_call(flask.request.headers.items(), flask.request.get_json()["steps"])
 
 
 @app.post("/receive")
@@ -88,8 +100,18 @@ def cancel_delivery() -> Any:
 
 
 def join_over_grpc(steps: bytes, context: Any) -> bytes:
-    with client.joined() as tx:
-        return json.dumps(perform(tx, json.loads(steps))).encode()
+    remember_headers(context.invocation_metadata())
+    return json.dumps(serve_call(None, json.loads(steps))).encode()
+
+
+def serve_call(headers: Iterable[tuple[str, str]] | None, steps: Any) -> list[Any]:
+    if steps == [{"do": "not-join"}]:
+        return []
+    try:
+        with client.joined(headers) as tx:
+            return perform(tx, steps)
+    except HiddenError:
+        return []
 
 
 @app.errorhandler(Exception)
@@ -112,33 +134,53 @@ def perform_step(tx: Any, step: Any) -> Any:
         case "send":
             getattr(tx, step["branch"].pop("kind"))(**step["branch"])
         case "call":
-            return call(tx, step) if step["url"].startswith("http") else call_over_grpc(step)
+            return call(step)
+        case "nest":
+            client.execute("inner", [trypact.tcc(**step["branch"])])
         case "order":
             order(tx.xid, step)
         case "pause":
             urllib.request.urlopen(step["url"]).close()
+        case "fail-with-200":
+            raise HiddenError
         case _:
             raise RuntimeError("the script has failed")
     return None
 
 
-def call(tx: Any, step: Any) -> Any:
-    named = flask.g.setdefault("calls", {}) if "id" in step else {}
-    outgoing = named[step.get("id")] = named.get(step.get("id")) or tx.outgoing("call")
-    response = http.post(step["url"], json={"steps": step["steps"]}, headers=outgoing.headers)
+def call(step: Any) -> Any:
+    with ExitStack() as scopes:
+        if step.get("outside"):
+            scopes.enter_context(trypact.outside())
+        if "id" in step:
+            scopes.enter_context(trypact.call_id(step["id"]))
+        headers = dict(incoming_headers.get()) if step.get("copy") else {}
+        send = call_over_http if step["url"].startswith("http") else call_over_grpc
+        return send(step, headers)
+
+
+def call_over_http(step: Any, headers: dict[str, str]) -> Any:
+    outgoing = trypact.OutgoingCall.begin_sync()
+    outgoing.write_headers(headers)
+    response = http.post(step["url"], json={"steps": step["steps"]}, headers=headers)
     outgoing.set_status(response.status_code)
     if response.is_error:
         raise RuntimeError(response.text)
     return response.json()
 
 
-def call_over_grpc(step: Any) -> Any:
-    metadata = [("trypact-call", step["id"])] if "id" in step else []
+def call_over_grpc(step: Any, headers: dict[str, str]) -> Any:
     with grpc.insecure_channel(step["url"]) as channel:
-        method = grpc.intercept_channel(channel, SyncClientInterceptor()).unary_unary(
-            "/Script/call"
-        )
-        return json.loads(method(json.dumps(step["steps"]).encode(), metadata=metadata))
+        intercepted = grpc.intercept_channel(channel, SyncClientInterceptor())
+        method = intercepted.unary_unary("/Script/call")
+        steps = json.dumps(step["steps"]).encode()
+        return json.loads(method(steps, metadata=tuple(headers.items())))
+
+
+def remember_headers(headers: Iterable[tuple[str, str]]) -> None:
+    """Keep those headers of the incoming request that tracing code would copy."""
+    lowered = ((name.lower(), value) for name, value in headers)
+    incoming_headers.set([each for each in lowered if not each[0].startswith(NOT_COPIED)])
 
 
 def order(xid: str, step: Any) -> None:
@@ -161,11 +203,7 @@ def settle(call: trypact.Call[Any], connection: Any) -> None:
 class Forward:
     def try_(self, incoming: trypact.Call[Any], connection: Any) -> None:
         try:
-            if incoming.request.startswith("http"):
-                with client.joined() as tx:
-                    call(tx, {"url": incoming.request, "steps": []})
-            else:
-                call_over_grpc({"url": incoming.request, "steps": []})
+            call({"url": incoming.request, "steps": [], "outside": incoming.branch_id == "outside"})
         except trypact.TrypactError as error:
             raise trypact.Refuse(str(error)) from error
 
@@ -175,11 +213,11 @@ class Forward:
 
 def record(call: trypact.Call[Any], connection: Any, status: str) -> None:
     upsert = text(
-        "INSERT INTO payments VALUES (:xid, :id, :status, :trace) "
+        "INSERT INTO payments VALUES (:xid, :id, :status, :trace, :payload) "
         "ON CONFLICT (xid, id) DO UPDATE SET status = :status"
     )
     row = {"xid": call.xid, "id": call.branch_id, "status": status, "trace": call.trace_parent}
-    connection.execute(upsert, row)
+    connection.execute(upsert, row | {"payload": str(call.request)})
 
 
 @wallet.tcc("pay")

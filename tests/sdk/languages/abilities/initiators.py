@@ -5,7 +5,8 @@ respond with the result of each step, or with the status 409 and the error. The 
 describe the steps; a step with `ignore` continues after an error.
 
 Each service is also the participant `shop`, whose message `settle` applies the decision to an
-order, and whose saga step `relay` makes a propagating call and refuses with its error.
+order, and whose saga step `relay` makes a propagating call and refuses with its error. With the
+branch id `outside` it calls outside of the transaction, and with `entry` through the public entry.
 """
 
 import sys
@@ -13,6 +14,8 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 from pathlib import Path
@@ -40,10 +43,17 @@ Step = dict[str, Any]
 TABLES = (
     "CREATE TABLE baskets AS SELECT generate_series(0, 99) AS id",
     "CREATE TABLE orders (xid text PRIMARY KEY, status text)",
-    "CREATE TABLE payments (xid text, id text, status text, trace text, PRIMARY KEY (xid, id))",
+    (
+        "CREATE TABLE payments "
+        "(xid text, id text, status text, trace text, payload text, PRIMARY KEY (xid, id))"
+    ),
 )
 ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
 FAIL: Step = {"do": "fail"}
+# For a called service in Python: as its only step, it responds with a success without joining.
+NOT_JOIN: Step = {"do": "not-join"}
+# For a called service in Python or Java: an error handler turns an exception into a success.
+FAIL_WITH_200: Step = {"do": "fail-with-200"}
 
 _keys = count()
 
@@ -65,7 +75,14 @@ def send(action: str = "wallet.note", kind: str = "message", **fields: object) -
 
 
 def call(url: str, *steps: Step, **fields: object) -> Step:
-    """A propagating call of a service that joins and runs the steps. `id` names the call."""
+    """A propagating call of a service that joins and runs the steps.
+
+    Fields:
+        id: names the call.
+        outside: makes the call outside of the transaction.
+        copy: first copies the headers of the caller's own incoming request, as tracing code does.
+        via: "entry" uses a plain client with the library's public entry.
+    """
     return {"do": "call", "url": url, "steps": steps, **fields}
 
 
@@ -81,8 +98,13 @@ def ignoring(step: Step) -> Step:
 class Gate(ThreadingHTTPServer):
     """Holds the scripts at their pauses, and stands in for a proxy or a service without trypact.
 
-    `POST /503` responds with that status. `POST /lossy/URL` forwards the request, and drops the
-    first response for each call. `POST /hiding/URL` forwards it, and always responds with 200.
+    `POST /503` responds with that status. `POST /MODE/URL` forwards the request, with a fault:
+
+    * `lossy` drops the first response for each call.
+    * `hiding` always responds with 200, even if the service is down.
+    * `twice` delivers the request twice at once.
+    * `stripping` removes the header `trypact-run`.
+    * `copying` sends the headers of the first call of this transaction that it has seen.
     """
 
     request_queue_size = 256
@@ -93,7 +115,13 @@ class Gate(ThreadingHTTPServer):
         self.pause: Step = {"do": "pause", "url": self.url}
         self.headers: list[dict[str, str]] = []
         self.arrivals = threading.Semaphore(0)
+        # The paths of the pauses that have been reached.
+        self.paused: set[str] = set()
         self.opened = threading.Event()
+
+    def through(self, mode: str, url: str) -> str:
+        """Return the URL at which the gate forwards requests to another one."""
+        return f"{self.url}/{mode}/{url.removeprefix('http://')}"
 
     def open(self) -> None:
         """Release the scripts that have arrived."""
@@ -109,6 +137,7 @@ class _GateHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         opened = self.server.opened
+        self.server.paused.add(self.path)
         self.server.arrivals.release()
         opened.wait()
         self._respond(200, b"[]")
@@ -122,11 +151,34 @@ class _GateHandler(BaseHTTPRequestHandler):
         if not url:
             self._respond(int(mode), b"[]")
             return
-        response = httpx.post(f"http://{url}", content=body, headers=headers, timeout=SECONDS_MAX)
+        forward = partial(self._forward, url, body, self._with_fault(mode, headers))
+        if mode == "twice":
+            threading.Thread(target=forward, daemon=True).start()
+        status, content = forward()
         if mode == "hiding":
             self._respond(200, b"[]")
-        elif is_repeated:
-            self._respond(response.status_code, response.content)
+        elif is_repeated or mode != "lossy":
+            self._respond(status, content)
+
+    def _with_fault(self, mode: str, headers: dict[str, str]) -> dict[str, str]:
+        if mode == "stripping":
+            return {name: value for name, value in headers.items() if name != "trypact-run"}
+        if mode == "copying":
+            xid = headers.get("trypact-xid")
+            first = next(each for each in self.server.headers if each.get("trypact-xid") == xid)
+            return headers | {name: first[name] for name in first if name.startswith("trypact-")}
+        return headers
+
+    def _forward(self, url: str, body: bytes, headers: dict[str, str]) -> tuple[int, bytes]:
+        connection = HTTPConnection(url.partition("/")[0], timeout=4 * SECONDS_MAX)
+        try:
+            connection.request("POST", f"/{url.partition('/')[2]}", body, headers)
+            response = connection.getresponse()
+            return response.status, response.read()
+        except (OSError, HTTPException):
+            return 502, b"[]"
+        finally:
+            connection.close()
 
     def _respond(self, status: int, body: bytes) -> None:
         self.send_response(status)
@@ -227,9 +279,13 @@ class System:
         token = {"authorization": f"Bearer {ADMIN_TOKEN}"}
         return self.http.get(f"{self.url}/metrics", headers=token).text
 
+    def submit(self, initiator: Initiator, body: object) -> Future[Any]:
+        """Start a script in the background."""
+        return self._threads.submit(initiator.run, body)
+
     def pause_all(self, initiator: Initiator, scripts: list[Any]) -> list[Future[Any]]:
         """Start scripts that have one pause each, and wait until all have reached it."""
-        runs = [self._threads.submit(initiator.run, each) for each in scripts]
+        runs = [self.submit(initiator, each) for each in scripts]
         for _ in runs:
             assert self.gate.arrivals.acquire(timeout=SECONDS_MAX), [
                 run.result() for run in runs if run.done()

@@ -10,6 +10,8 @@ import pytest
 
 from tests.sdk.languages.abilities.initiators import (
     FAIL,
+    FAIL_WITH_200,
+    NOT_JOIN,
     Initiator,
     Step,
     System,
@@ -31,6 +33,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 Scenario = Callable[[System, Initiator], None]
 
 TRACE_PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+BOTH_REMEDIES = "in the called service, or make the call outside of the transaction"
 SCENARIOS: dict[str, Scenario] = {}
 
 
@@ -180,7 +183,7 @@ def propagation(system: System, service: Initiator) -> None:
 @ability("a call without a definite response prevents the commit")
 def ambiguous_calls(system: System, service: Initiator) -> None:
     failing = [f"{system.gate.url}/{status}" for status in (408, 500, 504)]
-    lossy = f"{system.gate.url}/lossy/{system.peer.join.removeprefix('http://')}"
+    lossy = system.gate.through("lossy", system.peer.join)
     for url in [free_address()] if service.is_grpc else [f"http://{free_address()}", *failing]:
         check(service, script(pay(), ignoring(call(url))), "cannot commit", {"pay": "cancel"})
     if not service.is_grpc:
@@ -190,6 +193,97 @@ def ambiguous_calls(system: System, service: Initiator) -> None:
         body = script(lost, lost)
         assert service.run(body)[1] == [5]
         assert system.rows(body["key"]) == {"call/pay": "confirm"}
+
+
+@ability("a successful response counts only if its service has joined and finished")
+def evidence(system: System, service: Initiator) -> None:
+    peer, here = peer_of(service), service.join
+    unproven = [call(peer, NOT_JOIN), call(peer, FAIL_WITH_200)]
+    if not service.is_grpc:
+        gateway_error = call(system.gate.through("hiding", f"http://{free_address()}/join"))
+        unproven += [gateway_error, call(system.gate.through("stripping", peer))]
+    for step in unproven:
+        check(service, script(pay(), step), BOTH_REMEDIES, {"pay": "cancel"})
+        check(system.peer, script(call(here, pay(), step)), BOTH_REMEDIES, {"call/pay": "cancel"})
+    if not service.is_grpc:
+        hidden_error = call(system.gate.through("hiding", here), FAIL)
+        check(system.peer, script(pay(), hidden_error), BOTH_REMEDIES, {"pay": "cancel"})
+    # Both remedies work: a service joins without adding a branch, or is called outside.
+    lookup = call(peer, NOT_JOIN, outside=True)
+    check(service, script(call(peer), lookup, pay()), [[], [], 5], {"pay": "confirm"})
+    check(system.peer, script(call(here, lookup), pay()), [[[]], 5], {"pay": "confirm"})
+
+
+@ability("a repeated run with other calls pays once or not at all")
+def shifted_calls(system: System, service: Initiator) -> None:
+    peer, here = peer_of(service), service.join
+    debit = call(peer, pay())
+
+    def repeat(first: Any, *steps: Step) -> tuple[bool, list[str]]:
+        """Run a script up to its pause, and then again with other steps."""
+        (paused,) = system.pause_all(service, [first])
+        is_confirmed = isinstance(service.run(first | {"steps": steps}), list)
+        statuses = list(system.rows(first["key"]).values())
+        system.gate.open()
+        paused.result()
+        return is_confirmed, statuses
+
+    pause = system.gate.pause
+    assert repeat(script(debit, pause), call(peer, NOT_JOIN), debit) == (False, ["cancel"] * 2)
+    assert repeat(script(debit, pause), call(peer), debit) == (False, ["cancel"])
+    lookup = call(peer, NOT_JOIN, outside=True)
+    assert repeat(script(debit, pause), lookup, debit) == (True, ["confirm"])
+    # A service stops between two calls, and answers the repetition without joining.
+    halfway = script(call(peer, debit, pause, debit))
+    assert repeat(halfway, call(peer, NOT_JOIN)) == (False, ["cancel"])
+    # Each delivery of a call is a run too, so the receipts of the first do not serve the second.
+    deliveries = call(here, debit, id="sell"), call(here, call(peer, NOT_JOIN), id="sell")
+    check(system.peer, script(*deliveries), BOTH_REMEDIES, {"sell/call/pay": "cancel"})
+
+
+@ability("headers from outside neither join a transaction nor choose the id of a call")
+def forged_headers(system: System, service: Initiator) -> None:
+    peer, here = peer_of(service), service.join
+    # The outsider reaches a route of the service that owns the transaction.
+    victim = script(pay(), system.gate.pause)
+    (run,) = system.pause_all(service, [victim])
+    forged = {"trypact-xid": victim["key"], "trypact-call": "call"}
+    for steps in [pay(500)], [pay(-1)], [ignoring(pay(500)), FAIL]:
+        assert isinstance(service.post("/join", {"steps": steps}, **forged), str)
+    system.gate.open()
+    assert run.result() == [5, None]
+    assert system.rows(victim["key"]) == {"pay": "confirm"}
+    # The service copies all headers of its incoming request into two equal calls.
+    debit = call(peer, pay(), copy=True)
+    both = dict.fromkeys(["call/call/pay", "call/call-2/pay"], "confirm")
+    check(system.peer, script(call(here, debit, debit)), [[[5], [5]]], both)
+    chosen = script(pay(), ignoring(debit), ignoring(debit))
+    assert "cannot commit" in service.run(chosen, **{"trypact-call": "mine"})
+    assert system.rows(chosen["key"]) == {"pay": "cancel"}
+    guessed = script(debit, debit)
+    response = service.run(guessed, **(forged | {"trypact-xid": guessed["key"]}))
+    paid = list(system.rows(guessed["key"]).values())
+    assert paid == (["confirm"] * 2 if isinstance(response, list) else [])
+    check(system.peer, script(call(here, debit | {"outside": True})), "no transaction", {})
+
+
+@ability("any other client propagates through a public entry with the same checks")
+def public_entry(system: System, service: Initiator) -> None:
+    peer = system.peer.join
+    debit = call(peer, pay(), via="entry", copy=True)
+    both = dict.fromkeys(["call/call/pay", "call/call-2/pay"], "confirm")
+    check(system.peer, script(call(service.join, debit, debit)), [[[5], [5]]], both)
+    named = debit | {"id": "debit"}
+    check(service, script(named, named), [[5], [5]], {"debit/pay": "confirm"})
+    check(service, script(debit, debit | {"id": "call"}), "call", {"call/pay": "cancel"})
+    lookup = call(peer, NOT_JOIN, via="entry")
+    check(service, script(pay(), lookup), BOTH_REMEDIES, {"pay": "cancel"})
+    check(service, script(pay(), lookup | {"outside": True}), [5, []], {"pay": "confirm"})
+    unavailable = ignoring(call(f"{system.gate.url}/503", via="entry"))
+    check(service, script(pay(), unavailable), "cannot commit", {"pay": "cancel"})
+    relay = {"action": "shop.relay", "kind": "saga", "payload": f"{system.gate.url}/200"}
+    check(service, script(branches=[relay | {"id": "entry"}]), "handler cannot", {})
+    check(service, script(branches=[relay | {"id": "outside"}]), [], {})
 
 
 @ability("a service joins with its own token")
@@ -207,7 +301,7 @@ def joining(system: System, service: Initiator) -> None:
     assert isinstance(run.result(), str)
     # The service may report its error with the status 200. `check_spring` has Java's way to do so.
     if not service.is_grpc and service.column != "Java":
-        hidden = f"{system.gate.url}/hiding/{here.removeprefix('http://')}"
+        hidden = system.gate.through("hiding", here)
         halfway = script(call(hidden, call(peer.join, pay()), FAIL))
         check(peer, halfway, "cancelled", {"call/call/pay": "cancel"})
     rejected = ignoring(pay(action="wallet.missing"))
@@ -269,16 +363,34 @@ def token_rotation(system: System, service: Initiator) -> None:
 
 def check_spring(system: System, service: Initiator) -> None:
     peer, gate = system.peer, system.gate
-    for via in ("RestTemplate", "Feign", "closed breaker"):
-        check(service, script(call(peer.join, pay(), via=via)), [[5]], {"call/pay": "confirm"})
-        unavailable = ignoring(call(f"{gate.url}/503", via=via))
+    both = dict.fromkeys(["call/call/pay", "call/call-2/pay"], "confirm")
+    clients = [{"via": "RestTemplate"}, {"via": "Feign"}]
+    clients += [{"via": via, "breaker": "closed"} for via in ("Feign", "entry")]
+    for client in clients:
+        debit = call(peer.join, pay(), copy=True, **client)
+        check(peer, script(call(service.join, debit, debit)), [[[5], [5]]], both)
+        named = debit | {"id": "debit"}
+        check(service, script(named, named), [[5], [5]], {"debit/pay": "confirm"})
+        unavailable = ignoring(call(f"{gate.url}/503", **client))
         check(service, script(pay(), unavailable), "cannot commit", {"pay": "cancel"})
-    for via in ("open breaker", "closed breaker"):
-        replaced = call(f"{gate.url}/429", via=via)
+    for via, breaker in product(["Feign", "entry"], ["open", "closed"]):
+        replaced = call(f"{gate.url}/429", via=via, breaker=breaker)
         check(service, script(pay(), replaced), "fallback has replaced", {"pay": "cancel"})
-    for step in pay(), call(peer.join, pay()):
+    for step in pay(), call(peer.join, pay()), ignoring(call(peer.join, pay(), via="entry")):
         annotated = call(service.join, step | {"do": f"{step['do']}-in-transaction"})
         check(peer, script(annotated), "remove @Transactional", {})
+    # The filter alone does not join. A propagating call does, and so does `client.join`.
+    lazy, explicit = f"{service.join}-lazily", f"{service.join}-explicitly"
+    check(peer, script(pay(), call(lazy)), BOTH_REMEDIES, {"pay": "cancel"})
+    check(peer, script(call(f"{service.join}-async"), pay()), [[], 5], {"pay": "confirm"})
+    debit = call(peer.join, pay())
+    check(peer, script(call(lazy, debit)), [[[5]]], {"call/call/pay": "confirm"})
+    check(peer, script(call(explicit, debit, debit)), [[[5], [5]]], both)
+    hidden = call(explicit, call(f"{gate.url}/200", outside=True), FAIL_WITH_200)
+    check(peer, script(pay(), hidden), BOTH_REMEDIES, {"pay": "cancel"})
+    for xid, call_id in ("", "call"), ("order", ""):
+        malformed = {"trypact-xid": xid, "trypact-call": call_id}
+        assert "empty or missing" in service.post("/join", {"steps": [pay()]}, **malformed)
     # Feign's Retryer repeats the call whose response is lost.
     lossy = f"{gate.url}/lossy/{peer.join.removeprefix('http://')}"
     check(service, script(call(lossy, pay(), via="Feign")), [[5]], {"call/pay": "confirm"})
@@ -289,12 +401,12 @@ def check_spring(system: System, service: Initiator) -> None:
         halfway = call(url, call(peer.join, pay()), {"do": "fail-with-200"})
         check(peer, script(halfway), "cancelled", {"call/call/pay": "cancel"})
     # A failed request that has only read from a further service leaves the transaction open.
-    only_read = ignoring(call(service.join, call(f"{gate.url}/200"), FAIL))
+    only_read = ignoring(call(service.join, call(peer.join), FAIL))
     check(peer, script(pay(), only_read), [5, None], {"pay": "confirm"})
     read = {"action": "shop.relay", "kind": "saga", "payload": f"{gate.url}/200", "id": "outside"}
     check(service, script(branches=[read]), [], {})
-    third_party = ignoring(call(f"{gate.url}/503", via="Feign") | {"do": "call-outside"})
-    check(service, script(pay(), third_party), [5, None], {"pay": "confirm"})
+    third_party = ignoring(call(f"{gate.url}/503", via="Feign", outside=True, copy=True))
+    check(peer, script(call(service.join, third_party), pay()), [[None], 5], {"pay": "confirm"})
     assert not any("trypact-xid" in each for each in gate.headers[-2:])
 
 
