@@ -13,11 +13,13 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any
 
 import grpc.aio
+import httpx
 import pytest
 import sqlalchemy as sa
 import structlog
@@ -34,6 +36,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact import Call, fence, inbox, outbox
 from trypact.call import IncomingCall, Ok
+from trypact.contrib.interceptors import ClientInterceptor
 from trypact.fence import SqlAlchemyFence
 from trypact.testing import Environment
 
@@ -552,6 +555,82 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
         names["http"] = Http(joining, names, status_code=504)
         with pytest.raises(trypact.errors.TryUnsettled):
             await run(calling, names)
+
+
+@asynccontextmanager
+async def joining_inventory(rows: SqlAlchemyFence) -> AsyncIterator[dict[str, Any]]:
+    """Yield the names of the page, with a stub `inventory` whose first response is lost."""
+    participant = trypact.Participant("inventory", fence=rows)
+    participant.tcc(RESERVE)(Reserving)
+    requests: list[Any] = []
+
+    async with Environment([participant]) as env:
+
+        async def reserve(request: Any, context: Any) -> Any:
+            requests.append(request)
+            async with env.joined(context.invocation_metadata()) as tx:
+                held = await tx.try_(RESERVE, request)
+            if request.sku == "lost" and len(requests) == 1:
+                await context.abort(grpc.StatusCode.UNAVAILABLE)
+            return held
+
+        interceptors: Any = [ClientInterceptor()]
+        async with (
+            served(reserve, grpc.aio.server()) as target,
+            grpc.aio.insecure_channel(target, interceptors=interceptors) as channel,
+        ):
+            stub = generated.InventoryStub(channel)
+            yield {**NAMES, **vars(generated), "client": env, "inventory": stub, "grpc": grpc}
+
+
+async def test_existing_services_page_lookup_fragment_commits(rows: SqlAlchemyFence) -> None:
+    (lookup,) = fragments("docs/how-to/existing-services.md", "Services that do not join")
+
+    async def get_price(request: Any) -> None:
+        (await trypact.OutgoingCall.begin("GetPrice")).set_status(200)
+
+    async with joining_inventory(rows) as names:
+        names |= {"prices": SimpleNamespace(GetPrice=get_price), "PriceRequest": dict}
+        await run(lookup, names)
+        assert actions(names["tx"]) == ["inventory.reserve"]
+
+        with pytest.raises(trypact.errors.CallNotJoined, match="the call 'GetPrice' of"):
+            await run(lookup.replace("with trypact.outside():", "if True:"), names)
+
+
+async def test_existing_services_page_repeated_call_reserves_once(rows: SqlAlchemyFence) -> None:
+    (repeating,) = fragments("docs/how-to/existing-services.md", "Calls that fail")
+
+    async with joining_inventory(rows) as names, names["client"].transaction("order") as tx:
+        await run(repeating, names | {"request": generated.ReserveRequest(sku="lost")})
+
+    assert [branch.id for branch in tx.outcome.branches] == ["stock/reserve"]
+
+
+async def test_existing_services_page_hooks_propagate_through_a_redirect(
+    rows: SqlAlchemyFence,
+) -> None:
+    (hooks,) = fragments("docs/how-to/existing-services.md", "Other clients")
+    participant = trypact.Participant("inventory", fence=rows)
+    participant.tcc("reserve")(Anything)
+
+    async with Environment([participant]) as env:
+
+        async def serve(request: httpx.Request) -> httpx.Response:
+            if request.url.path == "/old":
+                return httpx.Response(307, headers={"location": "/reserve"})
+            async with env.joined(request.headers.items()) as joined:
+                await joined.try_("inventory.reserve")
+            return httpx.Response(200)
+
+        client_class = partial(httpx.AsyncClient, transport=httpx.MockTransport(serve))
+        names = {**NAMES, "httpx": SimpleNamespace(AsyncClient=client_class)}
+        await run(hooks, names)
+        async with names["http"] as http, env.transaction("order") as tx:
+            for path in ("old", "reserve"):
+                await http.post(f"http://inventory/{path}", follow_redirects=True)
+
+    assert [branch.id for branch in tx.outcome.branches] == ["call/reserve", "call-2/reserve"]
 
 
 def actions(tx: trypact.Transaction) -> list[str]:
