@@ -3,14 +3,16 @@
 import argparse
 import sys
 import time
+from typing import Any
 
 from tests.coordinator.model.configurations import (
     configurations,
+    joined_calls_models,
     lost_history_models,
     ownership_models,
     restore_models,
 )
-from tests.coordinator.model.explorer import explore
+from tests.coordinator.model.explorer import Explorable, explore
 from tests.coordinator.model.protocol import Model
 from tests.coordinator.model.world import Violation
 
@@ -22,8 +24,14 @@ def main() -> int:
     arguments = parser.parse_args()
     total, began = 0, time.monotonic()
     protocol = {n: Model(c) for n, c in configurations(arguments.branches).items()}
-    protocol |= lost_history_models() | restore_models()
-    for name, model in (protocol | ownership_models(arguments.branches)).items():
+    models: dict[str, Explorable[Any]] = {
+        **protocol,
+        **lost_history_models(),
+        **restore_models(),
+        **joined_calls_models(),
+        **ownership_models(arguments.branches),
+    }
+    for name, model in models.items():
         if arguments.only not in name:
             continue
         started = time.monotonic()

@@ -1,16 +1,16 @@
 """The size of the models under test, and the check that they detect a planted bug."""
 
 import os
+from typing import Any
 
 import pytest
 
-from tests.coordinator.model.explorer import explore
-from tests.coordinator.model.protocol import Model
+from tests.coordinator.model.explorer import Explorable, explore
 from tests.coordinator.model.world import Violation
 
 BRANCHES = int(os.environ.get("TRYPACT_MODEL_BRANCHES", "3"))
 
 
-def assert_detected(model: Model, message: str) -> None:
+def assert_detected(model: Explorable[Any], message: str) -> None:
     with pytest.raises(Violation, match=message):
         explore(model, sample=1)

@@ -2,10 +2,21 @@
 
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 
+from tests.coordinator.model.joined_calls import JoinedCallsModel
 from tests.coordinator.model.lost_history import LostHistoryModel
 from tests.coordinator.model.ownership import OwnershipModel, Standby
 from tests.coordinator.model.restore import RestoreModel
 from tests.coordinator.model.world import Config
+from tests.coordinator.sim.services import (
+    BANK,
+    CATALOG,
+    OLD_BANK,
+    PRICES,
+    STOCK,
+    Call,
+    Reserve,
+    service,
+)
 
 
 def tcc(branch_id: str, *after: str) -> BranchSpec:
@@ -120,6 +131,38 @@ def restore_models() -> dict[str, RestoreModel]:
         "a pivot": Config((tcc("a"), pivot("p", "a"), saga("f", "p")), faults=0),
     }
     return {f"a restore, {name}": RestoreModel(each) for name, each in configs.items()}
+
+
+def joined_calls_models() -> dict[str, JoinedCallsModel]:
+    """Return the models of services that call services, by name."""
+    # A run with a cold cache makes a further call first, which shifts the id of the other call.
+    warm = (Call(STOCK),)
+    cold = (Call(PRICES), Call(STOCK))
+    cold_without_joining = (Call(CATALOG), Call(STOCK))
+    swapping = ((Call(STOCK), Call(PRICES)), (Call(PRICES), Call(STOCK)))
+    fallback = (Call(BANK, has_fallback=True),)
+    chain = service("order", (Call(service("checkout", (Call(BANK),))),))
+    shifting_chain = service("order", (Call(service("checkout", warm, cold_without_joining)),))
+    models = {
+        "equal runs": JoinedCallsModel(
+            chain, runs=2, duplicates=1, has_gateways=False, must_confirm=True
+        ),
+        "shifted calls": JoinedCallsModel(
+            service("order", warm, cold, cold_without_joining), runs=2
+        ),
+        "swapped calls": JoinedCallsModel(service("order", *swapping), runs=2),
+        "a service that does not join": JoinedCallsModel(
+            service("order", (Reserve("goods"), Call(OLD_BANK))), runs=2
+        ),
+        "lost responses": JoinedCallsModel(service("order", fallback), runs=2),
+        "lost responses in a chain": JoinedCallsModel(
+            service("order", (Call(service("checkout", fallback)),)), duplicates=1
+        ),
+        "a chain": JoinedCallsModel(chain, duplicates=1),
+        "shifted calls in a chain": JoinedCallsModel(shifting_chain, duplicates=1),
+        "repeated runs of a chain": JoinedCallsModel(shifting_chain, runs=2),
+    }
+    return {f"joined calls, {name}": each for name, each in models.items()}
 
 
 def ownership_models(branches: int) -> dict[str, OwnershipModel]:

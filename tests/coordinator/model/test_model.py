@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core import answers, dependencies, draft, step
+from trypact_coordinator.core import answers, dependencies, draft, runs, step
 from trypact_coordinator.core import state_machine as machine
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer, Ok, Refused, TimerFired
@@ -374,7 +374,7 @@ TWO_RUNS = Config((tcc("a"),), faults=1, interactive=True, other_run=(tcc("b"),)
 
 
 def test_model_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(step, "_require_same_branches", lambda *arguments: None)
+    monkeypatch.setattr(runs, "_require_same_branches", lambda *arguments: None)
     assert_detected(Model(TWO_RUNS), "accepted for the branches of another run")
 
 

@@ -16,13 +16,14 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
     register                                    + one branch line
-    end-call ID [BRANCH ...]
-    commit [branches=A,B] [calls=C,D]           + delivery lines; lists all branches by default
+    end-call ID [BRANCH ...] [calls=C,D] [run=ID] [caller=ID]
+                                                the ids of the service's run and of the calling run
+    commit [branches=A,B] [calls=C,D] [run=ID]  + delivery lines; lists all branches by default
     rollback [REASON]                           + delivery lines
     tick 5s                                     advance the clock and fire the timers
     restart [lost-lazy] [down=2s]               recover from the last (forced) record
     pause | resume | retry | decide confirm|cancel [ID ...] | skip ID
-    freeze WHY | tombstone XID | timeline
+    freeze WHY | tombstone XID | timeline | receipts
 
 Marks in the output: `*` call in flight, `!` stuck, `>` instant of the next call, `?` instant until
 which a Try of unknown result may still be running.
@@ -166,6 +167,23 @@ def read_branch(line: str) -> BranchSpec:
     )
 
 
+def read_ids(text: str) -> tuple[str, ...]:
+    """Parse a list of ids with commas between them, which may be empty."""
+    return tuple(text.split(",")) if text else ()
+
+
+def read_end_of_call(call_id: str, words: list[str]) -> CallEnded:
+    """Parse the arguments of `end-call`."""
+    options = dict(word.split("=") for word in words if "=" in word)
+    return CallEnded(
+        call_id,
+        branch_ids=tuple(word for word in words if "=" not in word),
+        call_ids=read_ids(options.get("calls", "")),
+        run_id=options.get("run", ""),
+        caller_run_id=options.get("caller", ""),
+    )
+
+
 def read_answer(words: list[str], now: int) -> Answer:
     """Parse an answer and its arguments."""
     name, rest = words[0], " ".join(words[1:])
@@ -241,6 +259,11 @@ class Scenario:
                 for entry in self._tx.timeline:
                     words = [instant(entry.at), entry_event(entry), entry.branch_id]
                     yield " ".join(filter(None, [*words, entry_detail(self._tx, entry)]))
+            case ["receipts"]:
+                for receipt in self._tx.receipts:
+                    yield f"{receipt.call_id} for {receipt.run_id or 'any run'}"
+                if not self._tx.receipts:
+                    yield "none"
             case _:
                 yield from self._step(self._event(words, branches))
 
@@ -265,8 +288,8 @@ class Scenario:
                 return Reported(branch_id, Operation[operation.upper()], result)
             case ["register"]:
                 return Registered(branches[0])
-            case ["end-call", call_id, *branch_ids]:
-                return CallEnded(call_id, tuple(branch_ids))
+            case ["end-call", call_id, *arguments]:
+                return read_end_of_call(call_id, arguments)
             case ["commit", *options]:
                 return self._commit(options, branches)
             case ["rollback", *reason]:
@@ -287,9 +310,11 @@ class Scenario:
         raise ValueError(f"unknown command: {' '.join(words)}")
 
     def _commit(self, options: list[str], deliveries: tuple[BranchSpec, ...]) -> CommitRequested:
-        listed = {key: tuple(ids.split(",")) for key, ids in (each.split("=") for each in options)}
+        settings = dict(option.split("=") for option in options)
         known = tuple(as_submitted(branch.spec).id for branch in self._tx.branches)
-        return CommitRequested(deliveries, listed.get("branches", known), listed.get("calls", ()))
+        branch_ids = read_ids(settings["branches"]) if "branches" in settings else known
+        call_ids = read_ids(settings.get("calls", ""))
+        return CommitRequested(deliveries, branch_ids, call_ids, settings.get("run", ""))
 
     def _begin(
         self, name: str, options: list[str], branches: tuple[BranchSpec, ...]

@@ -9,6 +9,7 @@ import sys
 import time
 
 from tests.coordinator.sim.cluster import ClusterSimulation
+from tests.coordinator.sim.joined_calls import JoinedCalls, JoinedCallsInCluster
 from tests.coordinator.sim.lost_commits import LostCommits
 from tests.coordinator.sim.oracle import OracleFailed
 from tests.coordinator.sim.restores import RestoredParticipant
@@ -23,12 +24,15 @@ def main() -> int:
     parser.add_argument("--cluster", action="store_true", help="run several coordinators")
     parser.add_argument("--lost-commits", action="store_true", help="fail over with a loss")
     parser.add_argument("--restore", action="store_true", help="restore a participant's backup")
+    parser.add_argument("--joined-calls", action="store_true", help="let services call services")
     arguments = parser.parse_args()
     kind = ClusterSimulation if arguments.cluster else Simulation
     if arguments.lost_commits:
         kind = LostCommits
     if arguments.restore:
         kind = RestoredParticipant
+    if arguments.joined_calls:
+        kind = JoinedCallsInCluster if arguments.cluster else JoinedCalls
     began = time.monotonic()
     failed = []
     virtual_us = transactions = 0

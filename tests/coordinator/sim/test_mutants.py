@@ -12,7 +12,7 @@ import trypact
 from msgspec.structs import replace
 from trypact.fence import rules
 from trypact.fence.rules import Resolution, Status
-from trypact_coordinator.core import answers, draft, step
+from trypact_coordinator.core import answers, draft, runs
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger
@@ -298,7 +298,7 @@ def test_simulator_detects_unlimited_calls_in_flight(monkeypatch: pytest.MonkeyP
 
 
 def test_simulator_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(step, "_require_same_branches", lambda *arguments: None)
+    monkeypatch.setattr(runs, "_require_same_branches", lambda *arguments: None)
     assert_detected("runs: .* to a run with other branches")
 
 

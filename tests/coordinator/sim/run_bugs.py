@@ -1,0 +1,88 @@
+"""Bugs in the rule of `core.runs`, which both the model and the simulator must detect."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+from trypact_coordinator.core import runs, step
+from trypact_coordinator.core.draft import Draft
+from trypact_coordinator.core.events import CallEnded
+from trypact_coordinator.core.transaction import ANY_RUN, Receipt, Transaction
+
+from tests.coordinator.sim.services import Run
+
+# The messages of the two checks. The first bugs confirm wrong work, the others reject a valid run.
+WRONG_WORK = "I13: .* was confirmed with"
+VALID_RUN_REJECTED = "receipts: .* although its services have finished"
+
+
+def accept_receipt_of_any_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runs, "receipt_for", lambda ended: Receipt(ended.call_id, ANY_RUN))
+
+
+def accept_call_without_receipt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runs, "_require_receipts", lambda *arguments: None)
+
+
+def cover_unlisted_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a run cover each ended call, even if the run has received an error for it."""
+    correct = runs._require_same_branches
+
+    def covers(
+        tx: Transaction,
+        prefix: str,
+        branch_ids: Sequence[str],
+        call_ids: Sequence[str],
+        added: Sequence[str],
+    ) -> None:
+        correct(tx, prefix, branch_ids, (*call_ids, *tx.ended_calls), added)
+
+    monkeypatch.setattr(runs, "_require_same_branches", covers)
+
+
+def check_receipts_only_at_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    correct = runs.require_complete
+
+    def skips(tx: Transaction, prefix: str, run_id: str, *listed: Any) -> None:
+        correct(tx, prefix, "" if prefix else run_id, *listed)
+
+    monkeypatch.setattr(runs, "require_complete", skips)
+
+
+def reuse_run_id_of_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Plant a bug of a library, with which all deliveries of a call share their receipts."""
+    monkeypatch.setattr(Run, "id", property(lambda run: run.caller_run_id or run.name))
+
+
+def write_receipt_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ended(draft: Draft, event: CallEnded) -> None:
+        step._call_ended(draft, event)
+        draft._forced = False
+
+    _replace_handler(monkeypatch, ended)
+
+
+def keep_one_receipt_for_each_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ended(draft: Draft, event: CallEnded) -> None:
+        step._call_ended(draft, event)
+        latest = {receipt.call_id: receipt for receipt in draft.tx.receipts}
+        draft.update(receipts=tuple(latest.values()))
+
+    _replace_handler(monkeypatch, ended)
+
+
+def store_no_receipt_after_confirm(monkeypatch: pytest.MonkeyPatch) -> None:
+    def ended(draft: Draft, event: CallEnded) -> None:
+        receipts = draft.tx.receipts
+        step._call_ended(draft, event)
+        if draft.tx.decided:
+            draft.update(receipts=receipts)
+
+    _replace_handler(monkeypatch, ended)
+
+
+def _replace_handler(
+    monkeypatch: pytest.MonkeyPatch, handler: Callable[[Draft, CallEnded], None]
+) -> None:
+    event_type: type[Any] = CallEnded
+    monkeypatch.setitem(step._HANDLERS, event_type, handler)
