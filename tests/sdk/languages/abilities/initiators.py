@@ -101,6 +101,7 @@ class Gate(ThreadingHTTPServer):
     `POST /503` responds with that status. `POST /MODE/URL` forwards the request, with a fault:
 
     * `lossy` drops the first response for each call.
+    * `answering` responds with 200 in place of the service, as a gateway does with its error page.
     * `hiding` always responds with 200, even if the service is down.
     * `twice` delivers the request twice at once.
     * `stripping` removes the header `trypact-run`.
@@ -148,8 +149,8 @@ class _GateHandler(BaseHTTPRequestHandler):
         is_repeated = headers in self.server.headers
         self.server.headers.append(headers)
         mode, _, url = self.path[1:].partition("/")
-        if not url:
-            self._respond(int(mode), b"[]")
+        if not url or mode == "answering":
+            self._respond(200 if url else int(mode), b"[]")
             return
         forward = partial(self._forward, url, body, self._with_fault(mode, headers))
         if mode == "twice":

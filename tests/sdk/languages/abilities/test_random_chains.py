@@ -1,8 +1,8 @@
 """Random chains of calls through all four languages, judged by the rows and by the responses.
 
-Each order is a tree of services that make payments. Its runs mean the same payments, or sometimes
-other ones, but differ in their lookups, in the order of their steps and in the faults of their
-calls. A first run may wait at a pause while services are killed, and while a second run begins.
+Each order is a tree of services that make payments, and one of its callers is the focus. The first
+run waits at a pause in the focus while services are killed. The second run then differs from it in
+that service: it makes a further call, has another order of steps, or meets a faulty proxy.
 """
 
 import random
@@ -39,12 +39,16 @@ pytestmark = [
 ]
 
 COLUMNS = ("Python, HTTP", "Go", "Java", "TypeScript")
-ORDERS_IN_A_ROUND = 24
+ORDERS_IN_A_ROUND = 30
 DEPTH_MAX = 2
-PROXY_FAULTS = ("hiding", "twice", "lossy", "copying", "stripping")
+# The modes of `Gate`.
+PROXY_FAULTS = ("answering", "hiding", "twice", "lossy", "copying", "stripping")
+# A lookup that does not join shifts the ids of the later calls, which is hardest to detect.
+LOOKUPS = ("joined lookup", "outside lookup", *["lookup that does not join"] * 4)
+VARIATIONS = (*PROXY_FAULTS, *LOOKUPS, "other order of steps", "other payments", "error")
 
 
-@dataclass
+@dataclass(eq=False)
 class Work:
     """The payments that a service makes, and the services that it calls for further ones."""
 
@@ -55,6 +59,11 @@ class Work:
 
     def all_cents(self) -> Counter[int]:
         return sum((each.all_cents() for each in self.calls), Counter(self.cents))
+
+    def callers(self) -> list["Work"]:
+        """Return the parts of this tree that call a service."""
+        below = [caller for each in self.calls for caller in each.callers()]
+        return [self, *below] if self.calls else []
 
 
 @dataclass
@@ -78,6 +87,8 @@ class Run:
 class Order:
     key: str
     work: Work
+    # The part of the work in which its runs pause and differ.
+    focus: Work
     runs: list[Run] = field(default_factory=list)
 
 
@@ -89,66 +100,75 @@ class Customers:
         self._services = services
         self._random = random.Random(seed)
 
-    def work_of(self, service: Initiator, depth: int = 0) -> Work:
-        """Return random work. That of an initiator has at least one call."""
-        draw = self._random
-        cents = draw.choices([1, 2], k=draw.randint(0 if depth < DEPTH_MAX else 1, 2))
-        count = 0 if depth == DEPTH_MAX else draw.randint(0 if depth else 1, 2)
-        called = draw.choices(self._services, k=count)
-        return Work(service, cents, [self.work_of(each, depth + 1) for each in called])
+    def new_orders(self, name: str, count: int) -> list[Order]:
+        """Return orders whose initiators are the services in turn."""
+        orders = []
+        for number in range(count):
+            work = self._work_of(self._services[number % len(self._services)], depth=0)
+            orders.append(Order(f"{name}-{number}", work, self._random.choice(work.callers())))
+        return orders
 
-    def start(self, order: Order, *, fault_rate: float, pauses: bool = False) -> Run:
-        """Start a run, in which each service and call has a fault with this probability."""
+    def start_first_run(self, order: Order) -> Run:
+        """Start a run that pauses. One in five has a variation too."""
+        variation = self._random.choice(VARIATIONS) if self._random.random() < 0.2 else ""
+        return self.start(order, variation, pauses=True)
+
+    def start_second_run(self, order: Order) -> Run:
+        return self.start(order, self._random.choice(VARIATIONS))
+
+    def start(self, order: Order, variation: str = "", *, pauses: bool = False) -> Run:
         work = order.work
-        if order.runs and self._random.random() < fault_rate:
-            work = self.work_of(work.service)
-        blocks: list[list[Step]] = []
-        steps = self._steps_of(work, fault_rate, blocks)
-        if pauses:
-            block = self._random.choice(blocks)
-            pause = self._system.gate.pause | {"url": f"{self._system.gate.url}/{order.key}"}
-            block.insert(self._random.randint(0, len(block)), pause)
-        body = script(*steps) | {"key": order.key}
+        if variation == "other payments":
+            work = self._work_of(work.service, depth=0)
+        pause = self._system.gate.pause | {"url": f"{self._system.gate.url}/{order.key}"}
+
+        def steps_of(part: Work) -> list[Step]:
+            steps = [pay(cents, id=f"pay-{index}") for index, cents in enumerate(part.cents)]
+            steps += [self._call(part, called, steps_of(called)) for called in part.calls]
+            if part is order.focus:
+                self._vary(steps, variation)
+                if pauses:
+                    # Mostly at the end, where the run leaves the most behind.
+                    steps.insert(min(self._random.randint(0, 3 * len(steps)), len(steps)), pause)
+            return steps
+
+        body = script(*steps_of(work)) | {"key": order.key}
         order.runs.append(Run(work, body, self._system.submit(work.service, body)))
         return order.runs[-1]
 
-    def _steps_of(self, work: Work, fault_rate: float, blocks: list[list[Step]]) -> list[Step]:
-        """Return the steps of one service, and add them and those of its calls to `blocks`."""
+    def _work_of(self, service: Initiator, depth: int) -> Work:
+        """Return random work. An initiator calls a service, and each last service pays."""
         draw = self._random
-        groups = [[pay(cents, id=f"pay-{index}")] for index, cents in enumerate(work.cents)]
-        for index, called in enumerate(work.calls):
-            steps = self._steps_of(called, fault_rate, blocks)
-            groups.append(self._call(work.service, called.service, steps, index, fault_rate))
-        if draw.random() < fault_rate:
-            draw.shuffle(groups)
-        if draw.random() < fault_rate:
-            groups.insert(draw.randint(0, len(groups)), [self._surprise()])
-        blocks.append([step for group in groups for step in group])
-        return blocks[-1]
+        calls = 0 if depth == DEPTH_MAX else draw.randint(0 if depth else 1, 2)
+        cents = draw.choices([1, 2], k=draw.randint(0 if calls else 1, 2))
+        called = draw.choices(self._services, k=calls)
+        return Work(service, cents, [self._work_of(each, depth + 1) for each in called])
 
-    def _call(
-        self, caller: Initiator, called: Initiator, steps: list[Step], index: int, fault_rate: float
-    ) -> list[Step]:
-        """Return a call, and its repetition if a proxy loses the first response."""
-        draw = self._random
-        # The list itself, into which a pause may be inserted later.
-        step = call(called.join, copy=draw.random() < 0.5) | {"steps": steps}
-        if draw.random() >= fault_rate:
-            is_python = caller.column == called.column == "Python, HTTP"
-            return [step | {"url": called.grpc} if is_python else step]
-        fault = draw.choice(PROXY_FAULTS)
-        step["url"] = self._system.gate.through(fault, called.join)
-        if fault != "lossy":
-            return [step]
-        step["id"] = f"again-{index}"
-        return [ignoring(step), step]
+    def _call(self, caller: Work, called: Work, steps: list[Step]) -> Step:
+        """Return a call, half of which copy the caller's headers. Python calls Python over gRPC."""
+        is_grpc = caller.service.column == called.service.column == "Python, HTTP"
+        url = called.service.grpc if is_grpc else called.service.join
+        return call(url, *steps, copy=self._random.random() < 0.5)
 
-    def _surprise(self) -> Step:
-        """Return a step that pays nothing, and that another run of the order does not make."""
+    def _vary(self, steps: list[Step], variation: str) -> None:
+        """Change the steps of a service at one of its calls."""
         peer = self._system.peer.join
-        joined_lookup = call(self._random.choice(self._services).join)
-        lookups = [joined_lookup, call(peer, NOT_JOIN), call(peer, NOT_JOIN, outside=True)]
-        return self._random.choice([*lookups, FAIL])
+        index = self._random.choice([n for n, step in enumerate(steps) if step["do"] == "call"])
+        inserted = {
+            "joined lookup": call(self._random.choice(self._services).join),
+            "outside lookup": call(peer, NOT_JOIN, outside=True),
+            "lookup that does not join": call(peer, NOT_JOIN),
+            "error": FAIL,
+        }
+        if variation in inserted:
+            steps.insert(index, inserted[variation])
+        elif variation == "other order of steps":
+            self._random.shuffle(steps)
+        elif variation in PROXY_FAULTS and steps[index]["url"].startswith("http"):
+            steps[index]["url"] = self._system.gate.through(variation, steps[index]["url"])
+            if variation == "lossy":
+                steps[index]["id"] = "repeated"
+                steps.insert(index, ignoring(steps[index]))
 
 
 @pytest.fixture
@@ -184,7 +204,7 @@ def play_round(
     system: System, customers: Customers, orders: list[Order], victims: Sequence[Initiator]
 ) -> None:
     """Kill the victims while the first runs wait, and then repeat each order."""
-    first_runs = [customers.start(order, fault_rate=0.1, pauses=True) for order in orders]
+    first_runs = [customers.start_first_run(order) for order in orders]
     for order, run in zip(orders, first_runs, strict=True):
         wait_until(lambda: f"/{order.key}" in system.gate.paused or run.response.done())  # noqa: B023
     for victim in victims:
@@ -193,10 +213,10 @@ def play_round(
         victim.start()
     # Half of the second runs end while their first run waits. The others race with it.
     half = len(orders) // 2
-    for run in [customers.start(order, fault_rate=0.2) for order in orders[:half]]:
+    for run in [customers.start_second_run(order) for order in orders[:half]]:
         run.response.result()
     for order in orders[half:]:
-        customers.start(order, fault_rate=0.2)
+        customers.start_second_run(order)
     system.gate.open()
     for order in orders:
         judge(system, order)
@@ -208,18 +228,13 @@ def play_round(
 def test_random_chains_pay_exactly_what_the_customer_was_told(system: System, seed: int) -> None:
     services = [system.start(column, f"link-{index}") for index, column in enumerate(COLUMNS)]
     customers = Customers(system, services, seed)
-
-    def new_orders(name: str, count: int) -> list[Order]:
-        initiators = (services[number % len(services)] for number in range(count))
-        return [Order(f"{name}-{n}", customers.work_of(each)) for n, each in enumerate(initiators)]
-
     # Without faults every run is confirmed, so a rejection of all runs cannot pass this test.
-    for order in new_orders("healthy", 2 * len(services)):
+    for order in customers.new_orders("healthy", 2 * len(services)):
         for _ in range(2):
-            assert customers.start(order, fault_rate=0).was_confirmed, order.runs[
-                -1
-            ].response.result()
+            run = customers.start(order)
+            assert run.was_confirmed, run.response.result()
         judge(system, order)
     shuffled = random.Random(seed).sample(services, len(services))
-    for number, victims in enumerate([shuffled[:2], shuffled[2:]]):
-        play_round(system, customers, new_orders(f"round{number}", ORDERS_IN_A_ROUND), victims)
+    for number, victims in enumerate([[], shuffled[:2], shuffled[2:]]):
+        orders = customers.new_orders(f"round{number}", ORDERS_IN_A_ROUND)
+        play_round(system, customers, orders, victims)
