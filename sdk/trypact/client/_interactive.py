@@ -545,6 +545,9 @@ class JoinedTransactionBase(BranchRegistrar):
         Raises XidConflict or CallNotJoined, and then cancels the transaction.
         """
         context = self._context
+        if context.has_failed:
+            # An error handler has caught the exception of another block of this call.
+            return
         request = initiator_pb2.EndCallRequest(
             xid=self.xid,
             call_id=context.call_id,

@@ -130,11 +130,6 @@ class TransactionContext:
         Calls with the same `explicit_id` are one call and its repetitions. Raises InvalidRequest if
         that id belongs to another call, if the run has ended, or if calls are nested too deeply.
         """
-        if self.has_ended:
-            raise InvalidRequest(
-                f"transaction {self.xid}: its block has ended; make the call of {method} inside "
-                "the block, or inside `trypact.outside()` if it needs no transaction"
-            )
         with self._ids_lock:
             if explicit_id:
                 call_id = self._claim_explicit_id(method, explicit_id)
@@ -148,8 +143,17 @@ class TransactionContext:
                 f"the call of {method} in transaction {self.xid} is nested too deeply; allowed: a "
                 f"call id of at most {CALL_ID_BYTES_MAX} bytes, not {call_id!r}"
             )
-        self._unsettled[call_id] = f"the call {call_id} of {method} has no answer"
+        self.start_request(call_id, method)
         return call_id
+
+    def start_request(self, call_id: str, method: str) -> None:
+        """Mark a call as unsettled, before its first request or a repetition is sent."""
+        if self.has_ended:
+            raise InvalidRequest(
+                f"transaction {self.xid}: its block has ended; make the call of {method} inside "
+                "the block, or inside `trypact.outside()` if it needs no transaction"
+            )
+        self.unsettled[call_id] = f"the call {call_id} of {method} has no answer"
 
     def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
         call_id = f"{self._prefix}{explicit_id}"

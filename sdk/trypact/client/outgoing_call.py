@@ -27,8 +27,8 @@ class OutgoingCall:
     """The headers and the status of a call to a service that joins the transaction.
 
     `begin` and `Transaction.outgoing` return it. The block commits only if the call has a status,
-    and after a success only if the service has joined. To repeat the call, send the same headers
-    again: the service then adds the same branches.
+    and after a success only if the service has joined. To repeat the call, use `write_headers` for
+    each request: the service then adds the same branches.
 
     >>> async with client.transaction("order", xid="order-41"):
     ...     call = await OutgoingCall.begin("inventory/reserve")
@@ -43,6 +43,7 @@ class OutgoingCall:
         if not scope.is_outside:
             reject_in_handler()
         self._transaction = transaction
+        self._name = name
         self._id = ""
         if transaction is None:
             return
@@ -51,7 +52,8 @@ class OutgoingCall:
                 f"name: is {name!r}; allowed: visible ASCII after the last slash, such as "
                 "'inventory/reserve'"
             )
-        explicit_id = scope.call_id if scope.transaction is transaction else ""
+        # A worker thread has no current transaction, and uses that of its argument.
+        explicit_id = scope.call_id if scope.transaction in (transaction, None) else ""
         # Before Begin, whose replies come in any order: each run must give a call the same id.
         self._id = transaction.register_call(name, explicit_id)
 
@@ -101,10 +103,14 @@ class OutgoingCall:
         """Add the call's headers to those of a request, in place of any others of trypact.
 
         A service may have copied such headers from its incoming request. They are removed even
-        outside of a transaction, so that the incoming call cannot travel on.
+        outside of a transaction, so that the incoming call cannot travel on. The call then needs a
+        status for this request, even if an earlier request has had one.
 
-        Raises InvalidRequest if the request tries to choose its id with the header `trypact-call`.
+        Raises InvalidRequest after the end of the block, or if the request tries to choose its id
+        with the header `trypact-call`.
         """
+        if self._transaction is not None:
+            self._transaction.start_request(self._id, self._name)
         present = {name.lower() for name in headers}
         if self._transaction is not None and CALL_ID_KEY in present and XID_KEY not in present:
             raise InvalidRequest(
@@ -150,7 +156,8 @@ def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
     """Return a context whose calls have one id, so that they are one call and its repetitions.
 
     The service adds its branches once, however often the call arrives. Also give a call an id if
-    its position among the calls of the same name can differ between two runs.
+    its position among the calls of the same name can differ between two runs. Make no other request
+    in the context, because it would count as a repetition too.
 
     Args:
         id: visible ASCII without a slash. Never take it from an incoming request.

@@ -173,7 +173,7 @@ def _incoming_call(context: Any) -> Iterator[None]:
 
 
 def _end_of_call(context: Any) -> Callable[[], Any] | None:
-    """Return the function that ends the call, if a block has joined it and nothing has failed.
+    """Return the function that ends the call, if a block has joined it and its status is OK.
 
     Raises TryUnsettled if a Try or call of the method has no result.
     """
@@ -188,9 +188,7 @@ def _end_of_call(context: Any) -> Callable[[], Any] | None:
         )
     # A synchronous method of a `grpc.aio` server has a context without `code`.
     status = context.code() if hasattr(context, "code") else None
-    if transaction.has_failed or status not in (None, grpc.StatusCode.OK):
-        return None
-    return transaction.end
+    return transaction.end if status in (None, grpc.StatusCode.OK) else None
 
 
 # The first match applies. After UNKNOWN, UNAVAILABLE and DEADLINE_EXCEEDED the caller's transaction

@@ -62,6 +62,42 @@ async def test_block_with_http_call_without_status_is_rolled_back(
     assert world.bank.account == (100, 0)
 
 
+async def test_http_call_leaves_no_receipt_when_an_error_handler_hides_the_failure_of_a_block(
+    world: World, client: trypact.Client
+) -> None:
+    def behind_middleware(client: trypact.SyncClient) -> Any:
+        with client.joined(flask.request.headers.items()):
+            try:
+                with client.joined():
+                    raise KeyError("price")
+            except KeyError:
+                return {"error": "no price"}
+
+    with serving(world, sell=behind_middleware) as seller, pytest.raises(errors.CallNotJoined):
+        async with client.transaction("order", xid="17") as tx:
+            await tx.try_("bank.freeze", {"amount": 1})
+            call = await tx.outgoing("sell")
+            call.set_status(await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers))
+
+    assert (await client.wait("17")).cancelled
+
+
+async def test_repeated_run_raises_already_confirmed_when_its_service_does_not_join_again(
+    world: World, client: trypact.Client
+) -> None:
+    async def order(url: str) -> None:
+        async with client.transaction("order", xid="17") as tx:
+            call = await tx.outgoing("sell")
+            call.set_status(await asyncio.to_thread(post, url, 30, call.headers))
+
+    with serving(world, sell=sell, from_cache=lambda client: {}) as seller:
+        await order(f"{seller}/sell")
+        with pytest.raises(errors.AlreadyConfirmed, match="must also join a repeated call"):
+            await order(f"{seller}/from_cache")
+
+    assert world.bank.account == (70, 0)
+
+
 async def test_http_call_can_be_repeated_with_its_headers(
     world: World, client: trypact.Client
 ) -> None:

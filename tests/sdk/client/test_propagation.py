@@ -183,6 +183,25 @@ def test_call_with_an_id_in_a_header_fails_and_stays_unsettled() -> None:
     assert list(transaction.unsettled) == ["reserve"]
 
 
+def test_call_needs_a_new_status_when_its_headers_are_written_again() -> None:
+    transaction = TransactionContext("17")
+    call = OutgoingCall(transaction, "debit")
+    call.set_status(307)
+    call.write_headers({})
+
+    assert list(transaction.unsettled) == ["debit"]
+    transaction.has_ended = True
+    with pytest.raises(errors.InvalidRequest, match="its block has ended"):
+        call.write_headers({})
+
+
+def test_explicit_call_id_applies_in_a_worker_without_the_context_of_the_block() -> None:
+    with trypact.call_id("payment"):
+        call = OutgoingCall(TransactionContext("17"), "debit")
+
+    assert call.headers["trypact-call"] == "payment"
+
+
 def test_explicit_call_id_is_rejected_for_another_call() -> None:
     with bind_transaction(TransactionContext("17")):
         OutgoingCall.begin_sync("debit")
