@@ -380,7 +380,7 @@ class CallNotJoined(RequestRefused):
 
     Either the called service must join the transaction, or the call belongs inside
     `trypact.outside()`. If the service does join, a gateway or an error handler has responded in
-    its place. The block rolls the transaction back, unless another run has confirmed it.
+    its place. The block rolls the transaction back.
 
     >>> async with client.transaction("order", xid="order-23") as tx:
     ...     call = await tx.outgoing("prices/get")
@@ -396,7 +396,8 @@ class AlreadyConfirmed(RequestRefused):
     """The transaction is already confirmed; a decision never changes.
 
     A repeated run of an interactive transaction gets it after the retention, when the coordinator
-    has only the outcome, and no results of Tries.
+    has only the outcome, and no results of Tries. It also gets it if one of its calls has succeeded
+    although the called service has not joined it again.
     """
 
     code = "ALREADY_CONFIRMED"

@@ -295,6 +295,6 @@ async def test_owner_cannot_join_its_one_shot_transaction_through_a_forged_call(
 ) -> None:
     async with services.client("shop") as shop:
         await shop.execute("order", [trypact.tcc("bank.freeze", {"amount": 1})], xid="17")
-        with pytest.raises(errors.NotAllowed, match="trypact-secret"):
+        with pytest.raises(errors.NotAllowed, match="is not interactive"):
             async with shop.joined([("trypact-xid", "17"), ("trypact-call", "call")]):
                 pass

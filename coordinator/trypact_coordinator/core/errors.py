@@ -14,6 +14,7 @@
     │   ├── UnknownBranch
     │   ├── UnknownToken
     │   ├── XidConflict
+    │   ├── CallNotJoined
     │   ├── BranchConflict
     │   ├── AlreadyConfirmed
     │   ├── AlreadyCancelled

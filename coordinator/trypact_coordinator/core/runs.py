@@ -12,7 +12,7 @@ call. The resulting `Receipt` is valid for this run alone. Decision 0026 has the
 
 from collections.abc import Container, Sequence
 
-from trypact_coordinator.core.errors import CallNotJoined, XidConflict
+from trypact_coordinator.core.errors import AlreadyConfirmed, CallNotJoined, XidConflict
 from trypact_coordinator.core.events import CallEnded
 from trypact_coordinator.core.sentences import with_state
 from trypact_coordinator.core.topics import as_submitted
@@ -46,12 +46,24 @@ def require_complete(
         call_ids: the calls that the run takes for a success.
         added: the deliveries that are added together with this request.
 
-    Raises CallNotJoined or XidConflict.
+    Raises XidConflict for other branches. For a call without a receipt, it raises CallNotJoined, or
+    AlreadyConfirmed after a Confirm, because the caller must not report that the order has failed.
     """
-    # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
-    if run_id and call_ids and tx.decision is not Decision.CANCEL:
-        _require_receipts(tx, run_id, call_ids)
+    unproven = _first_call_without_receipt(tx, run_id, call_ids)
+    # Checked first, because a call that has not joined is often the cause of the other branches.
+    if unproven is not None and not tx.decided:
+        raise CallNotJoined(
+            f"{_describe(tx, unproven)}. Join the transaction in the called service, or make the "
+            "call outside of the transaction. If the service does join, then a gateway or an error "
+            "handler has responded in its place, or a proxy has dropped the header `trypact-run`"
+        )
     _require_same_branches(tx, prefix, branch_ids, call_ids, added)
+    # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
+    if unproven is not None and tx.decision is Decision.CONFIRM:
+        raise AlreadyConfirmed(
+            f"{_describe(tx, unproven)}. An earlier run has confirmed the transaction, but the "
+            "results of this run may be wrong. A service must also join a repeated call"
+        )
 
 
 def is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
@@ -61,17 +73,20 @@ def is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
     )
 
 
-def _require_receipts(tx: Transaction, run_id: str, call_ids: Sequence[str]) -> None:
+def _first_call_without_receipt(
+    tx: Transaction, run_id: str, call_ids: Sequence[str]
+) -> str | None:
+    if not run_id:
+        return None
     finished = {each.call_id for each in tx.receipts if each.run_id in (run_id, ANY_RUN)}
-    for call_id in call_ids:
-        if call_id not in finished:
-            raise CallNotJoined(
-                f"the call {call_id!r} of {with_state(tx)} has a successful response, but no "
-                "service has joined and finished it in this run. Join the transaction in the "
-                "called service, or make the call outside of the transaction. If the service does "
-                "join, then a gateway or an error handler has responded in its place, or a proxy "
-                "has dropped the header `trypact-run`"
-            )
+    return next((call_id for call_id in call_ids if call_id not in finished), None)
+
+
+def _describe(tx: Transaction, call_id: str) -> str:
+    return (
+        f"the call {call_id!r} of {with_state(tx)} has a successful response, but no service has "
+        "joined and finished it in this run"
+    )
 
 
 def _require_same_branches(

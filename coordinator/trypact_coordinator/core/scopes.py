@@ -176,11 +176,14 @@ class Rights:
 
         The owner needs the call's secret too, because it may have taken the xid and the call's id
         from a request that anyone can send. An interactive transaction without an owner has no
-        secret, so any initiator can join it. A one-shot transaction has no calls.
+        secret, so any initiator can join it.
         """
-        if tx.spec.interactive and not tx.spec.secret:
-            return
-        if not is_secret_of_call(call.secret, tx.spec.secret, call.id):
+        if not tx.spec.interactive:
+            raise NotAllowed(
+                f"transaction {tx.xid} is not interactive, so it has no call that a service could "
+                "join. Only the block of an interactive transaction propagates it"
+            )
+        if tx.spec.secret and not is_secret_of_call(call.secret, tx.spec.secret, call.id):
             raise NotAllowed(
                 f"{self.name!r} lacks the secret of this call of transaction {tx.xid}. Pass on "
                 "all headers of the call, including `trypact-secret`"

@@ -11,6 +11,7 @@ from typing import Final, Literal
 from trypact.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 
 from trypact_coordinator.core.errors import (
+    CallNotJoined,
     CoordinatorError,
     InvalidArgument,
     JournalUnavailable,
@@ -71,6 +72,7 @@ _REJECTIONS: tuple[type[CoordinatorError], ...] = (
     UnknownTopic,
     ParticipantUnavailable,
     XidConflict,
+    CallNotJoined,
     Unauthenticated,
     NotAllowed,
     OtherInstallation,

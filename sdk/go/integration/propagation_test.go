@@ -115,7 +115,7 @@ func TestRepeatedRunNeedsReceiptsOfItsOwn(t *testing.T) {
 	must(0, order("", "/join"))
 	xid := s.received("trypact-xid")[0]
 	must(0, order(xid, "/join"))
-	expectCode(t, order(xid, "/plain"), "CALL_NOT_JOINED")
+	expectCode(t, order(xid, "/plain"), "ALREADY_CONFIRMED")
 }
 
 func TestJoinLeavesNoReceiptWhenItsBlockFails(t *testing.T) {

@@ -53,7 +53,7 @@ test("repeated run needs receipts of its own", async (t) => {
   await order(() => send(service.join), xid);
   await order(() => send(service.join), xid);
   const third = order(() => send(service.plain), xid);
-  await assert.rejects(third, { code: "CALL_NOT_JOINED" });
+  await assert.rejects(third, { code: "ALREADY_CONFIRMED" });
 });
 
 const FAILURES: Record<string, () => Promise<unknown>> = {

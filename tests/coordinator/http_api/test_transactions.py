@@ -13,6 +13,7 @@ import trypact
 import yaml
 from trypact.contrib.http import status_of
 from trypact.errors import Overloaded, TrypactError
+from trypact.protocol.limits import RUN_ID_BYTES_MAX
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core import errors as core_errors
 from trypact_coordinator.core.comparison import comparable
@@ -124,6 +125,31 @@ async def test_commit_covers_only_listed_and_ended_calls(http: httpx.AsyncClient
     assert (await http.post("t/calls/c/end", json={"branches": ["c/b"]})).json() == {"ended": True}
     assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
     assert (await http.post("t/commit", json=commit)).json()["state"] == "confirmed"
+
+
+async def test_commit_needs_a_receipt_for_its_run_whose_id_is_limited(
+    http: httpx.AsyncClient,
+) -> None:
+    longest = "r" * RUN_ID_BYTES_MAX
+    end = {"branches": [], "run_id": "service", "caller_run_id": longest}
+    commit = {"branches": [], "calls": ["c"], "run_id": longest}
+    await http.put("t", json={"name": "order"})
+    for path, body, field in [
+        ("t/calls/c/end", end, "run_id"),
+        ("t/calls/c/end", end, "caller_run_id"),
+        ("t/commit", commit, "run_id"),
+    ]:
+        for invalid in (longest + "r", "two words"):
+            rejected = await http.post(path, json=body | {field: invalid})
+            assert rejected.status_code == 400
+            assert rejected.json()["detail"].startswith(field)
+
+    assert problem(await http.post("t/commit", json=commit)) == (409, "CALL_NOT_JOINED")
+    assert (await http.post("t/calls/c/end", json=end)).status_code == 200
+    other_run = commit | {"run_id": "other"}
+    assert problem(await http.post("t/commit", json=other_run)) == (409, "CALL_NOT_JOINED")
+    assert (await http.post("t/commit", json=commit)).json()["state"] == "confirmed"
+    assert problem(await http.post("t/commit", json=other_run)) == (410, "ALREADY_CONFIRMED")
 
 
 async def test_steps_of_http_and_joined_calls_are_compensated_in_reverse_order(

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
 from trypact_coordinator.core import step as core
-from trypact_coordinator.core.errors import CallerError, CallNotJoined
+from trypact_coordinator.core.errors import AlreadyConfirmed, CallerError, CallNotJoined
 from trypact_coordinator.core.events import Answered, Event, Ok, Recovered, Registered
 from trypact_coordinator.core.transaction import BranchSpec, Kind, Spec, State, Transaction
 from trypact_coordinator.journal import codec
@@ -188,7 +188,7 @@ class JoinedCallsModel:
         self.confirmed_runs.add(run.name)
 
     def _check_rejection(self, run: Run, error: CallerError, label: str) -> None:
-        if isinstance(error, CallNotJoined) and not run.has_false_success:
+        if isinstance(error, CallNotJoined | AlreadyConfirmed) and not run.has_false_success:
             raise Violation(f"receipts: {label} and fails, although its services have finished")
         if self.must_confirm:
             raise Violation(f"a valid run is rejected, when {label}: {error}")

@@ -329,7 +329,8 @@ class JoinedCalls(Simulation):
         return process.journal.epoch not in self.store.members
 
     def _check_rejection(self, run: Run, error: CallerError) -> None:
-        is_justified = run.has_false_success or not isinstance(error, CallNotJoined)
+        lacks_receipt = isinstance(error, CallNotJoined) or "no service has joined" in str(error)
+        is_justified = run.has_false_success or not lacks_receipt
         message = f"{run.name} is rejected, although its services have finished"
         self.oracle.check(is_justified, "receipts", message)
 

@@ -21,7 +21,7 @@ def accept_receipt_of_any_run(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def accept_call_without_receipt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "_require_receipts", lambda *arguments: None)
+    monkeypatch.setattr(runs, "_first_call_without_receipt", lambda *arguments: None)
 
 
 def cover_unlisted_calls(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,11 @@ from typing import NamedTuple
 import msgspec
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
-from tests.coordinator.model.configurations import configurations, ownership_models
+from tests.coordinator.model.configurations import (
+    configurations,
+    joined_calls_models,
+    ownership_models,
+)
 from tests.coordinator.model.explorer import explore
 from tests.coordinator.model.protocol import Model
 from tests.coordinator.sim.cluster import ClusterSimulation
@@ -60,7 +64,7 @@ def model(extent: Extent) -> Table:
     """All reachable states of the protocol and of several coordinators."""
     models = {name: Model(config) for name, config in configurations(extent.branches).items()}
     rows = []
-    for name, one in (models | ownership_models(extent.branches)).items():
+    for name, one in (models | joined_calls_models() | ownership_models(extent.branches)).items():
         explored = explore(one, log=lambda line: None)
         rows.append([name, f"{explored.states:,}", f"{explored.transitions:,}"])
     return Table(
