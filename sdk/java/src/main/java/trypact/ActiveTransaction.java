@@ -207,7 +207,12 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     return derived;
   }
 
+  /** Records the status of a call. The last status counts. */
   synchronized void setStatus(String callId, int status) {
+    if (status == OutgoingCall.NO_RESPONSE) {
+      unsettled.put(callId + "/", "the call " + callId + " has no complete response");
+      return;
+    }
     // A proxy may send these while the service still works on the request.
     if (status < 200 || status >= 500 || status == 408) {
       unsettled.put(callId + "/", "the call " + callId + " has the status " + status);
@@ -216,6 +221,8 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     unsettled.remove(callId + "/");
     if (status < 400) {
       successfulCallIds.add(callId);
+    } else {
+      successfulCallIds.remove(callId);
     }
   }
 

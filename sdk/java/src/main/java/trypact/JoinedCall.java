@@ -74,21 +74,32 @@ final class JoinedCall extends ActiveTransaction {
 
   /** Cancels the transaction if this call has added to it, even if the caller ignores the error. */
   void fail(String reason) {
-    fail(reason, false);
+    end();
+    markFailed(reason, hasOpenWork() || hasSuccessfulCalls());
   }
 
   /**
    * A caller that sees an error status cannot commit the branches of further services, so a request
    * that has only read from them need not cancel.
    */
-  void fail(String reason, boolean hasErrorStatus) {
+  void failWithErrorStatus(String reason) {
     end();
+    markFailed(reason, hasOpenWork());
+  }
+
+  /** Cancels the transaction even if this run of the call has added nothing. */
+  void cancel(String reason) {
+    end();
+    markFailed(reason, true);
+  }
+
+  private void markFailed(String reason, boolean mustCancel) {
     if (hasFailed) {
       return;
     }
     hasFailed = true;
     try {
-      if (hasOpenWork() || (hasSuccessfulCalls() && !hasErrorStatus)) {
+      if (mustCancel) {
         String failure = Client.shorten("in call " + id + ": " + reason);
         send(client.brief(), Json.MAPPER.createObjectNode().put("failure", failure));
       }

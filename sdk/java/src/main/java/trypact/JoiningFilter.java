@@ -1,8 +1,10 @@
 package trypact;
 
 import jakarta.servlet.FilterChain;
+import jakarta.servlet.RequestDispatcher;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.Objects;
@@ -18,7 +20,8 @@ import org.springframework.web.util.WebUtils;
  * because the route may have written rows that no Cancel undoes.
  *
  * <p>If a request has added branches, an exception or a status of 400 or above cancels the
- * transaction. An uncaught {@link TrypactException.Cancelled} gets the status 409.
+ * transaction. An exception behind a status below 400 always does. An uncaught {@link
+ * TrypactException.Cancelled} gets the status 409.
  */
 public class JoiningFilter extends OncePerRequestFilter {
   // Spring MVC sets it when an exception handler has written the response, possibly with 200.
@@ -32,6 +35,24 @@ public class JoiningFilter extends OncePerRequestFilter {
     HeldResponse(HttpServletResponse response, JoinedCall call) {
       super(response);
       this.call = call;
+    }
+  }
+
+  /**
+   * Keeps an exception that a handler answers with a view or a redirect. Spring MVC exposes it only
+   * as the servlet's error attribute, and only while the view is rendered.
+   */
+  private static final class WatchedRequest extends HttpServletRequestWrapper {
+    WatchedRequest(HttpServletRequest request) {
+      super(request);
+    }
+
+    @Override
+    public void setAttribute(String name, Object value) {
+      super.setAttribute(name, value);
+      if (RequestDispatcher.ERROR_EXCEPTION.equals(name) && value != null) {
+        super.setAttribute(HANDLED_EXCEPTION, value);
+      }
     }
   }
 
@@ -64,7 +85,7 @@ public class JoiningFilter extends OncePerRequestFilter {
     }
     String traceParent = request.getHeader(ActiveTransaction.TRACE_PARENT);
     try (var bound = new ThreadScope(call, false, traceParent).bind()) {
-      chain.doFilter(request, response);
+      chain.doFilter(call == null ? request : new WatchedRequest(request), response);
       if (call != null && !isAsyncStarted(request)) {
         end(held, request.getAttribute(HANDLED_EXCEPTION));
       }
@@ -84,8 +105,11 @@ public class JoiningFilter extends OncePerRequestFilter {
 
   private static void end(HeldResponse response, Object exception) throws IOException {
     int status = response.getStatus();
-    if (exception != null || status >= 400) {
-      response.call.fail(Objects.toString(exception, "the status " + status), status >= 400);
+    if (status >= 400) {
+      response.call.failWithErrorStatus(Objects.toString(exception, "the status " + status));
+    } else if (exception != null) {
+      // The caller sees a success, and `Client.join` on another thread may have left a receipt.
+      response.call.cancel(exception.toString());
     } else if (response.call.isUsed()) {
       response.call.complete();
     } else {

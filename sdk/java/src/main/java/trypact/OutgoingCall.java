@@ -21,6 +21,9 @@ public final class OutgoingCall {
     R run(OutgoingCall call) throws E;
   }
 
+  /** The status of a call whose response is missing or incomplete. */
+  public static final int NO_RESPONSE = 0;
+
   private final ThreadScope scope;
   // Null outside of a transaction.
   private final ActiveTransaction transaction;
@@ -32,6 +35,7 @@ public final class OutgoingCall {
   private boolean hasEnded;
   // Null until the headers are written.
   private volatile String id;
+  private volatile boolean hasSucceeded;
 
   private OutgoingCall(ThreadScope scope, Object request) {
     this.scope = scope;
@@ -85,7 +89,8 @@ public final class OutgoingCall {
 
   /**
    * Runs the code that sends one request, in the call's transaction even on another thread. Each
-   * attempt repeats the same call, which then needs a status again.
+   * attempt repeats the same call, which then needs a status again. If the code throws after a
+   * successful status, the call has no response, because the application sees an error.
    */
   public <R, E extends Throwable> R attempt(Transaction.Code<R, E> code) throws E {
     if (!isInTransaction()) {
@@ -101,6 +106,9 @@ public final class OutgoingCall {
     } catch (Throwable error) {
       synchronized (this) {
         failedAttempts++;
+      }
+      if (hasSucceeded) {
+        setStatus(NO_RESPONSE);
       }
       throw error;
     }
@@ -137,6 +145,8 @@ public final class OutgoingCall {
    * Records the HTTP status of a response, on any thread and even after {@link #run} has returned a
    * future. Without a status, and after 408 or 5xx, the call may have run, so it prevents a commit.
    *
+   * <p>The last status counts. If the body fails after the status, pass {@link #NO_RESPONSE}.
+   *
    * <p>For another protocol, pass 200 for a success, and 409 for an error that the service itself
    * has returned. Record nothing after a timeout or a lost connection.
    */
@@ -147,6 +157,7 @@ public final class OutgoingCall {
     if (id == null) {
       throw transaction.reject("a call has a status but no headers; call writeHeaders first");
     }
+    hasSucceeded = status >= 200 && status < 400;
     transaction.setStatus(id, status);
   }
 

@@ -6,8 +6,12 @@ import feign.InvocationHandlerFactory.MethodHandler;
 import feign.Request;
 import feign.Response;
 import java.io.IOException;
+import java.io.InputStream;
+import java.io.InputStreamReader;
+import java.io.Reader;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
+import java.nio.charset.Charset;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
@@ -24,6 +28,33 @@ import org.springframework.core.annotation.Order;
  */
 @Order(Ordered.HIGHEST_PRECEDENCE) // inside a cache, whose hits need no call
 public final class PropagatingCapability implements Capability {
+  private record WatchedBody(Response.Body body, BodyWatcher watcher) implements Response.Body {
+    @Override
+    public InputStream asInputStream() throws IOException {
+      return watcher.open(body::asInputStream);
+    }
+
+    @Override
+    public Reader asReader(Charset charset) throws IOException {
+      return new InputStreamReader(asInputStream(), charset);
+    }
+
+    @Override
+    public Integer length() {
+      return body.length();
+    }
+
+    @Override
+    public boolean isRepeatable() {
+      return body.isRepeatable();
+    }
+
+    @Override
+    public void close() throws IOException {
+      body.close();
+    }
+  }
+
   // An attempt of a void method returns this, so that it differs from the null of a fallback.
   private static final Object COMPLETED = new Object();
 
@@ -85,7 +116,7 @@ public final class PropagatingCapability implements Capability {
     var headers = new TreeMap<String, Collection<String>>(String.CASE_INSENSITIVE_ORDER);
     headers.putAll(request.headers());
     call.writeHeaders(
-        name -> headers.getOrDefault(name, List.of()).stream().findFirst().orElse(null),
+        name -> firstOf(headers, name),
         (name, value) -> headers.put(name, List.of(value)),
         headers::remove);
     var propagating =
@@ -96,8 +127,21 @@ public final class PropagatingCapability implements Capability {
             request.body(),
             request.charset(),
             request.requestTemplate());
-    Response response = client.execute(propagating, options);
-    call.setStatus(response.status());
-    return response;
+    return receive(call, request, client.execute(propagating, options));
+  }
+
+  private static Response receive(OutgoingCall call, Request request, Response response) {
+    int status = response.status();
+    call.setStatus(status);
+    if (!BodyWatcher.isNeeded(call, status) || response.body() == null) {
+      return response;
+    }
+    String method = request.httpMethod().name();
+    var watcher = new BodyWatcher(call, method, status, name -> firstOf(response.headers(), name));
+    return response.toBuilder().body(new WatchedBody(response.body(), watcher)).build();
+  }
+
+  private static String firstOf(Map<String, Collection<String>> headers, String name) {
+    return headers.getOrDefault(name, List.of()).stream().findFirst().orElse(null);
   }
 }

@@ -1,10 +1,12 @@
 package trypact;
 
 import java.io.IOException;
+import java.io.InputStream;
 import java.util.List;
 import java.util.TreeMap;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
+import org.springframework.http.HttpStatusCode;
 import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
@@ -15,6 +17,34 @@ import org.springframework.http.client.support.HttpRequestWrapper;
  * RestTemplate, with the checks of {@link OutgoingCall}.
  */
 public final class PropagatingInterceptor implements ClientHttpRequestInterceptor {
+  private record WatchedResponse(ClientHttpResponse response, BodyWatcher watcher)
+      implements ClientHttpResponse {
+    @Override
+    public InputStream getBody() throws IOException {
+      return watcher.open(response::getBody);
+    }
+
+    @Override
+    public HttpStatusCode getStatusCode() throws IOException {
+      return response.getStatusCode();
+    }
+
+    @Override
+    public String getStatusText() throws IOException {
+      return response.getStatusText();
+    }
+
+    @Override
+    public HttpHeaders getHeaders() {
+      return response.getHeaders();
+    }
+
+    @Override
+    public void close() {
+      response.close();
+    }
+  }
+
   @Override
   public ClientHttpResponse intercept(
       HttpRequest request, byte[] body, ClientHttpRequestExecution execution) throws IOException {
@@ -25,11 +55,21 @@ public final class PropagatingInterceptor implements ClientHttpRequestIntercepto
           return call.attempt(
               () -> {
                 call.writeHeaders(headers::getFirst, headers::set, name -> remove(headers, name));
-                ClientHttpResponse response = execution.execute(request, body);
-                call.setStatus(response.getStatusCode().value());
-                return response;
+                return receive(call, request, execution.execute(request, body));
               });
         });
+  }
+
+  private static ClientHttpResponse receive(
+      OutgoingCall call, HttpRequest request, ClientHttpResponse response) throws IOException {
+    int status = response.getStatusCode().value();
+    call.setStatus(status);
+    if (!BodyWatcher.isNeeded(call, status)) {
+      return response;
+    }
+    String method = request.getMethod().name();
+    var watcher = new BodyWatcher(call, method, status, response.getHeaders()::getFirst);
+    return new WatchedResponse(response, watcher);
   }
 
   /** Avoids HttpHeaders.remove, whose signature differs between Spring 6 and 7. */

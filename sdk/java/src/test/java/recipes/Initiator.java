@@ -43,7 +43,9 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import org.springframework.web.context.support.AnnotationConfigWebApplicationContext;
 import org.springframework.web.servlet.DispatcherServlet;
+import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.config.annotation.EnableWebMvc;
+import org.springframework.web.servlet.view.json.MappingJackson2JsonView;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
@@ -71,6 +73,9 @@ public class Initiator {
   interface Breaker {
     String run(Callable<String> request) throws Exception;
   }
+
+  /** An exception that the application answers with a view and the status 200. */
+  static final class ShownInView extends RuntimeException {}
 
   private static final String LOCK_BASKET = "SELECT FROM baskets WHERE id = ? FOR UPDATE";
   private static final String NOT_COPIED =
@@ -177,6 +182,12 @@ public class Initiator {
     return results;
   }
 
+  /** Joins on a thread that does not have the filter's transaction. */
+  @PostMapping("/join-in-callable")
+  Callable<Object> joinInCallable(@RequestBody JsonNode script, HttpServletRequest request) {
+    return () -> joinExplicitly(script, request);
+  }
+
   @PostMapping("/join-async")
   CompletableFuture<Object> joinOnAnotherThread(@RequestBody JsonNode script) {
     var joined = Transaction.current();
@@ -197,6 +208,11 @@ public class Initiator {
   @ExceptionHandler(UnsupportedOperationException.class)
   Object advise(Exception error) {
     return Map.of("code", 500);
+  }
+
+  @ExceptionHandler(ShownInView.class)
+  ModelAndView showErrorPage() {
+    return new ModelAndView(new MappingJackson2JsonView(), Map.of("code", 500));
   }
 
   @ExceptionHandler
@@ -243,6 +259,7 @@ public class Initiator {
       }
       case "pause" -> pause(step);
       case "fail-with-200" -> throw new UnsupportedOperationException();
+      case "fail-with-view" -> throw new ShownInView();
       default -> throw new IllegalStateException("the script has failed");
     }
     return null;

@@ -25,6 +25,7 @@ import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
 import javax.tools.ToolProvider;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -32,9 +33,11 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.api.io.TempDir;
+import org.springframework.http.HttpMethod;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
 
 /** Needs a coordinator at TRYPACT_URL. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -44,6 +47,9 @@ class OutgoingCallTest {
     @RequestLine("POST")
     void pay();
 
+    @RequestLine("POST")
+    String payAndRead();
+
     default void payTwice() {
       pay();
       pay();
@@ -52,11 +58,16 @@ class OutgoingCallTest {
 
   private static final Client CLIENT = new Client();
   private static final String REPLACED = "has replaced the response";
+  private static final String INCOMPLETE = "has no complete response";
+  // The length for which HttpServer sends a body in chunks.
+  private static final int CHUNKED = 0;
   private static final String TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
   // The service responds with these statuses first. Afterwards it joins, and responds with 200.
   private final Queue<Integer> statuses = new ConcurrentLinkedQueue<>();
   private final List<String> receivedIds = new CopyOnWriteArrayList<>();
+  // The next responses end after the first byte of their body, which has one of these lengths.
+  private final Queue<Integer> cutLengths = new ConcurrentLinkedQueue<>();
   private HttpServer server;
   private String url;
 
@@ -80,7 +91,20 @@ class OutgoingCallTest {
       status = CLIENT.join(exchange.getRequestHeaders()::getFirst, tx -> 200);
     }
     exchange.getResponseHeaders().set("retry-after", "0");
-    exchange.sendResponseHeaders(status, -1);
+    Integer cutLength = cutLengths.poll();
+    if (cutLength != null) {
+      exchange.sendResponseHeaders(status, cutLength);
+      exchange.getResponseBody().write('o');
+      exchange.getResponseBody().flush();
+      throw new IOException("the server closes the connection");
+    }
+    if (exchange.getRequestMethod().equals("HEAD")) {
+      exchange.getResponseHeaders().set("content-length", "2");
+      exchange.sendResponseHeaders(status, -1);
+    } else {
+      exchange.sendResponseHeaders(status, 2);
+      exchange.getResponseBody().write(new byte[] {'o', 'k'});
+    }
     exchange.close();
   }
 
@@ -152,6 +176,76 @@ class OutgoingCallTest {
 
   private Feign.Builder feign() {
     return Feign.builder().addCapability(new PropagatingCapability());
+  }
+
+  private RestTemplate template() {
+    var template = new RestTemplate();
+    template.getInterceptors().add(new PropagatingInterceptor());
+    return template;
+  }
+
+  /** Returns a request of each built-in client that reads the body. */
+  private List<Supplier<String>> readingRequests() {
+    var rest = RestClient.builder().requestInterceptor(new PropagatingInterceptor()).build();
+    return List.of(
+        () -> rest.post().uri(url).retrieve().body(String.class),
+        () -> template().postForObject(url, "", String.class),
+        feign().target(Service.class, url)::payAndRead);
+  }
+
+  /** Depending on the client, a cut body causes an exception or a short value. */
+  private void sendWithCutBody(Supplier<String> request, int length) {
+    cutLengths.add(length);
+    try {
+      assertEquals("o", request.get());
+    } catch (RuntimeException ignored) {
+      // The application continues in another way.
+    }
+  }
+
+  @Test
+  void cutBodyPreventsTheCommitUntilTheCallIsRepeated() throws Exception {
+    for (Supplier<String> request : readingRequests()) {
+      assertCannotCommit(INCOMPLETE, () -> sendWithCutBody(request, 2));
+      assertCannotCommit(INCOMPLETE, () -> sendWithCutBody(request, CHUNKED));
+      commit(
+          () -> {
+            Transaction.withCallId("pay", () -> sendWithCutBody(request, 2));
+            assertEquals("ok", Transaction.withCallId("pay", () -> request.get()));
+          });
+    }
+  }
+
+  @Test
+  void responseToHeadIsCompleteWithoutABody() throws Exception {
+    commit(
+        () ->
+            template()
+                .execute(
+                    url, HttpMethod.HEAD, null, response -> response.getBody().readAllBytes()));
+  }
+
+  @Test
+  void attemptThatThrowsAfterASuccessPreventsTheCommit() {
+    OutgoingCall.Invocation<String, IOException> undecodable =
+        call ->
+            call.attempt(
+                () -> {
+                  deliver(call, tx -> "paid");
+                  throw new IOException("malformed JSON");
+                });
+    assertCannotCommit(
+        INCOMPLETE, () -> assertThrows(IOException.class, () -> OutgoingCall.run(undecodable)));
+  }
+
+  @Test
+  void callIsNoSuccessWhenItsLastStatusIsAnError() throws Exception {
+    // No service has joined, so the commit would fail if it listed the call.
+    commit(
+        () -> {
+          Transaction.withCallId("pay", () -> callWithStatus(200, Map.of()));
+          Transaction.withCallId("pay", () -> callWithStatus(429, Map.of()));
+        });
   }
 
   @Test
@@ -350,7 +444,8 @@ class OutgoingCallTest {
   @Test
   void builtInClientsCompileInAnotherPackage(@TempDir Path folder) throws IOException {
     var arguments = new ArrayList<>(List.of("-proc:none", "-d", folder.toString()));
-    for (String name : List.of("PropagatingInterceptor.java", "PropagatingCapability.java")) {
+    for (String name :
+        List.of("PropagatingInterceptor.java", "PropagatingCapability.java", "BodyWatcher.java")) {
       String source = Files.readString(Path.of("src/main/java/trypact", name));
       String moved = source.replace("package trypact;", "package other; import trypact.*;");
       arguments.add(Files.writeString(folder.resolve(name), moved).toString());
