@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 
 	"trypact.example/trypact"
@@ -97,19 +98,24 @@ func ExampleWithCallID() {
 	fmt.Println(pay(context.Background(), &http.Client{Transport: trypact.Transport{}}))
 }
 
-func send(client *http.Client, request *http.Request) (*http.Response, error) {
+func send(client *http.Client, request *http.Request) (status int, body []byte, err error) {
 	call, err := trypact.BeginCall(request.Context())
 	if err != nil {
-		return nil, err
+		return 0, nil, err
 	}
 	if err := call.WriteHeaders(request.Header); err != nil {
-		return nil, err
+		return 0, nil, err
 	}
 	response, err := client.Do(request)
-	if err == nil {
-		call.SetStatus(response.StatusCode)
+	if err != nil {
+		return 0, nil, err
 	}
-	return response, err
+	defer response.Body.Close()
+	if body, err = io.ReadAll(response.Body); err != nil {
+		return 0, nil, err
+	}
+	call.SetStatus(response.StatusCode)
+	return response.StatusCode, body, nil
 }
 
 func ExampleBeginCall() {

@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"strings"
@@ -18,7 +19,10 @@ var (
 		"the initiator. For a call that needs no transaction, use trypact.Outside")
 	errIDInHeader = errors.New("trypact: the header trypact-call does not choose the id of a " +
 		"call; remove the header, and pass the id as the argument of trypact.WithCallID")
+	errAfterSuccess = errors.New("trypact: the call of this WithCallID context has succeeded, " +
+		"and a further request would count as its repetition; give each call its own id and context")
 	errNoResponse = errors.New("it has no response")
+	errIncomplete = errors.New("it has no complete response")
 )
 
 // OutgoingCall is a call to a service that joins the transaction. For each request of the call,
@@ -30,9 +34,9 @@ type OutgoingCall struct {
 	isNumbered  bool
 
 	// The mutex of the transaction guards these fields.
-	hasSucceeded  bool
-	hadIDInHeader bool
-	unsettled     error // nil if the last request has a definite status
+	hasSucceeded bool
+	rejection    error // why a request was not sent; no repetition removes it
+	unsettled    error // nil if the last request has a definite status
 }
 
 // BeginCall begins a call in the transaction of the context, for a client that cannot use
@@ -46,9 +50,9 @@ func BeginCall(ctx context.Context) (*OutgoingCall, error) {
 	if current.isHandler {
 		return nil, errInHandler
 	}
-	if id := current.callID; id != nil && (!isID(*id) || strings.Contains(*id, "/")) {
+	if id := current.callID; id != nil && (!isID(id.value) || strings.Contains(id.value, "/")) {
 		return nil, fmt.Errorf("trypact: the call id %q is invalid; allowed: visible ASCII "+
-			`characters without a slash, other than "." and ".."`, *id)
+			`characters without a slash, other than "." and ".."`, id.value)
 	}
 	t := current.transaction
 	if t == nil {
@@ -56,21 +60,25 @@ func BeginCall(ctx context.Context) (*OutgoingCall, error) {
 	}
 	var call *OutgoingCall
 	err := t.whileOpen(func() (err error) {
-		if call, err = t.callFor(current.callID); err == nil {
-			call.unsettled = errNoResponse
+		if call, err = t.callFor(current.callID); err != nil {
+			return err
 		}
-		return err
+		call.unsettled = errNoResponse
+		if current.callID != nil {
+			current.callID.isTaken = true
+		}
+		return nil
 	})
 	return call, err
 }
 
 // callFor returns the call with an explicit id, or a new numbered call. It needs the mutex.
-func (t *ActiveTransaction) callFor(explicitID *string) (*OutgoingCall, error) {
-	call := &OutgoingCall{transaction: t, traceParent: t.traceParent, isNumbered: explicitID == nil}
+func (t *ActiveTransaction) callFor(explicit *explicitID) (*OutgoingCall, error) {
+	call := &OutgoingCall{transaction: t, traceParent: t.traceParent, isNumbered: explicit == nil}
 	if call.isNumbered {
 		call.id = freeID(t.prefix()+"call", func(id string) bool { return t.calls[id] != nil })
 	} else {
-		call.id = t.prefix() + *explicitID
+		call.id = t.prefix() + explicit.value
 	}
 	earlier := t.calls[call.id]
 	if earlier == nil {
@@ -79,7 +87,12 @@ func (t *ActiveTransaction) callFor(explicitID *string) (*OutgoingCall, error) {
 	}
 	if earlier.isNumbered {
 		return nil, fmt.Errorf(
-			"trypact: an earlier call without an id was numbered %q; choose another id", *explicitID)
+			"trypact: an earlier call without an id was numbered %q; choose another id", explicit.value)
+	}
+	// The service would take a second debit for a repetition, and add its branches only once.
+	if explicit.isTaken && earlier.hasSucceeded && earlier.unsettled == nil {
+		earlier.rejection = errAfterSuccess
+		return nil, errAfterSuccess
 	}
 	return earlier, nil
 }
@@ -115,7 +128,7 @@ func (c *OutgoingCall) write(header map[string][]string, set func(name, value st
 	}
 	return t.whileOpen(func() error {
 		if hasID {
-			c.hadIDInHeader = true
+			c.rejection = errIDInHeader
 			return errIDInHeader
 		}
 		c.unsettled = errNoResponse
@@ -148,9 +161,13 @@ func deriveSecret(callerSecret, id string) string {
 
 // SetStatus records the HTTP status of the response. A status below 400 is a success. After 408 or
 // 5xx the service may still work on the request, so the transaction cannot commit.
+//
+// The last status counts. If the body fails after the status, pass 0, which means no response.
 func (c *OutgoingCall) SetStatus(status int) {
 	var unsettled error
-	if status < 200 || status >= 500 || status == http.StatusRequestTimeout {
+	if status == 0 {
+		unsettled = errIncomplete
+	} else if status < 200 || status >= 500 || status == http.StatusRequestTimeout {
 		unsettled = fmt.Errorf("it has the status %d", status)
 	}
 	c.settle(status < 400, unsettled)
@@ -189,8 +206,8 @@ func (c *OutgoingCall) settle(hasSucceeded bool, unsettled error) {
 
 // obstacle returns why the call prevents the commit, or nil. It needs the transaction's mutex.
 func (c *OutgoingCall) obstacle() error {
-	if c.hadIDInHeader {
-		return errIDInHeader
+	if c.rejection != nil {
+		return c.rejection
 	}
 	return c.unsettled
 }
@@ -198,8 +215,9 @@ func (c *OutgoingCall) obstacle() error {
 // Transport is an [http.RoundTripper] that makes each request a call in the transaction of its
 // context, as [BeginCall] describes. A followed redirect belongs to the same call.
 //
-// The called service must join; for any other service, use [Outside]. After an error, or the status
-// 408 or 5xx, the transaction can commit only if the call is repeated with [WithCallID].
+// The called service must join; for any other service, use [Outside]. After an error, even in
+// reading the body of a success, or after the status 408 or 5xx, the transaction can commit only if
+// the call is repeated with [WithCallID].
 type Transport struct {
 	Base http.RoundTripper // nil for the original http.DefaultTransport
 }
@@ -231,7 +249,27 @@ func (p Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 		response.Request = request // for callOf, if the response is a redirect
 	}
 	call.SetStatus(response.StatusCode)
+	isSuccess := response.StatusCode >= 200 && response.StatusCode < 400
+	hasBody := response.Body != nil && response.Body != http.NoBody
+	if call.transaction != nil && isSuccess && hasBody {
+		response.Body = &watchedBody{ReadCloser: response.Body, call: call}
+	}
 	return response, nil
+}
+
+// watchedBody takes back the success of a call if a read fails, because the application then sees
+// an error and may continue in another way.
+type watchedBody struct {
+	io.ReadCloser
+	call *OutgoingCall
+}
+
+func (b *watchedBody) Read(buffer []byte) (int, error) {
+	count, err := b.ReadCloser.Read(buffer)
+	if err != nil && err != io.EOF {
+		b.call.SetStatus(0)
+	}
+	return count, err
 }
 
 // callOf returns the call of the redirect that has caused a request, or else begins a call. As a

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"sync"
 )
 
 // The headers of a propagated call, in the lower case that gRPC requires.
@@ -32,7 +33,13 @@ type scope struct {
 	transaction *ActiveTransaction
 	isHandler   bool
 	traceParent string
-	callID      *string // the explicit id of outgoing calls; nil if they are numbered
+	callID      *explicitID // nil if the outgoing calls are numbered
+}
+
+// explicitID is the id of one [WithCallID] context.
+type explicitID struct {
+	value   string
+	isTaken bool // whether the context has begun a call; the transaction's mutex guards it
 }
 
 func scopeOf(ctx context.Context) scope {
@@ -66,14 +73,19 @@ func Outside(ctx context.Context) context.Context {
 }
 
 // WithCallID returns a context whose requests are one call and its repetitions, so that the called
-// service adds its branches only once. Do not use the context for a different request.
+// service adds its branches only once. Do not use the context for a different request. After a
+// success, a further request with it fails, and prevents the commit.
 //
 // The id consists of visible ASCII characters without a slash; otherwise the call fails.
 func WithCallID(ctx context.Context, id string) context.Context {
 	current := scopeOf(ctx)
-	current.callID = &id
+	current.callID = &explicitID{value: id}
 	return current.bind(ctx)
 }
+
+// joinedRequests is the set of the requests whose Join is running. A key is the address of the xid
+// in the headers, which the copies of [http.Request.WithContext] share.
+var joinedRequests sync.Map
 
 // Join runs block in the transaction of an incoming request. It fails with the code NO_TRANSACTION
 // if the request carries none, and with INVALID_ARGUMENT if its headers are malformed.
@@ -88,6 +100,17 @@ func (c *Client) Join(
 	t, err := c.transactionOf(request)
 	if err != nil {
 		return err
+	}
+	// An inner block would leave a receipt, even if the outer block fails afterwards.
+	key := &request.Header.Values(xidHeader)[0]
+	if _, isJoined := joinedRequests.LoadOrStore(key, true); isJoined {
+		return t.alreadyJoinedError()
+	}
+	defer joinedRequests.Delete(key)
+	// A clone of the request has its own headers, but may have the context of the outer block.
+	outer := scopeOf(ctx).transaction
+	if outer != nil && outer.Xid == t.Xid && outer.callID == t.callID {
+		return t.alreadyJoinedError()
 	}
 	path := "/calls/" + url.PathEscape(t.callID) + "/end"
 	err = errPanic
@@ -114,6 +137,11 @@ func (c *Client) Join(
 	return err
 }
 
+func (t *ActiveTransaction) alreadyJoinedError() error {
+	return fmt.Errorf("trypact: this code has already joined the call %s of %s; "+
+		"use the transaction of the enclosing block", t.callID, t.Xid)
+}
+
 // transactionOf checks the headers of an incoming request, and returns a new run of its call.
 func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error) {
 	header := request.Header
@@ -130,12 +158,6 @@ func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error
 				`visible ASCII characters, other than "." and ".."`, name)
 			return nil, &Error{Code: "INVALID_ARGUMENT", Detail: detail}
 		}
-	}
-	// The inner block would leave a receipt, even if the outer block fails afterwards.
-	outer := scopeOf(request.Context()).transaction
-	if outer != nil && outer.Xid == xid && outer.callID == callID {
-		return nil, fmt.Errorf("trypact: this code has already joined the call %s of %s; "+
-			"use the transaction of the enclosing block", callID, xid)
 	}
 	t := newActiveTransaction(c, xid, header.Get(traceParentHeader))
 	t.callID = callID

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -20,7 +21,8 @@ const traceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 var services = &http.Client{Transport: trypact.Transport{}}
 
 // service records the headers of its requests. Its route /join joins, /redirect/STATUS redirects
-// to /join, and any other route responds with 200 without joining.
+// to /join, /cut joins and sends half of a body, /status/STATUS responds with that status, and any
+// other route responds with 200 without joining.
 type service struct {
 	url     string
 	headers []http.Header
@@ -41,11 +43,17 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.headers = append(s.headers, r.Header)
 	if status, isRedirect := strings.CutPrefix(r.URL.Path, "/redirect/"); isRedirect {
 		http.Redirect(w, r, "/join", must(strconv.Atoi(status)))
-	} else if r.URL.Path == "/join" {
+	} else if status, hasStatus := strings.CutPrefix(r.URL.Path, "/status/"); hasStatus {
+		w.WriteHeader(must(strconv.Atoi(status)))
+	} else if r.URL.Path == "/join" || r.URL.Path == "/cut" {
 		r = r.WithContext(trypact.WithCallID(r.Context(), "inherited"))
 		_ = trypact.NewClient().Join(r, func(ctx context.Context, _ *trypact.ActiveTransaction) error {
 			return s.block(ctx)
 		})
+	}
+	if r.URL.Path == "/cut" {
+		w.Header().Set("Content-Length", "2")
+		fmt.Fprint(w, "o")
 	}
 }
 
@@ -56,7 +64,9 @@ func (s *service) call(ctx context.Context, path string, header http.Header) err
 	if err != nil {
 		return err
 	}
-	return response.Body.Close()
+	defer response.Body.Close()
+	_, err = io.ReadAll(response.Body)
+	return err
 }
 
 // received returns the value of a header in each request.
@@ -201,13 +211,45 @@ func TestTransportReplacesCopiedHeadersAndRemovesThemOutside(t *testing.T) {
 func TestExplicitIDRepeatsACallButNotANumberedOne(t *testing.T) {
 	s := serveService(t)
 	must(0, runOrder(background, "", func(ctx context.Context) error {
-		pay := trypact.WithCallID(ctx, "pay")
-		must(0, s.call(pay, "/join", nil))
+		must(0, s.call(trypact.WithCallID(ctx, "pay"), "/join", nil))
 		must(0, s.call(ctx, "/join", nil))
 		expectMessage(t, s.call(trypact.WithCallID(ctx, "call"), "/join", nil), "choose another id")
-		return s.call(pay, "/join", nil)
+		return s.call(trypact.WithCallID(ctx, "pay"), "/join", nil)
 	}))
 	expectValues(t, s.received("trypact-call"), "pay", "call", "pay")
+}
+
+func TestTransportPreventsTheCommitWhenABodyIsCut(t *testing.T) {
+	s := serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		expectMessage(t, s.call(ctx, "/cut", nil), "unexpected EOF")
+		return nil
+	})
+	expectCode(t, err, "TRY_UNSETTLED")
+}
+
+func TestContextWithCallIDRepeatsItsCallUntilASuccess(t *testing.T) {
+	s := serveService(t)
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		pay := trypact.WithCallID(ctx, "pay")
+		must(0, s.call(pay, "/status/503", nil))
+		must(0, s.call(pay, "/status/429", nil))
+		expectMessage(t, s.call(pay, "/cut", nil), "unexpected EOF")
+		return s.call(pay, "/redirect/307", nil)
+	}))
+	expectValues(t, s.received("trypact-call"), "pay", "pay", "pay", "pay", "pay")
+}
+
+func TestContextWithCallIDRejectsARequestAfterASuccess(t *testing.T) {
+	s := serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		pay := trypact.WithCallID(ctx, "pay")
+		must(0, s.call(pay, "/join", nil))
+		expectMessage(t, s.call(pay, "/join", nil), "its own id")
+		return s.call(trypact.WithCallID(ctx, "pay"), "/join", nil)
+	})
+	expectCode(t, err, "TRY_UNSETTLED")
+	expectValues(t, s.received("trypact-call"), "pay", "pay")
 }
 
 func TestBeginCallRejectsAnInvalidID(t *testing.T) {
@@ -231,9 +273,8 @@ func TestIDInAHeaderPreventsTheCommitEvenIfTheErrorIsIgnored(t *testing.T) {
 func TestRepetitionPreventsTheCommitUntilItHasAStatus(t *testing.T) {
 	s := serveService(t)
 	err := runOrder(background, "", func(ctx context.Context) error {
-		pay := trypact.WithCallID(ctx, "pay")
-		must(0, s.call(pay, "/join", nil))
-		must(trypact.BeginCall(pay))
+		must(0, s.call(trypact.WithCallID(ctx, "pay"), "/join", nil))
+		must(trypact.BeginCall(trypact.WithCallID(ctx, "pay")))
 		return nil
 	})
 	expectCode(t, err, "TRY_UNSETTLED")
@@ -296,10 +337,16 @@ func TestJoinRejectsMalformedHeadersBeforeItsBlock(t *testing.T) {
 
 func TestJoinRejectsASecondBlockInsideTheSameCall(t *testing.T) {
 	client, request := trypact.NewClient(), incomingRequest()
+	failing := func(context.Context, *trypact.ActiveTransaction) error {
+		return errors.New("the block has run")
+	}
 	err := client.Join(request, func(ctx context.Context, _ *trypact.ActiveTransaction) error {
-		return client.Join(request.WithContext(ctx), func(context.Context, *trypact.ActiveTransaction) error {
-			return errors.New("the inner block has run")
-		})
+		for _, inner := range []*http.Request{request, request.WithContext(background), request.Clone(ctx)} {
+			expectMessage(t, client.Join(inner, failing), "already joined")
+		}
+		// Another delivery of the same call can run at the same time.
+		return client.Join(incomingRequest(), failing)
 	})
-	expectMessage(t, err, "already joined")
+	expectMessage(t, err, "the block has run")
+	expectMessage(t, client.Join(request, failing), "the block has run")
 }

@@ -118,19 +118,34 @@ func copyHeaders(from, to http.Header) {
 }
 
 // send is the README's function for a client without trypact.Transport.
-func send(client *http.Client, request *http.Request) (*http.Response, error) {
+func send(client *http.Client, request *http.Request) (status int, body []byte, err error) {
 	call, err := trypact.BeginCall(request.Context())
 	if err != nil {
-		return nil, err
+		return 0, nil, err
 	}
 	if err := call.WriteHeaders(request.Header); err != nil {
-		return nil, err
+		return 0, nil, err
 	}
 	response, err := client.Do(request)
-	if err == nil {
-		call.SetStatus(response.StatusCode)
+	if err != nil {
+		return 0, nil, err
 	}
-	return response, err
+	defer response.Body.Close()
+	if body, err = io.ReadAll(response.Body); err != nil {
+		return 0, nil, err
+	}
+	call.SetStatus(response.StatusCode)
+	return response.StatusCode, body, nil
+}
+
+func sendWithTransport(request *http.Request) (status int, body []byte, err error) {
+	response, err := services.Do(request)
+	if err != nil {
+		return 0, nil, err
+	}
+	defer response.Body.Close()
+	body, err = io.ReadAll(response.Body)
+	return response.StatusCode, body, err
 }
 
 func call(ctx context.Context, s step) (json.RawMessage, error) {
@@ -146,19 +161,15 @@ func call(ctx context.Context, s step) (json.RawMessage, error) {
 	if s.Copy {
 		copyHeaders(ctx.Value(incomingHeader{}).(http.Header), request.Header)
 	}
-	var response *http.Response
+	var status int
+	var answer []byte
 	var err error
 	if s.Via == "entry" {
-		response, err = send(http.DefaultClient, request)
+		status, answer, err = send(http.DefaultClient, request)
 	} else {
-		response, err = services.Do(request)
+		status, answer, err = sendWithTransport(request)
 	}
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	answer, err := io.ReadAll(response.Body)
-	if err != nil || response.StatusCode != http.StatusOK {
+	if err != nil || status != http.StatusOK {
 		return nil, errors.Join(err, errors.New(string(answer)))
 	}
 	return answer, nil
