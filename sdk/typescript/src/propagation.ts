@@ -1,5 +1,6 @@
 import { TrypactError } from "./errors.js";
-import { scope } from "./run.js";
+import { watchBody } from "./response-body.js";
+import { NO_RESPONSE, scope } from "./run.js";
 
 const CALL_HEADERS = ["trypact-xid", "trypact-call", "trypact-secret", "trypact-run"];
 const ID_IN_HEADER =
@@ -26,6 +27,8 @@ export interface OutgoingCall {
   /**
    * Records the HTTP status of the response. A status below 400 is a success. After 408 or 5xx the
    * service may still work on the request, so the transaction cannot commit.
+   *
+   * The last status counts. If the body fails after the status, pass 0, which means no response.
    */
   setStatus(status: number): void;
 }
@@ -114,7 +117,9 @@ export function propagating(base: typeof fetch = fetch): PropagatingFetch {
     call.writeHeaders(headers);
     const response = await base(input, { ...init, headers });
     call.setStatus(response.status);
-    return response;
+    if (!scope.getStore()?.run || response.status >= 400) return response;
+    // After an error in the body, the application may continue in another way.
+    return watchBody(response, () => call.setStatus(NO_RESPONSE));
   };
 }
 

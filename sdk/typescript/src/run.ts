@@ -3,6 +3,9 @@ import { createHmac, randomBytes } from "node:crypto";
 
 const RUN_ID_BYTES = 8;
 
+/** The status of a call whose response is incomplete. */
+export const NO_RESPONSE = 0;
+
 /** The work that the running code belongs to. */
 export const scope = new AsyncLocalStorage<{
   run?: Run;
@@ -90,6 +93,7 @@ export class Run {
 function obstacleOf({ id, status, rejection }: CallState): string | undefined {
   if (rejection) return `the call ${id} was rejected: ${rejection}`;
   if (status === undefined) return `the call ${id} has no response`;
+  if (status === NO_RESPONSE) return `the call ${id} has no complete response`;
   // After other statuses, such as those of a proxy, the service may still work on the request.
   const isDefinite = status >= 200 && status < 500 && status !== 408;
   return isDefinite ? undefined : `the call ${id} has the status ${status}`;

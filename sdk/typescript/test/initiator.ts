@@ -35,8 +35,19 @@ async function post(url: string, headers: Record<string, string>, body: string, 
   const call = beginCall({ id });
   call.writeHeaders(headers);
   const response = await fetch(url, { method: "POST", headers, body });
+  const text = await response.text();
   call.setStatus(response.status);
-  return response;
+  return { ok: response.ok, text };
+}
+
+async function postWithPropagatingFetch(
+  url: string,
+  headers: Record<string, string>,
+  body: string,
+  id?: string,
+) {
+  const response = await send(url, { method: "POST", headers, body, callId: id });
+  return { ok: response.ok, text: await response.text() };
 }
 
 function copiedHeaders(): Record<string, string> {
@@ -49,13 +60,11 @@ async function call(step: Pick<Step, "url" | "id" | "steps" | "outside" | "copy"
   const { url, id, steps } = step;
   const headers = { ...(step.copy && copiedHeaders()), "content-type": "application/json" };
   const body = JSON.stringify({ steps });
-  const request = () =>
-    step.via === "entry"
-      ? post(url, headers, body, id)
-      : send(url, { method: "POST", headers, body, callId: id });
+  const sender = step.via === "entry" ? post : postWithPropagatingFetch;
+  const request = () => sender(url, headers, body, id);
   const response = await (step.outside ? outside(request) : request());
-  if (!response.ok) throw new Error(await response.text());
-  return response.json();
+  if (!response.ok) throw new Error(response.text);
+  return JSON.parse(response.text);
 }
 
 async function order({ basket, steps }: Step, tx: Interactive): Promise<void> {

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
-import type { IncomingHttpHeaders } from "node:http";
+import type { IncomingHttpHeaders, ServerResponse } from "node:http";
 import { test, type TestContext } from "node:test";
 
 import { beginCall, Client, outside, propagating } from "../src/index.js";
@@ -120,6 +120,55 @@ test("propagating fetch follows a redirect in the same call", async (t) => {
   const plainFetch: typeof fetch = send;
   await order(() => plainFetch(service.redirect));
   assert.deepEqual(service.received("trypact-call"), ["call", "call"]);
+});
+
+/** Serves a route that joins, sends the first byte of its body, and waits for `finish` or `cut`. */
+async function serveHalfOfBody(t: TestContext) {
+  let pending: ServerResponse;
+  const url = await serve(t, async (request, response) => {
+    if (request.url === "/redirect") return void response.writeHead(307, { location: "/" }).end();
+    await client.join(request, async () => {});
+    pending = response.writeHead(200, { "content-length": 2 });
+    pending.write("o");
+  });
+  return { url, finish: () => pending.end("k"), cut: () => pending.destroy() };
+}
+
+test("cut body prevents the commit until the call is repeated", async (t) => {
+  const service = await serveHalfOfBody(t);
+  async function pay(end: () => unknown) {
+    const response = await send(service.url, { callId: "pay" });
+    end();
+    return response.text();
+  }
+  const ordered = order(() => assert.rejects(pay(service.cut), /terminated/));
+  await assert.rejects(ordered, { code: "TRY_UNSETTLED", message: /no complete response/ });
+  assert.equal(await order(() => pay(service.cut).catch(() => pay(service.finish))), "ok");
+});
+
+test("propagating fetch streams a body, and keeps the fields of the response", async (t) => {
+  const service = await serveHalfOfBody(t);
+  await order(async () => {
+    const response = await send(`${service.url}/redirect`);
+    const clone = response.clone();
+    for (const { url, redirected, statusText } of [response, clone]) {
+      assert.deepEqual([url, redirected, statusText], [`${service.url}/`, true, "OK"]);
+    }
+    const first = await response.body!.getReader().read();
+    assert.deepEqual(first.value, new TextEncoder().encode("o"));
+    service.finish();
+    assert.equal(await clone.text(), "ok");
+  });
+});
+
+test("body that is cancelled or aborted without a read permits the commit", async (t) => {
+  const service = await serveHalfOfBody(t);
+  await order(async () => {
+    await (await send(service.url)).body!.cancel();
+    const controller = new AbortController();
+    await send(service.url, { signal: controller.signal });
+    controller.abort();
+  });
 });
 
 test("propagating fetch replaces copied headers, and removes them outside", async (t) => {
