@@ -217,7 +217,7 @@ class BranchRegistrar:
         """Return the error for Tries and calls without a result; None if there are none."""
         if not self._context.unsettled:
             return None
-        reasons = "; ".join(self._context.unsettled.values())
+        reasons = self._context.describe_unsettled()
         return errors.TryUnsettled(f"this run of transaction {self.xid} cannot commit: {reasons}")
 
     def _warn_unless_checked(self, reply: Any) -> None:

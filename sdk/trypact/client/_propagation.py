@@ -98,6 +98,17 @@ class TransactionContext:
         """The successful calls, whose ids are the prefixes of the branches that they added."""
         return sorted(self._successful_calls)
 
+    def describe_unsettled(self) -> str:
+        """Return the reasons that prevent a commit, with the remedy for a call."""
+        unsettled = self.unsettled
+        reasons = "; ".join(unsettled.values())
+        if set(unsettled).issubset(self.branch_ids):
+            return reasons
+        return (
+            f"{reasons}. A call needs the status of a response. To repeat a call that has had "
+            "none, or a status such as 502, make its requests inside one `trypact.call_id(...)`"
+        )
+
     @property
     def _prefix(self) -> str:
         return f"{self.call_id}/" if self.call_id else ""
@@ -153,7 +164,8 @@ class TransactionContext:
                 f"transaction {self.xid}: its block has ended; make the call of {method} inside "
                 "the block, or inside `trypact.outside()` if it needs no transaction"
             )
-        self.unsettled[call_id] = f"the call {call_id} of {method} has no answer"
+        of_method = f" of {method}" if "/" in method else ""
+        self.unsettled[call_id] = f"the call {call_id!r}{of_method} has no definite status"
 
     def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
         call_id = f"{self._prefix}{explicit_id}"
@@ -184,16 +196,26 @@ class TransactionContext:
             self._pending_calls.append((call_id, call))
 
     def set_call_status(self, call_id: str, status: str | int) -> None:
-        """Record the status of a call, a gRPC name or an HTTP number."""
+        """Record the status of a call, a gRPC name or an HTTP number. The last status counts."""
         if _is_ambiguous(status):
             reason = self._unsettled.get(
-                call_id, f"a repetition of the call {call_id} has no answer"
+                call_id, f"a repetition of the call {call_id!r} has no definite status"
             )
             self._unsettled[call_id] = f"{reason} ({status})"
         else:
             self._unsettled.pop(call_id, None)
             if status == "OK" or (isinstance(status, int) and status < 400):
                 self._successful_calls.add(call_id)
+            else:
+                self._successful_calls.discard(call_id)
+
+    def has_succeeded(self, call_id: str) -> bool:
+        """Return whether the last request of a call has had a successful response."""
+        return call_id not in self.unsettled and call_id in self._successful_calls
+
+    def is_same_call(self, other: "TransactionContext | None") -> bool:
+        """Return whether another context belongs to the same incoming call."""
+        return other is not None and (other.xid, other.call_id) == (self.xid, self.call_id)
 
 
 def _digest(call_id: str) -> str:
@@ -224,12 +246,20 @@ _AMBIGUOUS_STATUSES = frozenset(
 )
 
 
+@dataclass
+class ExplicitId:
+    """The id that one `call_id` context gives to its calls."""
+
+    value: str
+    # The full id, once a call of this context has taken it.
+    taken: str = ""
+
+
 class Scope(NamedTuple):
     """What the calls of the running code carry."""
 
     transaction: TransactionContext | None = None
-    # Inside `call_id`: the id of the calls.
-    call_id: str = ""
+    explicit_id: ExplicitId | None = None
     # Inside `outside`, where even a handler may call through a propagating client.
     is_outside: bool = False
 
@@ -324,7 +354,7 @@ def require_incoming(metadata: Metadata | None) -> TransactionContext:
             f"transaction {transaction.xid} was opened by this code, which cannot join it; use its "
             "try_"
         )
-    if outer and (outer.xid, outer.call_id) == (transaction.xid, transaction.call_id):
+    if outer is not None and outer.is_same_call(transaction):
         # All blocks of one call share its ids.
         return outer
     return transaction

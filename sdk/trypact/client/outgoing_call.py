@@ -14,6 +14,7 @@ from trypact.client._propagation import (
     CALL_ID_KEY,
     KEYS,
     XID_KEY,
+    ExplicitId,
     Scope,
     TransactionContext,
     bind_scope,
@@ -52,10 +53,12 @@ class OutgoingCall:
                 f"name: is {name!r}; allowed: visible ASCII after the last slash, such as "
                 "'inventory/reserve'"
             )
-        # A worker thread has no current transaction, and uses that of its argument.
-        explicit_id = scope.call_id if scope.transaction in (transaction, None) else ""
         # Before Begin, whose replies come in any order: each run must give a call the same id.
-        self._id = transaction.register_call(name, explicit_id)
+        # A worker thread has no current transaction, and passes that of its block.
+        if scope.explicit_id is not None and scope.transaction in (transaction, None):
+            self._id = _register_with_id(transaction, name, scope.explicit_id)
+        else:
+            self._id = transaction.register_call(name)
 
     @classmethod
     async def begin(cls, name: str = "call") -> Self:
@@ -122,10 +125,11 @@ class OutgoingCall:
         headers.update(self.headers)
 
     def set_status(self, status: int | grpc.StatusCode) -> None:
-        """Record the HTTP or gRPC status of the response.
+        """Record the HTTP or gRPC status of the response, after its body has arrived.
 
         After 408, 5xx, UNAVAILABLE and similar statuses the call may or may not have run, so the
-        block does not commit. If a fallback replaces a failed response, record no status.
+        block does not commit. Record no status if a fallback replaces the response, and 0 if its
+        body has broken off after you have recorded a status.
         """
         if self._transaction is not None:
             status_or_name = status.name if isinstance(status, grpc.StatusCode) else status
@@ -156,8 +160,8 @@ def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
     """Return a context whose calls have one id, so that they are one call and its repetitions.
 
     The service adds its branches once, however often the call arrives. Also give a call an id if
-    its position among the calls of the same name can differ between two runs. Make no other request
-    in the context, because it would count as a repetition too.
+    its position among the calls of the same name can differ between two runs. After a
+    successful response, a further call in the same context raises InvalidRequest.
 
     Args:
         id: visible ASCII without a slash. Never take it from an incoming request.
@@ -171,7 +175,19 @@ def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
     """
     if not isinstance(id, str) or not _is_id(id):
         raise InvalidRequest(f"id: is {id!r}; allowed: visible ASCII without a slash")
-    return bind_scope(current_scope()._replace(call_id=id))
+    return bind_scope(current_scope()._replace(explicit_id=ExplicitId(id)))
+
+
+def _register_with_id(transaction: TransactionContext, name: str, explicit: ExplicitId) -> str:
+    """Register a call or its repetition. If it is rejected, it prevents the commit."""
+    follows_success = transaction.has_succeeded(explicit.taken)
+    explicit.taken = transaction.register_call(name, explicit.value)
+    if follows_success:
+        raise InvalidRequest(
+            f"call_id: the call {explicit.value!r} has succeeded, and a further call in its "
+            "context would count as a repetition; allowed: a context and an id for each call"
+        )
+    return explicit.taken
 
 
 def _is_id(text: str) -> bool:

@@ -18,7 +18,12 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from trypact.action import Action
-from trypact.client._propagation import bind_transaction, current_transaction, extract
+from trypact.client._propagation import (
+    TransactionContext,
+    bind_transaction,
+    current_transaction,
+    extract,
+)
 from trypact.client.async_client import Client
 from trypact.client.sync_client import SyncClient
 from trypact.enums import Kind
@@ -130,9 +135,9 @@ def _bind_async(method: Any) -> Any:
     async def run(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
-            with _incoming_call(context):
+            with _incoming_call(context) as transaction:
                 response = await method(*arguments)
-                if end := _end_of_call(context):
+                if end := _end_of_call(transaction, context):
                     await (end() if inspect.iscoroutinefunction(end) else asyncio.to_thread(end))
                 return response
         except TrypactError as error:
@@ -145,9 +150,9 @@ def _bind_sync(method: Any) -> Any:
     def run(*arguments: Any) -> Any:
         context = arguments[-1]
         try:
-            with _incoming_call(context):
+            with _incoming_call(context) as transaction:
                 response = method(*arguments)
-                if end := _end_of_call(context):
+                if end := _end_of_call(transaction, context):
                     if inspect.iscoroutinefunction(end):
                         raise InvalidRequest(
                             "a synchronous method joined with a Client; allowed: a SyncClient"
@@ -161,28 +166,34 @@ def _bind_sync(method: Any) -> Any:
 
 
 @contextmanager
-def _incoming_call(context: Any) -> Iterator[None]:
-    """Make the transaction of a call the current one, until its method ends."""
+def _incoming_call(context: Any) -> Iterator[TransactionContext | None]:
+    """Make the transaction of a call the current one, and yield it if this wrapper must end it.
+
+    A method with `joins` can run behind the interceptor, or be called by another method. It then
+    continues the run of the outer wrapper, because a second run would reuse the ids of branches.
+    """
     transaction = extract(context.invocation_metadata())
+    if transaction is not None and transaction.is_same_call(current_transaction()):
+        yield None
+        return
     try:
         with bind_transaction(transaction):
-            yield
+            yield transaction
     finally:
         if transaction is not None:
             transaction.has_ended = True
 
 
-def _end_of_call(context: Any) -> Callable[[], Any] | None:
+def _end_of_call(transaction: TransactionContext | None, context: Any) -> Callable[[], Any] | None:
     """Return the function that ends the call, if a block has joined it and its status is OK.
 
     Raises TryUnsettled if a Try or call of the method has no result.
     """
-    transaction = current_transaction()
     if transaction is None:
         return None
     transaction.has_ended = True
     if transaction.unsettled:
-        reasons = "; ".join(transaction.unsettled.values())
+        reasons = transaction.describe_unsettled()
         raise TryUnsettled(
             f"call {transaction.call_id} of transaction {transaction.xid}: {reasons}"
         )

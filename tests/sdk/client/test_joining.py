@@ -101,8 +101,10 @@ async def test_joined_call_repeated_with_its_id_is_the_same_branch(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     async with client.transaction("order") as tx:
-        with trypact.call_id("first"):
-            answers = [await sell(amount(30)) for _ in range(2)]
+        answers = []
+        for _ in range(2):
+            with trypact.call_id("first"):
+                answers.append(await sell(amount(30)))
 
     assert answers[0] == answers[1]
     assert [b.id for b in tx.outcome.branches] == ["first/freeze"]
@@ -114,9 +116,43 @@ async def test_joined_call_repeated_with_other_content_is_rejected(
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="BRANCH_CONFLICT"):
         async with client.transaction("order"):
+            for cents in (30, 31):
+                with trypact.call_id("first"):
+                    await sell(amount(cents))
+
+
+async def test_second_call_after_a_success_in_one_call_id_context_prevents_the_commit(
+    world: World, client: trypact.Client, sell: Any
+) -> None:
+    with pytest.raises(errors.TryUnsettled):
+        async with client.transaction("order", xid="17"):
             with trypact.call_id("first"):
                 await sell(amount(30))
-                await sell(amount(31))
+                with pytest.raises(errors.InvalidRequest, match="a context and an id for each"):
+                    await sell(amount(30))
+
+    assert (await client.wait("17")).cancelled
+
+
+async def test_method_that_calls_a_joining_method_twice_adds_two_branches(
+    world: World, client: trypact.Client
+) -> None:
+    @trypact.joins(client, FREEZE)
+    async def sell(request: Struct, servicer: Any) -> Struct:
+        return request
+
+    async def sell_two(request: Struct, servicer: Any) -> Struct:
+        await sell(request, servicer)
+        return await sell(request, servicer)
+
+    async with (
+        serving(Sell=sell_two) as address,
+        calling(address, "Sell") as call,
+        client.transaction("order"),
+    ):
+        await call(amount(10))
+
+    assert world.bank.account == (80, 0)
 
 
 @pytest.mark.parametrize(
@@ -280,7 +316,7 @@ async def test_block_with_unanswered_call_is_rolled_back(
         return await asyncio.Future()
 
     async with serving(Sell=hang) as address, calling(address, "Sell") as call:
-        with pytest.raises(errors.TryUnsettled, match=r"the call Sell of /seller\.Seller/Sell"):
+        with pytest.raises(errors.TryUnsettled, match=r"the call 'Sell' of /seller\.Seller/Sell"):
             async with client.transaction("order", xid="17") as tx:
                 await tx.try_("bank.freeze", {"amount": 1})
                 with pytest.raises(grpc.aio.AioRpcError):
@@ -304,7 +340,7 @@ async def test_block_with_oversized_response_is_rolled_back(
         serving(Sell=sell) as address,
         grpc.aio.insecure_channel(address, options=few_bytes, interceptors=interceptors) as channel,
     ):
-        with pytest.raises(errors.TryUnsettled, match=r"the call Sell.*RESOURCE_EXHAUSTED"):
+        with pytest.raises(errors.TryUnsettled, match=r"the call 'Sell'.*RESOURCE_EXHAUSTED"):
             async with client.transaction("order", xid="17"):
                 with pytest.raises(grpc.aio.AioRpcError, match="larger than max"):
                     await stub(channel, "Sell")(amount(30))
@@ -484,7 +520,7 @@ async def test_sync_block_with_unanswered_future_is_rolled_back(
             calling_synchronously(address, "Sell") as sell,
         ):
             with (
-                pytest.raises(errors.TryUnsettled, match="the call Sell of"),
+                pytest.raises(errors.TryUnsettled, match="the call 'Sell' of"),
                 client.transaction("order"),
             ):
                 sell.future(amount(1))

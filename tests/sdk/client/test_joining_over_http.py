@@ -53,7 +53,8 @@ async def test_block_with_http_call_without_status_is_rolled_back(
     world: World, client: trypact.Client
 ) -> None:
     with serving(world, sell=sell) as seller:
-        with pytest.raises(errors.TryUnsettled, match="the call sell of seller/sell has no answer"):
+        reason = "the call 'sell' of seller/sell has no definite status. .*trypact.call_id"
+        with pytest.raises(errors.TryUnsettled, match=reason):
             async with client.transaction("order", xid="17") as tx:
                 call = await tx.outgoing("seller/sell")
                 assert await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers) == 200

@@ -105,7 +105,7 @@ def test_call_is_settled_by_an_unambiguous_grpc_status() -> None:
     transaction.set_call_status(first, "UNAVAILABLE")
 
     assert transaction.unsettled == {
-        first: "the call Reserve of /shop.Inventory/Reserve has no answer (UNAVAILABLE)"
+        first: "the call 'Reserve' of /shop.Inventory/Reserve has no definite status (UNAVAILABLE)"
     }
     transaction.set_call_status(first, "NOT_FOUND")
     assert transaction.unsettled == {}
@@ -127,7 +127,7 @@ def test_http_call_is_not_settled_by_an_ambiguous_status(status: int) -> None:
     call = OutgoingCall(transaction, "inventory/reserve")
     call.set_status(status)
 
-    reason = f"the call reserve of inventory/reserve has no answer ({status})"
+    reason = f"the call 'reserve' of inventory/reserve has no definite status ({status})"
     assert transaction.unsettled == {"reserve": reason}
     call.set_status(200)
     assert transaction.unsettled == {}
@@ -193,6 +193,15 @@ def test_call_needs_a_new_status_when_its_headers_are_written_again() -> None:
     transaction.has_ended = True
     with pytest.raises(errors.InvalidRequest, match="its block has ended"):
         call.write_headers({})
+
+
+def test_call_is_no_success_when_its_last_status_is_an_error() -> None:
+    transaction = TransactionContext("17")
+    call = OutgoingCall(transaction, "coupon")
+    call.set_status(307)
+    call.set_status(404)
+
+    assert (transaction.call_ids, transaction.unsettled) == ([], {})
 
 
 def test_explicit_call_id_applies_in_a_worker_without_the_context_of_the_block() -> None:

@@ -103,16 +103,17 @@ async def test_joined_branch_is_cancelled_when_its_call_fails(
 async def test_joined_call_runs_once_when_repeated_with_its_call_id(
     crash_at: str, service: Service, coordinators: Coordinators
 ) -> None:
-    xid, name = new_xid(), [("trypact-call", "first")]
+    xid = new_xid()
     async with (
         trypact.Client(coordinators.address) as client,
         calling(service.address) as take,
         client.transaction("purchase", xid=xid) as tx,
     ):
-        with pytest.raises(grpc.aio.AioRpcError):
-            await take(Move(7, crash_at), metadata=name)
-        await service.restart()
-        await take(Move(7, crash_at), metadata=name, wait_for_ready=True)
+        with trypact.call_id("first"):
+            with pytest.raises(grpc.aio.AioRpcError):
+                await take(Move(7, crash_at))
+            await service.restart()
+            await take(Move(7, crash_at), wait_for_ready=True)
     account = service.close()
 
     assert tx.outcome.confirmed
