@@ -54,8 +54,10 @@ def require_complete(
     if unproven is not None and not tx.decided:
         raise CallNotJoined(
             f"{_describe(tx, unproven)}. Join the transaction in the called service, or make the "
-            "call outside of the transaction. If the service does join, then a gateway or an error "
-            "handler has responded in its place, or a proxy has dropped the header `trypact-run`"
+            "call outside of the transaction if it changes nothing that a Cancel would have to "
+            "undo. If the service does join, then a gateway or an error handler has responded in "
+            "its place, it has responded before the end of its block, or a proxy has dropped the "
+            "header `trypact-run`"
         )
     _require_same_branches(tx, prefix, branch_ids, call_ids, added)
     # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
