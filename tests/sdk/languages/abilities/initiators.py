@@ -103,6 +103,7 @@ class Gate(ThreadingHTTPServer):
     * `lossy` drops the first response for each call.
     * `answering` responds with 200 in place of the service, as a gateway does with its error page.
     * `hiding` always responds with 200, even if the service is down.
+    * `cutting` closes the connection in the middle of the response's body.
     * `twice` delivers the request twice at once.
     * `stripping` removes the header `trypact-run`.
     * `copying` sends the headers of the first call of this transaction that it has seen.
@@ -158,6 +159,8 @@ class _GateHandler(BaseHTTPRequestHandler):
         status, content = forward()
         if mode == "hiding":
             self._respond(200, b"[]")
+        elif mode == "cutting":
+            self._respond(status, content[:1], length=len(content))
         elif is_repeated or mode != "lossy":
             self._respond(status, content)
 
@@ -181,9 +184,9 @@ class _GateHandler(BaseHTTPRequestHandler):
         finally:
             connection.close()
 
-    def _respond(self, status: int, body: bytes) -> None:
+    def _respond(self, status: int, body: bytes, length: int = 0) -> None:
         self.send_response(status)
-        self.send_header("content-length", str(len(body)))
+        self.send_header("content-length", str(length or len(body)))
         self.end_headers()
         self.wfile.write(body)
 

@@ -189,6 +189,11 @@ def ambiguous_calls(system: System, service: Initiator) -> None:
     if not service.is_grpc:
         missing = ignoring(call(f"{system.gate.url}/404"))
         check(service, script(pay(), missing), [5, None], {"pay": "confirm"})
+        # The caller sees an error after the status 200, and pays in another way.
+        for fields in {}, {"via": "entry"}:
+            cut = ignoring(call(system.gate.through("cutting", system.peer.join), pay(), **fields))
+            neither = {"call/pay": "cancel", "pay": "cancel"}
+            check(service, script(cut, pay()), "cannot commit", neither)
         lost = ignoring(call(lossy, pay(), id="call"))
         body = script(lost, lost)
         assert service.run(body)[1] == [5]
@@ -373,6 +378,8 @@ def check_spring(system: System, service: Initiator) -> None:
         check(service, script(named, named), [[5], [5]], {"debit/pay": "confirm"})
         unavailable = ignoring(call(f"{gate.url}/503", **client))
         check(service, script(pay(), unavailable), "cannot commit", {"pay": "cancel"})
+        cut = ignoring(call(gate.through("cutting", peer.join), pay(), **client))
+        check(service, script(cut, pay()), "cannot commit", {"call/pay": "cancel", "pay": "cancel"})
     for via, breaker in product(["Feign", "entry"], ["open", "closed"]):
         replaced = call(f"{gate.url}/429", via=via, breaker=breaker)
         check(service, script(pay(), replaced), "fallback has replaced", {"pay": "cancel"})
@@ -387,7 +394,12 @@ def check_spring(system: System, service: Initiator) -> None:
     check(peer, script(call(lazy, debit)), [[[5]]], {"call/call/pay": "confirm"})
     check(peer, script(call(explicit, debit, debit)), [[[5], [5]]], both)
     hidden = call(explicit, call(f"{gate.url}/200", outside=True), FAIL_WITH_200)
-    check(peer, script(pay(), hidden), BOTH_REMEDIES, {"pay": "cancel"})
+    check(peer, script(pay(), hidden), "cancelled", {"pay": "cancel"})
+    # In a Callable, `client.join` has left its receipt before the exception.
+    for url in service.join, f"{service.join}-async", f"{service.join}-in-callable":
+        check(peer, script(call(url, pay())), [[5]], {"call/pay": "confirm"})
+        for failure in FAIL_WITH_200, {"do": "fail-with-view"}:
+            check(peer, script(call(url, pay(), failure)), "cancelled", {"call/pay": "cancel"})
     for xid, call_id in ("", "call"), ("order", ""):
         malformed = {"trypact-xid": xid, "trypact-call": call_id}
         assert "empty or missing" in service.post("/join", {"steps": [pay()]}, **malformed)
@@ -395,9 +407,6 @@ def check_spring(system: System, service: Initiator) -> None:
     lossy = f"{gate.url}/lossy/{peer.join.removeprefix('http://')}"
     check(service, script(call(lossy, pay(), via="Feign")), [[5]], {"call/pay": "confirm"})
     for url in (service.join, f"{service.join}-async"):
-        check(peer, script(call(url, pay())), [[5]], {"call/pay": "confirm"})
-        hidden = call(url, pay(), {"do": "fail-with-200"})
-        check(peer, script(hidden), "cancelled", {"call/pay": "cancel"})
         halfway = call(url, call(peer.join, pay()), {"do": "fail-with-200"})
         check(peer, script(halfway), "cancelled", {"call/call/pay": "cancel"})
     # A failed request that has only read from a further service leaves the transaction open.

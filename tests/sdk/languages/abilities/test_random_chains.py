@@ -42,7 +42,7 @@ COLUMNS = ("Python, HTTP", "Go", "Java", "TypeScript")
 ORDERS_IN_A_ROUND = 30
 DEPTH_MAX = 2
 # The modes of `Gate`.
-PROXY_FAULTS = ("answering", "hiding", "twice", "lossy", "copying", "stripping")
+PROXY_FAULTS = ("answering", "hiding", "cutting", "twice", "lossy", "copying", "stripping")
 # A lookup that does not join shifts the ids of the later calls, which is hardest to detect.
 LOOKUPS = ("joined lookup", "outside lookup", *["lookup that does not join"] * 4)
 VARIATIONS = (*PROXY_FAULTS, *LOOKUPS, "other order of steps", "other payments", "error")
