@@ -540,6 +540,9 @@ class Http:
         await run(self.service, {**self.names, "request": self, "order": json})
         return self
 
+    def raise_for_status(self) -> None:
+        """Accept any status, so that the end of the block has to judge it."""
+
 
 async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) -> None:
     calling, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
