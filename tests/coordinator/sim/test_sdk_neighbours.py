@@ -302,7 +302,9 @@ def test_executor_runs_quick_calls_beside_a_handler_that_occupies_all_workers(
             tried = [env.transaction("order") for _ in range(round(SECONDS * rate))]
             if healthy == "confirm":
                 for tx in tried:
-                    await (await tx.__aenter__()).try_("bank.pay", 0)
+                    # The blocks stay open, but the further work does not belong to them.
+                    with trypact.outside():
+                        await (await tx.__aenter__()).try_("bank.pay", 0)
 
             async def quick() -> float:
                 if healthy != "confirm":

@@ -71,7 +71,7 @@ async def test_participant_serves_other_handlers_while_a_try_occupies_all_worker
         deployed(tmp_path, heartbeat_timeout_ms="60s") as site,
         serving(site, bank.participant, front),
     ):
-        execute = partial(site.client.execute, "order")
+        execute = partial(site.client.execute, "order", independent=True)
         try:
             async with site.client.transaction("order") as tx:
                 await tx.try_("bank.pay")

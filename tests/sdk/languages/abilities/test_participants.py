@@ -305,7 +305,9 @@ async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zer
         with suppress(InterruptedError):
             async with AsyncExitStack() as blocks:
                 for verb in ("added", "renamed", "result"):
-                    tx = client.transaction("scenario", xid=verb, timeout=600, wait_until="decided")
+                    tx = client.transaction(
+                        "scenario", xid=verb, timeout=600, wait_until="decided", independent=True
+                    )
                     await (await blocks.enter_async_context(tx)).try_(
                         f"library.{verb}", work(tip=2)
                     )
