@@ -127,8 +127,8 @@ class Client:
                 also waits for the Cancels, "decided" waits only for the decision, and "begun" waits
                 only until the transaction is durable.
             trace_parent: the caller's W3C traceparent; by default, the observer provides it.
-            independent: permits this transaction inside the block of another one, or in a call
-                that carries one. The rollback of that transaction will not undo this one.
+            independent: permits this transaction inside the block of another one, even a joined
+                block. The rollback of that transaction will not undo this one.
 
         If a Confirm is decided but not settled within the request timeout, the outcome is returned
         with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing
