@@ -41,7 +41,6 @@ from trypact.errors import (
 
 if TYPE_CHECKING:
     from trypact import fence, instrumentation
-    from trypact._places import Places
     from trypact.action import Action
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
@@ -56,6 +55,7 @@ if TYPE_CHECKING:
     from trypact.participant.handlers.bound import batch_handler
     from trypact.participant.handlers.statements import statement
     from trypact.participant.participant import Participant
+    from trypact.payload.places import Places
 
 __all__ = [
     "PENDING",
@@ -115,7 +115,6 @@ __dir__ = __all__.copy
 __getattr__ = lazy_exports(
     __name__,
     {
-        "_places": ["Places"],
         "action": ["Action"],
         "call": ["Call", "PENDING", "Reserved"],
         "client.async_client": ["Client"],
@@ -132,5 +131,6 @@ __getattr__ = lazy_exports(
         "participant.handlers.bound": ["batch_handler"],
         "participant.handlers.statements": ["statement"],
         "participant.participant": ["Participant"],
+        "payload.places": ["Places"],
     },
 )

@@ -12,11 +12,11 @@ from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
 from types import MappingProxyType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, overload
 
-from trypact._places import check_places
 from trypact.clock import now_us
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, ResultTooLarge
-from trypact.payload import JSON_SYNTAX, decode, encode
+from trypact.payload.encoding import JSON_SYNTAX, decode, encode
+from trypact.payload.places import check_places
 from trypact.protocol.limits import RESULT_BYTES_MAX
 from trypact.replays import derived_id
 

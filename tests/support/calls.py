@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.util import greenlet_spawn
 from trypact import Participant
-from trypact._database.handlers.asynchronous import in_greenlet
+from trypact._database.adapters.asynchronous import in_greenlet
 from trypact.call import Answer, IncomingCall
 from trypact.fence import Fence
 from trypact.fence.rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler

@@ -18,7 +18,7 @@ from trypact.action import Action
 from trypact.enums import DeliverOn, Kind
 from trypact.enums import from_wire as enum_from_wire
 from trypact.errors import InvalidRequest
-from trypact.payload import encode_payload
+from trypact.payload.encoding import encode_payload
 from trypact.protocol.ids import default_branch_id
 from trypact.protocol.limits import (
     ATTEMPTS_MAX,

@@ -21,7 +21,7 @@ Fences that need an extra are imported at first use:
 
 from typing import TYPE_CHECKING
 
-from trypact._database.handlers.running import allow_other_connections
+from trypact._database.running_handler import allow_other_connections
 from trypact._optional_imports import lazy_exports
 from trypact.fence.external import Effect, EffectState, ExternalFence
 from trypact.fence.fence import Fence

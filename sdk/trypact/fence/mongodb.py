@@ -31,7 +31,7 @@ from pymongo.read_concern import ReadConcern
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.errors import BEGIN_FIRST, ErrorClass, causes, error_code, not_a_connection
-from trypact._database.handlers.running import others_allowed
+from trypact._database.running_handler import others_allowed
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
 from trypact.call import (
     HID_DATABASE_ERROR,

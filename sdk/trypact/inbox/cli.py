@@ -10,7 +10,11 @@ from trypact._optional_imports import requires_extra
 with requires_extra("trypact inbox"):
     from sqlalchemy import Connection, MetaData
 
-    from trypact._database.message_cli import (
+    from trypact.clock import now_us
+    from trypact.errors import InvalidRequest
+    from trypact.inbox.inbox import PAGE_MAX, Entry, Inbox
+    from trypact.inbox.tables import OPEN_STATES, State, inbox_table
+    from trypact.outbox.message_cli import (
         NotFound,
         ago,
         id_arguments,
@@ -22,10 +26,6 @@ with requires_extra("trypact inbox"):
         table_options,
         until,
     )
-    from trypact.clock import now_us
-    from trypact.errors import InvalidRequest
-    from trypact.inbox.inbox import PAGE_MAX, Entry, Inbox
-    from trypact.inbox.tables import OPEN_STATES, State, inbox_table
 
 ResultT = TypeVar("ResultT")
 

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Connection
 
+from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.errors import driver_message, is_outage, lock_as_outage
-from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.time_limits import time_limits

@@ -10,7 +10,8 @@ from trypact._optional_imports import requires_extra
 with requires_extra("trypact outbox"):
     from sqlalchemy import Connection, MetaData
 
-    from trypact._database.message_cli import (
+    from trypact.outbox.message import OPEN_STATES, State
+    from trypact.outbox.message_cli import (
         ago,
         id_arguments,
         print_result,
@@ -21,7 +22,6 @@ with requires_extra("trypact outbox"):
         table_options,
         until,
     )
-    from trypact.outbox.message import OPEN_STATES, State
     from trypact.outbox.outbox import PAGE_MAX, Count, Entry, Outbox
     from trypact.outbox.tables import outbox_table
 

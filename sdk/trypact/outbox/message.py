@@ -7,7 +7,7 @@ from typing import Any, TypeVar, overload
 
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest, LimitExceeded
-from trypact.payload import decode, encode_payload
+from trypact.payload.encoding import decode, encode_payload
 from trypact.replays import message_id
 
 ValueT = TypeVar("ValueT")

@@ -19,17 +19,17 @@ from sqlalchemy import Connection, Engine, create_engine, inspect, make_url
 from sqlalchemy import text as sql_text
 from sqlalchemy.exc import DBAPIError
 
+from trypact._database.adapters.sql_text import without_quoted
 from trypact._database.compiled import compiled
+from trypact._database.dialects import DRIVERS
 from trypact._database.engine_connections import EngineConnections
-from trypact._database.handlers.sql_text import without_quoted
-from trypact._database.message_cli import DRIVERS
 from trypact._database.time_limits import time_limits
-from trypact._places import Annotation, Places
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.statements import Statement, statement
 from trypact.participant.participant import Participant
-from trypact.payload import join_path
+from trypact.payload.models import join_path
+from trypact.payload.places import Annotation, Places
 from trypact.protocol.urls import url_problem
 
 # A table of the file, or a part of its schema.

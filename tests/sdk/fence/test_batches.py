@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, text
-from trypact._database.handlers.guard import SqlConnection
+from trypact._database.adapters.guard import SqlConnection
 from trypact.call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate

@@ -18,7 +18,7 @@ from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
-from trypact._database.handlers.asynchronous import in_greenlet
+from trypact._database.adapters.asynchronous import in_greenlet
 from trypact.call import PENDING, IncomingCall, Ok, Refused
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse

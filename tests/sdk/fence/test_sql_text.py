@@ -1,7 +1,7 @@
 """SQL statements that a handler in a batch must not run."""
 
 import pytest
-from trypact._database.handlers.sql_text import find_transaction_end
+from trypact._database.adapters.sql_text import find_transaction_end
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,13 @@ from trypact._database.dialects.mysql import MySql
 from trypact._database.dialects.postgresql import PostgreSql
 from trypact._database.dialects.sqlite import Sqlite
 
+# The drivers that the extras of trypact install, for URLs that name none.
+DRIVERS = {
+    "postgres": "postgresql+psycopg",
+    "postgresql": "postgresql+psycopg",
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+}
 _BACKENDS = {"sqlite": Sqlite(), "postgresql": PostgreSql(), "mysql": MySql(), "mariadb": MySql()}
 
 

@@ -21,7 +21,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from sqlalchemy.util import await_only
 
 from trypact._database.dialects.backend import READ_ONLY, Backend, Send, send
-from trypact._database.handlers.running import running_transaction
+from trypact._database.running_handler import running_transaction
 from trypact.errors import FenceUnavailable
 from trypact.protocol.private_files import create_private
 

@@ -11,7 +11,7 @@ from sqlalchemy import Table
 from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.util import greenlet_spawn
 
-from trypact._database.handlers.sqlalchemy import AsyncSource
+from trypact._database.adapters.sqlalchemy import AsyncSource
 from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.fence.sql.fence import SqlFence

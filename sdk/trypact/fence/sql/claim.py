@@ -16,9 +16,9 @@ from typing import Generic, TypeVar
 
 from sqlalchemy import text
 
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import Parameters, compiled
 from trypact._database.dialects.postgresql import at_most, limit_silence
-from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.time_limits import TimeLimits
 from trypact.call import IncomingCall
 from trypact.fence.rules import (

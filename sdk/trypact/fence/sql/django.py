@@ -5,7 +5,7 @@ from collections.abc import Callable
 from django.db.backends.base.base import BaseDatabaseWrapper
 from sqlalchemy import MetaData
 
-from trypact._database.handlers.django import DjangoDatabase, in_users_thread
+from trypact._database.adapters.django import DjangoDatabase, in_users_thread
 from trypact.call import Ok, Refused
 from trypact.clock import now_us
 from trypact.enums import Operation

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Table
 
+from trypact._database.adapters.guard import SqlDatabase
 from trypact._database.dialects import backend_of
-from trypact._database.handlers.guard import SqlDatabase
 from trypact._database.time_limits import time_limits
 from trypact.call import IncomingCall
 from trypact.fence.fence import Fence

@@ -8,10 +8,10 @@ branch in TRIED; `Fence.run` then applies the rules. Without this shortcut, such
 
 from functools import lru_cache
 
+from trypact._database.adapters.guard import SqlDatabase
 from trypact._database.compiled import compiled
 from trypact._database.dialects.postgresql import at_most
 from trypact._database.errors import may_be_outdated
-from trypact._database.handlers.guard import SqlDatabase
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
 from trypact.call import Answer, IncomingCall, Ok, Refused
 from trypact.enums import Operation

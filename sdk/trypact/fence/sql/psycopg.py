@@ -7,7 +7,7 @@ from typing import Any
 from psycopg import Connection
 from sqlalchemy import MetaData
 
-from trypact._database.handlers.psycopg import Connect, PsycopgDatabase
+from trypact._database.adapters.psycopg import Connect, PsycopgDatabase
 from trypact.clock import now_us
 from trypact.fence.sql.fence import SqlFence
 from trypact.fence.sql.table import fence_table

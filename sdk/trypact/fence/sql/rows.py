@@ -6,9 +6,9 @@ from typing import Any, Generic
 
 from sqlalchemy import MetaData, Table
 
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import table_name
 from trypact._database.errors import ErrorClass
-from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,

@@ -5,9 +5,9 @@ from contextlib import AbstractContextManager
 
 from sqlalchemy import Connection, MetaData, Table
 
+from trypact._database.adapters.guard import SqlTransaction
+from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.dialects import backend_of
-from trypact._database.handlers.guard import SqlTransaction
-from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.time_limits import TimeLimits
 from trypact.clock import now_us
 from trypact.fence.sql.engines import require_file

@@ -65,7 +65,7 @@ class Databases:
             raise TypeError("database: is async, but the fences are not; allowed: a plain function")
         self._choose: Choose = choose or (lambda call: None)
         if choose and self.first.is_async:
-            from trypact._database.handlers.asynchronous import in_greenlet
+            from trypact._database.adapters.asynchronous import in_greenlet
 
             self._choose = in_greenlet(choose)
         # The last id that was read from each fence, and when, so that most calls need no query.

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
-from trypact._database.handlers.running import running_transaction
 from trypact._database.loaded_types import is_loaded_type
+from trypact._database.running_handler import running_transaction
 from trypact.call import (
     Call,
     IncomingCall,

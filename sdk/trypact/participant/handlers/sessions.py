@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from trypact._database.handlers.running import running_sessions
+from trypact._database.running_handler import running_sessions
 from trypact.participant.handlers.signatures import (
     annotated_type,
     annotation_of,
@@ -18,7 +18,7 @@ from trypact.participant.handlers.signatures import (
 )
 
 if TYPE_CHECKING:
-    from trypact._database.handlers.sessions import EitherSession
+    from trypact._database.adapters.sessions import EitherSession
 
 
 def blocking_handler(
@@ -38,7 +38,7 @@ def blocking_handler(
     """
     call = function
     if is_async:
-        from trypact._database.handlers.asynchronous import in_greenlet
+        from trypact._database.adapters.asynchronous import in_greenlet
 
         call = in_greenlet(function)
     takes_connection, session_type = _annotated_handle(subject, function, position)

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from trypact._database.adapters.guard import SqlTransaction, send_together
 from trypact._database.compiled import compiled
 from trypact._database.errors import ErrorClass, is_outage
-from trypact._database.handlers.guard import SqlTransaction, send_together
 from trypact._database.queries import Result
 from trypact.call import Call
 from trypact.errors import Refuse

@@ -25,17 +25,17 @@ from typing import (
 )
 from uuid import UUID
 
+from trypact._database.adapters.sql_text import without_quoted, without_strings
 from trypact._database.errors import constraint_name, driver_message, is_violation
-from trypact._database.handlers.sql_text import without_quoted, without_strings
 from trypact._database.queries import Result
 from trypact._optional_imports import requires_extra
-from trypact._places import Annotation, Places, alternatives, decimal_places, field_types
 from trypact.call import Call, Reserved, decode_result
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
 from trypact.payload import decode, encode
+from trypact.payload.places import Annotation, Places, alternatives, decimal_places, field_types
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
     from sqlalchemy import BindParameter, Delete, Insert, TextClause, Update
     from sqlalchemy.types import TypeEngine
 
+    from trypact._database.adapters.guard import SqlConnection
+    from trypact._database.adapters.join import SqlHandle
     from trypact._database.compiled import Schemas
     from trypact._database.dialects import Backend
-    from trypact._database.handlers.guard import SqlConnection
-    from trypact._database.handlers.join import SqlHandle
 
 logger = logging.getLogger("trypact.participant")
 
@@ -680,7 +680,7 @@ def _row_limits(rows: Rows | None) -> tuple[int, float]:
 
 
 def _transaction_of(connection: "SqlHandle") -> "SqlConnection":
-    from trypact._database.handlers.join import transaction_of
+    from trypact._database.adapters.join import transaction_of
 
     return transaction_of(connection)
 

@@ -15,7 +15,7 @@ from trypact.call import IncomingCall
 from trypact.enums import Decision, Kind, Operation
 from trypact.fence.rules import InspectedRow
 from trypact.participant.calls.inspection import message_of, row_of
-from trypact.payload import JSON_SYNTAX
+from trypact.payload.encoding import JSON_SYNTAX
 from trypact.protocol.limits import CALL_BYTES_MAX
 from trypact.protocol.signatures import InvalidSignature, verify
 from trypact.v1 import transaction_pb2

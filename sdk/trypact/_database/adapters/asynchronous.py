@@ -23,7 +23,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only
 
-from trypact._database.handlers.running import running_transaction
+from trypact._database.running_handler import running_transaction
 from trypact.call import NEVER_AWAITED
 
 ResultT = TypeVar("ResultT")

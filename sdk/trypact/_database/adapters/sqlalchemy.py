@@ -10,6 +10,9 @@ from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
+from trypact._database.adapters.guard import IDLE, SqlDatabase, SqlTransaction, is_sync_psycopg
+from trypact._database.adapters.session_events import defer_commit_events
+from trypact._database.adapters.sql_text import is_write
 from trypact._database.dialects.backend import READ_ONLY
 from trypact._database.dialects.postgresql import is_in_transaction
 from trypact._database.engine_connections import EngineConnections
@@ -21,10 +24,7 @@ from trypact._database.errors import (
     may_be_outdated,
     not_a_connection,
 )
-from trypact._database.handlers.guard import IDLE, SqlDatabase, SqlTransaction, is_sync_psycopg
-from trypact._database.handlers.running import running_transaction
-from trypact._database.handlers.session_events import defer_commit_events
-from trypact._database.handlers.sql_text import is_write
+from trypact._database.running_handler import running_transaction
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits
 from trypact._database.transactions import is_autocommit, schemas_of
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
     from sqlalchemy.orm import scoped_session, sessionmaker
 
-    from trypact._database.handlers.sessions import HandlerSessions, SessionFactory
+    from trypact._database.adapters.sessions import HandlerSessions, SessionFactory
 
 SyncSource: TypeAlias = "Engine | sessionmaker[Any] | scoped_session[Any]"
 AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]"
@@ -55,7 +55,7 @@ class SqlAlchemyDatabase(SqlDatabase):
         self._factory = None
         engine = getattr(source, "sync_engine", source)
         if not isinstance(engine, Engine):
-            from trypact._database.handlers.sessions import SessionFactory
+            from trypact._database.adapters.sessions import SessionFactory
 
             self._factory = SessionFactory(source)
             engine = self._factory.engine
@@ -295,7 +295,7 @@ def _watch_sessions() -> "type[HandlerSessions]":
     """Defer the commit events of every ORM session that is bound to a handler's connection."""
     from sqlalchemy.orm import Session
 
-    from trypact._database.handlers.sessions import HandlerSessions
+    from trypact._database.adapters.sessions import HandlerSessions
 
     def defer(session: Session, _: object, connection: Connection | None = None) -> None:
         if transaction := _transaction_of(connection or session.bind):

@@ -6,8 +6,8 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trypact._database.handlers.guard import SqlTransaction
-    from trypact._database.handlers.sessions import HandlerSessions
+    from trypact._database.adapters.guard import SqlTransaction
+    from trypact._database.adapters.sessions import HandlerSessions
 
 # A task that a handler starts inherits both, and may outlive the handler.
 # The list holds the transaction, and is emptied to release such tasks.

@@ -9,20 +9,13 @@ import click
 from sqlalchemy import Connection, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
-from trypact._database.dialects import backend_of
+from trypact._database.dialects import DRIVERS, backend_of
 from trypact._optional_imports import requires_extra
 from trypact.protocol.tables import print_table
 from trypact.protocol.urls import hide_secrets, url_problem
 
 ResultT = TypeVar("ResultT")
 _Decorator = Callable[[Callable[..., None]], Callable[..., None]]
-# The drivers that the extras of trypact install, for URLs that name none.
-DRIVERS = {
-    "postgres": "postgresql+psycopg",
-    "postgresql": "postgresql+psycopg",
-    "mysql": "mysql+pymysql",
-    "mariadb": "mariadb+pymysql",
-}
 
 
 # The exit codes are those of all `trypact` commands.

@@ -17,6 +17,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from sqlalchemy import Table
 
+from trypact._database.adapters.guard import (
+    SqlDatabase,
+    SqlTransaction,
+    log_failed_hook,
+)
 from trypact._database.compiled import Parameters
 from trypact._database.deadline import DeadlineMonitor, Watch
 from trypact._database.dialects.backend import SET_READ_COMMITTED
@@ -28,11 +33,6 @@ from trypact._database.errors import (
     classify,
     is_read_only,
     not_a_connection,
-)
-from trypact._database.handlers.guard import (
-    SqlDatabase,
-    SqlTransaction,
-    log_failed_hook,
 )
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits

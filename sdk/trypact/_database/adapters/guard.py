@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
 
+from trypact._database.adapters.sql_text import find_transaction_end, is_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.errors import ErrorClass, driver_message, error_code
-from trypact._database.handlers.running import others_allowed, running_handler
-from trypact._database.handlers.sql_text import find_transaction_end, is_write
 from trypact._database.queries import Result, result_of
+from trypact._database.running_handler import others_allowed, running_handler
 from trypact._database.time_limits import TimeLimits
 from trypact.call import (
     ENDED_TRANSACTION,
@@ -233,7 +233,7 @@ class SqlTransaction(SqlConnection):
     def _watched_driver(self) -> AbstractContextManager[None]:
         if not self._has_status:
             return nullcontext()
-        from trypact._database.handlers.psycopg import watched
+        from trypact._database.adapters.psycopg import watched
 
         return watched(self.psycopg, self)
 

@@ -21,14 +21,14 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import expression
 from sqlalchemy.util import ScopedRegistry, await_only
 
-from trypact._database.handlers.asynchronous import as_async, with_checked_awaits
-from trypact._database.handlers.guard import savepoint_problem
-from trypact._database.handlers.running import others_allowed, release_tasks, running_sessions
-from trypact._database.handlers.session_events import defer_commit_events
+from trypact._database.adapters.asynchronous import as_async, with_checked_awaits
+from trypact._database.adapters.guard import savepoint_problem
+from trypact._database.adapters.session_events import defer_commit_events
 from trypact._database.loaded_types import is_loaded_type
+from trypact._database.running_handler import others_allowed, release_tasks, running_sessions
 
 if TYPE_CHECKING:
-    from trypact._database.handlers.sqlalchemy import SqlAlchemyTransaction
+    from trypact._database.adapters.sqlalchemy import SqlAlchemyTransaction
 
 EitherSession: TypeAlias = Session | AsyncSession
 

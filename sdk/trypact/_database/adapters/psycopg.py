@@ -13,6 +13,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy import Table
 
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.compiled import dialect_named
 from trypact._database.deadline import DeadlineMonitor, Watch
 from trypact._database.dialects.backend import SET_READ_COMMITTED
@@ -24,8 +25,7 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
-from trypact._database.handlers.running import running_transaction
+from trypact._database.running_handler import running_transaction
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR

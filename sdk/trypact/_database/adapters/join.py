@@ -4,10 +4,10 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from sqlalchemy import Connection
 
+from trypact._database.adapters.guard import SqlTransaction
+from trypact._database.adapters.sqlalchemy import SqlAlchemyTransaction
 from trypact._database.django import is_django_connection
 from trypact._database.errors import not_a_connection
-from trypact._database.handlers.guard import SqlTransaction
-from trypact._database.handlers.sqlalchemy import SqlAlchemyTransaction
 from trypact._database.loaded_types import is_orm_session, is_psycopg_connection
 
 if TYPE_CHECKING:
@@ -31,11 +31,11 @@ def transaction_of(handle: SqlHandle) -> SqlTransaction:
     if isinstance(handle, Connection):
         return SqlAlchemyTransaction(handle)
     if is_django_connection(handle):
-        from trypact._database.handlers.django import DjangoTransaction
+        from trypact._database.adapters.django import DjangoTransaction
 
         return DjangoTransaction(handle)
     if is_psycopg_connection(handle):
-        from trypact._database.handlers.psycopg import PsycopgTransaction
+        from trypact._database.adapters.psycopg import PsycopgTransaction
 
         return PsycopgTransaction(handle)
     raise not_a_connection(handle, "a connection of SQLAlchemy, Django or psycopg")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trypact._database.handlers.guard import SqlTransaction
+from trypact._database.adapters.guard import SqlTransaction
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
