@@ -1,23 +1,59 @@
-"""The local transaction of the running handler, for code that does not receive its connection."""
+"""The local transaction of the running handler, for code that does not receive its connection.
+
+This module imports no database library, so that each layer of the SDK can use it.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
 if TYPE_CHECKING:
-    from trypact._database.adapters.guard import SqlTransaction
-    from trypact._database.adapters.sessions import HandlerSessions
+    from sqlalchemy import Dialect
+
+
+class RunningTransaction(Protocol):
+    """The part of the guard's transaction that the code around a handler uses."""
+
+    dialect: "Dialect"
+    # Whether the participant has several databases, so that any other one may be a tenant's.
+    is_tenant: bool
+
+    def reject(self, what: str) -> NoReturn:
+        """Raise ParticipantError in the running handler, and again when the handler returns."""
+        ...
+
+    def check_other_statement(self, text: str) -> None:
+        """Reject a handler's statement on another connection if it writes."""
+        ...
+
+
+class RunningSessions(Protocol):
+    """The ORM session of a running handler."""
+
+    @property
+    def factory(self) -> object:
+        """The application's factory of sessions; None if the fence has only an engine."""
+        ...
+
+    def open(self, session_type: type = ...) -> object:
+        """Return the handler's session. Without a factory, it has this type."""
+        ...
+
+    def commit(self) -> None:
+        """Write the changes of the handler's session."""
+        ...
+
 
 # A task that a handler starts inherits both, and may outlive the handler.
 # The list holds the transaction, and is emptied to release such tasks.
-_running: ContextVar[list["SqlTransaction"]] = ContextVar("trypact_handler_transaction")
+_running: ContextVar[list[RunningTransaction]] = ContextVar("trypact_handler_transaction")
 others_allowed = ContextVar("trypact_others_allowed", default=False)
 
 
 @contextmanager
-def running_handler(transaction: "SqlTransaction") -> Iterator[None]:
-    """Mark a block, and the tasks that it starts, as the handler of a SqlTransaction."""
+def running_handler(transaction: RunningTransaction) -> Iterator[None]:
+    """Mark a block, and the tasks that it starts, as the handler of a transaction."""
     token = _running.set([transaction])
     try:
         yield
@@ -31,13 +67,13 @@ def release_tasks() -> None:
     _running.set([_running.get().pop()])
 
 
-def running_transaction() -> "SqlTransaction | None":
-    """Return the SqlTransaction of the handler that has called this code, if it still runs."""
+def running_transaction() -> RunningTransaction | None:
+    """Return the transaction of the handler that has called this code, if it still runs."""
     return next(iter(_running.get(())), None)
 
 
-def running_sessions() -> "HandlerSessions | None":
-    """Return the HandlerSessions of that handler; None if it has none."""
+def running_sessions() -> RunningSessions | None:
+    """Return the sessions of that handler; None if its library has none."""
     return getattr(running_transaction(), "sessions", None)
 
 

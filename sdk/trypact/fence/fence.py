@@ -12,11 +12,12 @@ import logging
 import random
 import re
 import secrets
-import threading
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from trypact._database.after_transaction import running_callbacks
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_lock_wait
 from trypact.call import IncomingCall, Ok, Refused, encode_checked
 from trypact.clock import now_us
@@ -120,7 +121,7 @@ class Fence(Generic[HandleT]):
         keys = list(map(key_of, calls))
         if len(set(keys)) < len(keys):
             raise ValueError("two calls of one branch cannot share a claim")
-        with self.store.begin(calls, work) as transaction:
+        with running_callbacks(is_async=self.is_async), self.store.begin(calls, work) as transaction:
             claims = transaction.claim(calls, self.now())
             # The clock is read again, because the claim may have waited for locks.
             now, answered, new = self.now(), {}, {}
@@ -202,8 +203,7 @@ class Fence(Generic[HandleT]):
 
             sleep_in_greenlet(seconds)
         else:
-            # The event is never set.
-            threading.Event().wait(seconds)
+            time.sleep(seconds)  # noqa: TID251
 
     # ------------------------------------------------------------ pending operations
 
@@ -287,7 +287,7 @@ class Fence(Generic[HandleT]):
         needs_no_cancel: bool = False,
     ) -> Ok | Refused:
         """Run one local transaction. With `needs_no_cancel`, the operation has had no effect."""
-        with self.store.begin() as transaction:
+        with running_callbacks(is_async=self.is_async), self.store.begin() as transaction:
             # The fence's row is locked first, as for a call; another order could deadlock.
             try:
                 row = self._claim_pending(transaction, key, operation)

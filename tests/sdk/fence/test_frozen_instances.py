@@ -16,8 +16,8 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 from trypact._database import deadline, time_limits
+from trypact._database.adapters.psycopg_pipeline import run_pipeline
 from trypact._database.dialects.postgresql import IDLE_SETTING
-from trypact._database.pipeline import run_pipeline
 from trypact._database.transactions import LocalDatabase
 from trypact.call import PENDING, Ok
 from trypact.errors import FenceUnavailable

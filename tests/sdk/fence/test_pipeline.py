@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from psycopg import errors
 from sqlalchemy.orm import Session
 from trypact import Call, Refuse
-from trypact._database.pipeline import run_directly, run_pipeline
+from trypact._database.adapters.psycopg_pipeline import run_directly, run_pipeline
 from trypact.call import Ok, Refused
 
 from tests.sdk.fence.inventory import Inventory, call

@@ -1,5 +1,6 @@
 """Local transactions in which the SDK runs a user's handler, and commits.
 
-`guard` has the rules, which hold for fences, completers and the inbox consumer alike. The other
-modules connect them to SQLAlchemy, psycopg and Django.
+`guard` has the rules, which hold for fences, completers and the inbox consumer alike. `sqlalchemy`,
+`psycopg` and `django` adapt them to a library, and `psycopg_driver` to the driver that any of these
+libraries may use. The remaining modules join SQLAlchemy's sessions and `async def` handlers.
 """

@@ -1,7 +1,7 @@
 """Local transactions of Django: `transaction.atomic()` on the calling thread's connection."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import TYPE_CHECKING, TypeVar
@@ -17,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from sqlalchemy import Table
 
+from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import (
     SqlDatabase,
     SqlTransaction,
@@ -40,7 +41,6 @@ from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:
-    from psycopg import Connection
     from sqlalchemy.engine.interfaces import DBAPIConnection
 
 ResultT = TypeVar("ResultT")
@@ -111,37 +111,38 @@ class DjangoDatabase(SqlDatabase):
                 return
             with (
                 monitor.watching(limits) as watch,
-                self._working_connection(monitor, watch) as connection,
+                self._working_connection(monitor, watch, limits) as connection,
                 ExitStack() as borrowed,
             ):
-                borrowed.callback(monitor.release, watch)
+                borrowed.callback(monitor.stop, watch)
                 yield connection, borrowed
         finally:
             # An idle thread would otherwise keep a connection of the pool that views need too.
-            _close_expired()
+            with self._monitor.watching(limits) if self._monitor else nullcontext():
+                _close_expired()
 
     @contextmanager
     def _working_connection(
-        self, monitor: DeadlineMonitor, watch: Watch
+        self, monitor: DeadlineMonitor, watch: Watch, limits: TimeLimits
     ) -> Iterator[BaseDatabaseWrapper]:
         """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
         while True:
             connection = self._idle_connection()
             driver = connection.connection
-            pool = getattr(connection, "pool", None)
-            monitor.drain_pool = getattr(pool, "drain", None)
             try:
                 with connection.wrap_database_errors:
                     session = monitor.take(watch, driver)
-                if not session.is_obsolete:
+                if not session.is_obsolete and _passes_health_check(connection):
                     yield connection
                     return
             except Exception as error:
-                if is_read_only(error) or _has_lost(connection, driver, error):
-                    monitor.replace_connections()
+                # The transaction's watch has stopped, and this test may wait too.
+                with monitor.watching(limits):
+                    if is_read_only(error) or _has_lost(connection, driver, error):
+                        monitor.replace_connections()
                 raise
             monitor.release(watch)
-            if pool is not None:
+            if getattr(connection, "pool", None) is not None:
                 # Otherwise Django would return the connection to its pool.
                 driver.close()
             connection.close()
@@ -179,7 +180,8 @@ class DjangoTransaction(SqlTransaction):
     _remedy = "writes to the database of DjangoFence(using=...)"
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        super().__init__(connection, dialect_of(connection))
+        dialect = dialect_of(connection)
+        super().__init__(connection, dialect, driver_of(dialect))
         # The open block of `begin`.
         self._atomic: transaction.Atomic | None = None
         self._committed = False
@@ -198,8 +200,9 @@ class DjangoTransaction(SqlTransaction):
         self._committed = True
 
     @property
-    def psycopg(self) -> "Connection | None":
-        return self.handle.connection if self.dialect.driver == "psycopg" else None
+    def driver_connection(self) -> "DBAPIConnection | None":
+        connection: DBAPIConnection | None = self.handle.connection
+        return connection
 
     def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
         errors: AbstractContextManager[None] = self.handle.wrap_database_errors
@@ -278,6 +281,12 @@ def _close_expired() -> None:
     for each in connections.all(initialized_only=True):
         if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
             each.close_if_unusable_or_obsolete()
+
+
+def _passes_health_check(connection: BaseDatabaseWrapper) -> bool:
+    """Run the test of CONN_HEALTH_CHECKS now, or Django would later open an unwatched connection."""
+    connection.close_if_health_check_failed()
+    return connection.connection is not None
 
 
 def _has_lost(connection: BaseDatabaseWrapper, driver: "DBAPIConnection", error: Exception) -> bool:

@@ -5,8 +5,10 @@ they begin a new transaction without notice. The guard therefore does three thin
 
 * It rejects a handler's attempts to commit, where the library lets it see them.
 * It rejects a handler's writes on other connections, which a rollback would not undo.
-* It checks that the transaction is neither aborted nor replaced. psycopg shows this without a round
-  trip. With other drivers the handler runs behind a savepoint, whose release fails otherwise.
+* It checks that the transaction is neither aborted nor replaced. By default the handler runs behind
+  a savepoint, whose release fails otherwise. A `Driver` may know this without a round trip.
+
+The classes here are the base classes of the adapters, and contain nothing of a particular library.
 """
 
 import logging
@@ -14,7 +16,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
 
@@ -32,10 +34,6 @@ from trypact.call import (
 )
 from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError
 
-if TYPE_CHECKING:
-    from psycopg import Cursor
-    from sqlalchemy.engine.interfaces import DBAPICursor
-
 logger = logging.getLogger("trypact.fence")
 
 ResultT = TypeVar("ResultT")
@@ -49,8 +47,57 @@ _IN_FAILED_TRANSACTION = "25P02"
 _TEMPORARY_TABLE = re.compile(
     r"\bTEMPORARY\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(?:[^\s.(]+\.)?[`\"]?(\w+)", re.IGNORECASE
 )
-# libpq's transaction states: no open transaction, and one that can be committed.
-IDLE, _IN_TRANSACTION = 0, 2
+
+# An SQL text, and its parameters in the driver's style.
+BoundText = tuple[str, Parameters | None]
+
+
+class Driver:
+    """The steps of the guard that depend on the driver below a library.
+
+    This class uses only the DB-API, so it works with each driver. A subclass saves round trips.
+    """
+
+    # Whether `watched` sees a handler's statements and commits, so that the library need not.
+    watches_statements = False
+
+    def run_directly(
+        self, connection: "SqlConnection", text: str, parameters: Parameters | None
+    ) -> Result | None:
+        """Run a statement without a cursor; return None if it needs one."""
+        return None
+
+    def send_script(self, connection: "SqlConnection", script: Sequence[str]) -> None:
+        """Run statements that have neither parameters nor results."""
+        for text in script:
+            connection.send(text)
+
+    def send_together(
+        self, connection: "SqlConnection", statements: Sequence[BoundText]
+    ) -> list[Result]:
+        """Run statements, and return their results. Raises the error of the first that fails."""
+        return [connection.send(*statement) for statement in statements]
+
+    def before_handler(self, transaction: "SqlTransaction") -> None:
+        """Prepare the check of `after_handler`."""
+        transaction.send(_SAVEPOINT)
+
+    def watched(self, transaction: "SqlTransaction") -> AbstractContextManager[None]:
+        """Surround a running handler."""
+        return nullcontext()
+
+    def after_handler(self, transaction: "SqlTransaction") -> str:
+        """Return how the handler has damaged the transaction; "" if it is intact."""
+        try:
+            transaction.send(f"RELEASE {_SAVEPOINT}")
+        except Exception as error:
+            if problem := savepoint_problem(error):
+                return problem
+            raise
+        return ""
+
+    def before_end(self, transaction: "SqlTransaction", method: str) -> None:
+        """Prepare the library's call of "commit" or "rollback" on the driver's connection."""
 
 
 class SqlConnection(ABC):
@@ -59,12 +106,16 @@ class SqlConnection(ABC):
     Args:
         handle: the library's connection, which handlers receive.
         dialect: compiles the statements.
+        driver: the steps for the dialect's driver.
         schemas: renames the schemas of tables.
     """
 
-    def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
+    def __init__(
+        self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
+    ) -> None:
         self.handle = handle
         self.dialect = dialect
+        self.driver = driver
         self.backend = backend_of(dialect.name)
         self.schemas = schemas
 
@@ -76,11 +127,8 @@ class SqlConnection(ABC):
     def send(self, text: str, parameters: Parameters | None = None) -> Result:
         """Run an SQL text with parameters in the driver's style. Raises the library's errors."""
         with self.wrapped_errors(text):
-            if is_sync_psycopg(self.dialect):
-                from trypact._database.pipeline import run_directly
-
-                if result := run_directly(self.psycopg, text, parameters):
-                    return result
+            if result := self.driver.run_directly(self, text, parameters):
+                return result
             cursor = self._cursor()
             try:
                 cursor.execute(text) if parameters is None else cursor.execute(text, parameters)
@@ -88,10 +136,14 @@ class SqlConnection(ABC):
             finally:
                 cursor.close()
 
+    def send_together(self, statements: Sequence[BoundText]) -> list[Result]:
+        """Run several SQL texts; with psycopg, in one round trip. Raises the library's errors."""
+        return self.driver.send_together(self, statements)
+
     @property
     @abstractmethod
-    def psycopg(self) -> Any:
-        """The driver's connection if the driver is psycopg 3, sync or async; else None."""
+    def driver_connection(self) -> Any:
+        """The driver's own connection; None if the library has closed it."""
 
     @abstractmethod
     def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
@@ -102,7 +154,7 @@ class SqlConnection(ABC):
         """Return the meaning of an error for the open transaction."""
 
     @abstractmethod
-    def _cursor(self) -> "DBAPICursor | Cursor[object]":
+    def _cursor(self) -> Any:
         """Return a cursor whose rows are tuples."""
 
 
@@ -116,12 +168,12 @@ class SqlTransaction(SqlConnection):
     # Whether the participant has several databases, so that any other one may be a tenant's.
     is_tenant = False
 
-    def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
-        super().__init__(handle, dialect, schemas)
+    def __init__(
+        self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
+    ) -> None:
+        super().__init__(handle, dialect, driver, schemas)
         # Statements that are sent before the next one.
         self._deferred: list[str] = []
-        # Whether the guard can watch the driver's transaction status.
-        self._has_status = is_sync_psycopg(dialect)
         # The running handler, for error messages, and the first thing that it was denied.
         self._subject = ""
         self._violation: ParticipantError | None = None
@@ -137,19 +189,13 @@ class SqlTransaction(SqlConnection):
 
     def send(self, text: str, parameters: Parameters | None = None) -> Result:
         """Run the deferred statements and an SQL text. Raises the library's errors."""
-        if self._deferred:
-            self._send_deferred()
+        self._send_deferred()
         return super().send(text, parameters)
 
     def _send_deferred(self) -> None:
-        script, self._deferred = self._deferred, []
-        if not self._has_status:
-            for text in script:
-                super().send(text)
-        elif script:
-            text = "; ".join(script)
-            with self.wrapped_errors(text):
-                self.psycopg.execute(text, prepare=False)
+        if script := self._deferred:
+            self._deferred = []
+            self.driver.send_script(self, script)
 
     # ------------------------------------------------------------ handlers
 
@@ -164,12 +210,13 @@ class SqlTransaction(SqlConnection):
         transaction, has hidden an error that aborted it, has written on another connection, or has
         returned a result that was never awaited.
         """
-        self._subject, self._violation, self._other_write = subject, None, None
+        self._subject = subject
+        self._violation = None
+        self._other_write = None
         self._send_deferred()
-        if not self._has_status:
-            self.send(_SAVEPOINT)
+        self.driver.before_handler(self)
         try:
-            with running_handler(self), self._watched_driver(), self._watched():
+            with running_handler(self), self.driver.watched(self), self._watched():
                 result = handler(self.handle)
         except HandlerAnswer:
             # A handler that refuses after any error would hide the remedy.
@@ -180,10 +227,7 @@ class SqlTransaction(SqlConnection):
         if self._violation is not None:
             # The handler has caught the error and continued.
             raise self._violation
-        problem = self._problem() or self._driver_problem()
-        if not problem and not self._has_status:
-            problem = self._release_savepoint()
-        if problem:
+        if problem := self._problem() or self.driver.after_handler(self):
             raise ParticipantError(f"{subject} {problem}")
         return result
 
@@ -230,31 +274,6 @@ class SqlTransaction(SqlConnection):
         if self.backend.commits_ddl and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
 
-    def _watched_driver(self) -> AbstractContextManager[None]:
-        if not self._has_status:
-            return nullcontext()
-        from trypact._database.adapters.psycopg import watched
-
-        return watched(self.psycopg, self)
-
-    def _driver_problem(self) -> str:
-        if not self._has_status:
-            return ""
-        status = self.psycopg.pgconn.transaction_status
-        if status == _IN_TRANSACTION:
-            return ""
-        return ENDED_TRANSACTION if status == IDLE else HID_DATABASE_ERROR
-
-    def _release_savepoint(self) -> str:
-        """Release the savepoint; return why that failed, or ""."""
-        try:
-            self.send(f"RELEASE {_SAVEPOINT}")
-        except Exception as error:
-            if problem := savepoint_problem(error):
-                return problem
-            raise
-        return ""
-
     # ------------------------------------------------------------ the end
 
     def commit(self) -> None:
@@ -263,10 +282,9 @@ class SqlTransaction(SqlConnection):
         Raises the library's error if the database has rejected the commit, for example because of a
         deferred constraint, and FenceUnavailable if the outcome is unknown.
         """
-        if self._deferred:
-            self._send_deferred()
+        self._send_deferred()
         try:
-            self._end_directly("commit")
+            self._before_end("commit")
             self._commit()
         except Exception as error:
             if self.classify_error(error) is ErrorClass.UNAVAILABLE:
@@ -277,17 +295,14 @@ class SqlTransaction(SqlConnection):
     def close(self) -> None:
         """Roll back unless the transaction was committed."""
         try:
-            self._end_directly("rollback")
+            self._before_end("rollback")
             self._close()
         finally:
             self._run_hooks(committed=False)
 
-    def _end_directly(self, method: str) -> None:
-        # A callback of Django may have closed the connection after the commit.
-        if self._has_status and not self._problem() and self.psycopg and not self._driver_problem():
-            from trypact._database.pipeline import replace_once
-
-            replace_once(self.psycopg, method)
+    def _before_end(self, method: str) -> None:
+        if not self._problem():
+            self.driver.before_end(self, method)
 
     def _run_hooks(self, *, committed: bool) -> None:
         hooks, self._hooks = self._hooks, []
@@ -370,11 +385,6 @@ class SqlDatabase(ABC):
         return False
 
 
-def is_sync_psycopg(dialect: Dialect) -> bool:
-    """Whether a dialect's driver is psycopg 3 with blocking connections."""
-    return dialect.driver == "psycopg" and not dialect.is_async
-
-
 def savepoint_problem(error: Exception) -> str:
     """Return why a savepoint could not be ended; "" for an error with another cause."""
     code = error_code(error)
@@ -388,19 +398,3 @@ def log_failed_hook(subject: str, *, committed: bool) -> None:
     """Log the current exception of a hook, which cannot change the transaction's outcome."""
     outcome = "committed" if committed else "rolled back"
     logger.exception("a commit hook of %s failed; the local transaction is %s", subject, outcome)
-
-
-def send_together(
-    connection: SqlConnection, statements: Sequence[tuple[str, Parameters | None]]
-) -> list[Result]:
-    """Run statements on a connection in autocommit mode; with psycopg, in one round trip.
-
-    With psycopg they also share one implicit transaction.
-    """
-    driver = connection.psycopg
-    if driver is None or len(statements) == 1:
-        return [connection.send(*statement) for statement in statements]
-    from trypact._database.pipeline import run_pipeline
-
-    with connection.wrapped_errors(statements[0][0]):
-        return run_pipeline(driver, statements)

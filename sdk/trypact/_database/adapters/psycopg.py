@@ -3,17 +3,16 @@
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING
 
 import psycopg
-from psycopg import Connection, Cursor, sql
-from psycopg.abc import Query
+from psycopg import Connection, Cursor
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy import Table
 
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
+from trypact._database.adapters.psycopg_driver import SYNC_PSYCOPG, checked_cursor
 from trypact._database.compiled import dialect_named
 from trypact._database.deadline import DeadlineMonitor, Watch
 from trypact._database.dialects.backend import SET_READ_COMMITTED
@@ -28,7 +27,7 @@ from trypact._database.errors import (
 from trypact._database.running_handler import running_transaction
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
-from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact.call import HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:
@@ -92,8 +91,6 @@ class PsycopgDatabase(SqlDatabase):
         """Provide an idle connection, and skip those that a failover has made obsolete."""
         while True:
             with self._connect() as connection:
-                pool = getattr(connection, "_pool", None)
-                self._monitor.drain_pool = getattr(pool, "drain", None)
                 if connection.info.transaction_status is not TransactionStatus.IDLE:
                     raise ParticipantError("the fence got a connection with an open transaction")
                 if connection.info.encoding == "ascii":
@@ -135,10 +132,10 @@ class PsycopgTransaction(SqlTransaction):
     handle: Connection[object]
 
     def __init__(self, connection: Connection[object]) -> None:
-        super().__init__(connection, dialect_named("postgresql", "psycopg"))
+        super().__init__(connection, dialect_named("postgresql", "psycopg"), SYNC_PSYCOPG)
 
     @property
-    def psycopg(self) -> Connection[object]:
+    def driver_connection(self) -> Connection[object]:
         return self.handle
 
     def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
@@ -166,29 +163,6 @@ class PsycopgTransaction(SqlTransaction):
             self.handle.rollback()
 
 
-@contextmanager
-def watched(connection: Connection[object], transaction: SqlTransaction) -> Iterator[None]:
-    """Show a handler's commits and statements to the guard, through whichever library they come."""
-    cursor_factory: type = connection.cursor_factory
-
-    def rollback() -> None:
-        # Allowed, since a refusal may follow. Any other answer is then an error.
-        transaction.note_violation(ENDED_TRANSACTION)
-        type(connection).rollback(connection)
-
-    # Attributes of the object hide the methods of its class.
-    attributes = vars(connection)
-    attributes.update(
-        commit=lambda: transaction.reject_end("commit"), rollback=rollback, trypact=transaction
-    )
-    connection.cursor_factory = _checked(cursor_factory)
-    try:
-        yield
-    finally:
-        connection.cursor_factory = cursor_factory
-        del attributes["commit"], attributes["rollback"], attributes["trypact"]
-
-
 class _PoolWatch:
     """Checks the statements on the further connections that handlers take from a fence's pool.
 
@@ -207,7 +181,7 @@ class _PoolWatch:
         connection = self._getconn(*arguments, **options)
         if running_transaction():
             unchecked: type = connection.cursor_factory
-            connection.cursor_factory = _checked(unchecked)
+            connection.cursor_factory = checked_cursor(unchecked)
         return connection
 
     def putconn(self, conn: Connection) -> None:
@@ -237,41 +211,6 @@ def _watched_pool(pool: "ConnectionPool") -> Iterator[None]:
             watch.handlers -= 1
             if not watch.handlers:
                 _pools.pop(pool).remove()
-
-
-class _CheckedCursor(Cursor):
-    """Rejects statements that would end a handler's transaction, or write outside of it."""
-
-    def execute(self, query: Query, *arguments: Any, **options: Any) -> Self:
-        self._check(query)
-        return super().execute(query, *arguments, **options)
-
-    def executemany(self, query: Query, *arguments: Any, **options: Any) -> None:
-        self._check(query)
-        super().executemany(query, *arguments, **options)
-
-    def copy(self, statement: Query, *arguments: Any, **options: Any) -> Any:
-        self._check(statement)
-        return super().copy(statement, *arguments, **options)
-
-    def _check(self, query: object) -> None:
-        connection = self.connection
-        if isinstance(query, sql.Composable):
-            query = query.as_string(connection)
-        text = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-        if transaction := vars(connection).get("trypact"):
-            if connection.pgconn.transaction_status == TransactionStatus.IDLE:
-                transaction.reject(ENDED_TRANSACTION)
-            transaction.check_statement(text)
-        elif transaction := running_transaction():
-            transaction.check_other_statement(text)
-
-
-@cache
-def _checked(cursor_factory: type) -> type:
-    """Return a subclass of a connection's cursors with the check."""
-    unchecked = getattr(cursor_factory, "unchecked", cursor_factory)
-    return type("CheckedCursor", (_CheckedCursor, unchecked), {"unchecked": unchecked})
 
 
 def _classify(error: Exception) -> ErrorClass:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
@@ -22,13 +22,11 @@ from sqlalchemy.sql import expression
 from sqlalchemy.util import ScopedRegistry, await_only
 
 from trypact._database.adapters.asynchronous import as_async, with_checked_awaits
-from trypact._database.adapters.guard import savepoint_problem
+from trypact._database.adapters.covered_engines import CoveredEngines
+from trypact._database.adapters.guard import SqlTransaction, savepoint_problem
 from trypact._database.adapters.session_events import defer_commit_events
 from trypact._database.loaded_types import is_loaded_type
 from trypact._database.running_handler import others_allowed, release_tasks, running_sessions
-
-if TYPE_CHECKING:
-    from trypact._database.adapters.sqlalchemy import SqlAlchemyTransaction
 
 EitherSession: TypeAlias = Session | AsyncSession
 
@@ -93,7 +91,7 @@ class _Registry:
         self._original = original
 
     def _joined(self) -> EitherSession | None:
-        sessions = running_sessions()
+        sessions = _running_sessions()
         if sessions and sessions.factory and sessions.factory.registry is self:
             return sessions.open()
         return None
@@ -122,15 +120,17 @@ class HandlerSessions:
     """The session of one running handler, and the other sessions that the handler uses.
 
     Args:
-        transaction: the handler's SqlAlchemyTransaction.
+        transaction: the handler's transaction, on a connection of SQLAlchemy.
+        engines: those that lead to its database.
         factory: creates the session; None if the fence has only an engine.
     """
 
     def __init__(
-        self, transaction: "SqlAlchemyTransaction", factory: SessionFactory | None
+        self, transaction: SqlTransaction, engines: CoveredEngines, factory: SessionFactory | None
     ) -> None:
         self.factory = factory
         self._transaction = transaction
+        self._engines = engines
         # The handler's session, and the sync session inside it if it is async.
         self._session: EitherSession | None = None
         self._sync: Session | None = None
@@ -245,7 +245,7 @@ class HandlerSessions:
         self, get_bind: Callable[..., Engine | Connection], *arguments: object, **options: object
     ) -> Engine | Connection:
         bind, connection = get_bind(*arguments, **options), self._transaction.handle
-        self._transaction.engines.add(bind.engine)
+        self._engines.add(bind.engine)
         return connection if bind is connection.engine else bind
 
     def check_discarded(self, session: Session) -> None:
@@ -274,7 +274,7 @@ class HandlerSessions:
         for key, entity in _changed(session).items():
             with suppress(UnboundExecutionError):
                 engine = session.get_bind(object_mapper(entity)).engine
-                if key not in before and self._transaction.covers(engine):
+                if key not in before and engine in self._engines:
                     what = f"changed a {type(entity).__name__} in another session"
                     self._transaction.note_other_write(what)
                     # A retry on this thread would otherwise find the change, and its locks.
@@ -290,21 +290,30 @@ def _changed(session: Session) -> dict[int, object]:
     return {id(each): each for each in (*session.new, *modified, *session.deleted)}
 
 
-@event.listens_for(Session, "after_transaction_create")
+def _running_sessions() -> HandlerSessions | None:
+    sessions = running_sessions()
+    return sessions if isinstance(sessions, HandlerSessions) else None
+
+
+def listen_to_sessions() -> None:
+    """Report each session that a handler uses to its HandlerSessions. Call it only once."""
+    event.listen(Session, "after_transaction_create", _on_transaction)
+    event.listen(Session, "before_attach", _on_entity, raw=True)
+    event.listen(Session, "loaded_as_persistent", _on_entity, raw=True)
+    event.listen(Session, "after_rollback", _on_rollback)
+
+
 def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
-    if sessions := running_sessions():
+    if sessions := _running_sessions():
         sessions.watch(session, begins=transaction.parent is None)
 
 
-@event.listens_for(Session, "before_attach", raw=True)
-@event.listens_for(Session, "loaded_as_persistent", raw=True)
 def _on_entity(session: Session, state: object) -> None:
     # For a session whose transaction has begun before the handler.
-    if sessions := running_sessions():
+    if sessions := _running_sessions():
         sessions.watch(session, begins=False)
 
 
-@event.listens_for(Session, "after_rollback")
 def _on_rollback(session: Session) -> None:
-    if (sessions := running_sessions()) and not session.in_nested_transaction():
+    if (sessions := _running_sessions()) and not session.in_nested_transaction():
         sessions.check_discarded(session)

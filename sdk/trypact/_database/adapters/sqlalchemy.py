@@ -10,7 +10,9 @@ from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from trypact._database.adapters.guard import IDLE, SqlDatabase, SqlTransaction, is_sync_psycopg
+from trypact._database.adapters.covered_engines import CoveredEngines
+from trypact._database.adapters.drivers import driver_of
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.adapters.session_events import defer_commit_events
 from trypact._database.adapters.sql_text import is_write
 from trypact._database.dialects.backend import READ_ONLY
@@ -43,6 +45,8 @@ AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_s
 
 # Key in the `info` of a connection on which a handler runs: its transaction.
 _WATCHED = "trypact.watched"
+# libpq's status of a connection without an open transaction.
+_LIBPQ_IDLE = 0
 
 
 class SqlAlchemyDatabase(SqlDatabase):
@@ -63,8 +67,8 @@ class SqlAlchemyDatabase(SqlDatabase):
         if is_autocommit(engine):
             raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
         self._connect = EngineConnections(engine).connect
-        if not is_sync_psycopg(engine.dialect):
-            # The guard watches a sync psycopg itself, and listeners slow down every statement.
+        if not driver_of(engine.dialect).watches_statements:
+            # Only if they are needed, because listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
         _watch_engines()
@@ -102,7 +106,7 @@ class SqlAlchemyDatabase(SqlDatabase):
             if is_in_transaction(driver):
                 # Leaving it would roll back a setting such as the search_path.
                 raise ParticipantError("a listener of the pool has begun a transaction")
-            if not is_sync_psycopg(self.dialect):
+            if self.dialect.driver != "psycopg" or self.dialect.is_async:
                 connection.execution_options(isolation_level="AUTOCOMMIT")
                 yield SqlAlchemyTransaction(connection)
                 return
@@ -111,7 +115,7 @@ class SqlAlchemyDatabase(SqlDatabase):
             try:
                 yield SqlAlchemyTransaction(connection)
             finally:
-                if driver.pgconn.transaction_status == IDLE:
+                if driver.pgconn.transaction_status == _LIBPQ_IDLE:
                     driver.autocommit = False
                 elif not connection.invalidated:
                     connection.invalidate()
@@ -148,24 +152,17 @@ class SqlAlchemyTransaction(SqlTransaction):
     )
 
     def __init__(self, connection: Connection, factory: "SessionFactory | None" = None) -> None:
-        super().__init__(connection, connection.dialect, schemas_of(connection))
+        dialect = connection.dialect
+        super().__init__(connection, dialect, driver_of(dialect), schemas_of(connection))
         self._root: Any = connection.get_transaction()
         self._committed = False
         self._factory = factory
         self.sessions: HandlerSessions | None = None
-        # The transaction's engine, and the others that the handler's session has used.
-        self.engines = {connection.engine}
-
-    def covers(self, engine: Engine) -> bool:
-        """Whether a handler would expect its writes through an engine to be in this transaction."""
-        return self.is_tenant or _address(engine) in map(_address, self.engines)
+        self.engines = CoveredEngines(self)
 
     @property
-    def psycopg(self) -> Any:
-        if self._has_status:
-            return self.handle.connection.dbapi_connection
-        is_psycopg = self.dialect.driver == "psycopg"
-        return self.handle.connection.driver_connection if is_psycopg else None
+    def driver_connection(self) -> Any:
+        return self.handle.connection.driver_connection
 
     @contextmanager
     def wrapped_errors(self, text: str) -> Iterator[None]:
@@ -194,7 +191,7 @@ class SqlAlchemyTransaction(SqlTransaction):
     @contextmanager
     def _watched(self) -> Iterator[None]:
         if "sqlalchemy.orm" in sys.modules:
-            self.sessions = _watch_sessions()(self, self._factory)
+            self.sessions = _watch_sessions()(self, self.engines, self._factory)
         info = self.handle.info
         info[_WATCHED] = self
         try:
@@ -260,18 +257,12 @@ def _check_statement(connection: Connection, cursor: "DBAPICursor", text: str, *
         transaction.check_statement(text)
 
 
-def _address(engine: Engine) -> object:
-    """Return a value that is equal for the engines of one database."""
-    url = engine.url
-    return (url.host, url.port, url.database) if url.database else engine.dialect
-
-
 def _check_write(connection: Connection, text: str) -> None:
     transaction = running_transaction()
     if not isinstance(transaction, SqlAlchemyTransaction):
         return
     if connection is not transaction.handle:
-        if transaction.covers(connection.engine):
+        if connection.engine in transaction.engines:
             transaction.check_other_statement(text)
     elif transaction.sessions and is_write(text):
         transaction.sessions.has_written = True
@@ -295,7 +286,7 @@ def _watch_sessions() -> "type[HandlerSessions]":
     """Defer the commit events of every ORM session that is bound to a handler's connection."""
     from sqlalchemy.orm import Session
 
-    from trypact._database.adapters.sessions import HandlerSessions
+    from trypact._database.adapters.sessions import HandlerSessions, listen_to_sessions
 
     def defer(session: Session, _: object, connection: Connection | None = None) -> None:
         if transaction := _transaction_of(connection or session.bind):
@@ -304,4 +295,5 @@ def _watch_sessions() -> "type[HandlerSessions]":
     # The first event covers a session that never uses its connection, the second one `binds=`.
     event.listen(Session, "after_transaction_create", defer)
     event.listen(Session, "after_begin", defer)
+    listen_to_sessions()
     return HandlerSessions

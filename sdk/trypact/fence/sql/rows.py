@@ -67,7 +67,7 @@ class FenceTable(Generic[HandleT]):
                 if found:
                     self._use(self.table.to_metadata(MetaData(), schema=found[0][0]))
             yield transaction
-            if options.get("read_only") and transaction.psycopg:
+            if options.get("read_only") and transaction.dialect.driver == "psycopg":
                 # After a rollback, psycopg would deallocate all prepared statements.
                 transaction.commit()
 

@@ -7,7 +7,6 @@ session.add(Reservation(xid=call.xid))
 import inspect
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from trypact._database.running_handler import running_sessions
 from trypact.participant.handlers.signatures import (
@@ -16,9 +15,6 @@ from trypact.participant.handlers.signatures import (
     handler_name,
     is_async_def,
 )
-
-if TYPE_CHECKING:
-    from trypact._database.adapters.sessions import EitherSession
 
 
 def blocking_handler(
@@ -101,7 +97,7 @@ def _session_types() -> dict[bool, type]:
     }
 
 
-def _open_session(session_type: type | None, connection: object) -> "EitherSession | None":
+def _open_session(session_type: type | None, connection: object) -> object:
     """Return the handler's session, or None. Raises TypeError if it lacks the annotated type."""
     sessions, session = running_sessions(), None
     if sessions and (session_type or sessions.factory):

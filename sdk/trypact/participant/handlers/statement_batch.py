@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from trypact._database.adapters.guard import SqlTransaction, send_together
+from trypact._database.adapters.guard import SqlTransaction
 from trypact._database.compiled import compiled
 from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.queries import Result
@@ -88,7 +88,7 @@ def _execute(
     if together:
         texts = [compiled(jobs[n].statement.sql, dialect, schemas) for n, _ in runs]
         bound = [text.bind(run.values) for text, (_, run) in zip(texts, runs, strict=True)]
-        sent = send_together(transaction, [*savepoint, *bound])[len(savepoint) :]
+        sent = transaction.send_together([*savepoint, *bound])[len(savepoint) :]
         for (n, _), text, result in zip(runs, texts, sent, strict=True):
             executed[n].append(text.converted(result))
     else:

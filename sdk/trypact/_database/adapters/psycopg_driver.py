@@ -1,0 +1,123 @@
+"""The guard's steps for psycopg 3, whether it is used directly, by SQLAlchemy or by Django."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Self
+
+from psycopg import Cursor, sql
+from psycopg.abc import Query
+from psycopg.pq import TransactionStatus
+
+from trypact._database.adapters.guard import BoundText, Driver, SqlConnection, SqlTransaction
+from trypact._database.adapters.psycopg_pipeline import replace_once, run_directly, run_pipeline
+from trypact._database.compiled import Parameters
+from trypact._database.queries import Result
+from trypact._database.running_handler import running_transaction
+from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
+
+
+class Psycopg(Driver):
+    """Sync and async connections, which can send several statements in one round trip."""
+
+    def send_together(
+        self, connection: SqlConnection, statements: Sequence[BoundText]
+    ) -> list[Result]:
+        """In autocommit mode, the statements also share one implicit transaction."""
+        if len(statements) == 1:
+            return super().send_together(connection, statements)
+        with connection.wrapped_errors(statements[0][0]):
+            return run_pipeline(connection.driver_connection, statements)
+
+
+class SyncPsycopg(Psycopg):
+    """Sync connections, whose transaction status shows without a savepoint what a handler did."""
+
+    watches_statements = True
+
+    def run_directly(
+        self, connection: SqlConnection, text: str, parameters: Parameters | None
+    ) -> Result | None:
+        return run_directly(connection.driver_connection, text, parameters)
+
+    def send_script(self, connection: SqlConnection, script: Sequence[str]) -> None:
+        text = "; ".join(script)
+        with connection.wrapped_errors(text):
+            connection.driver_connection.execute(text, prepare=False)
+
+    def before_handler(self, transaction: SqlTransaction) -> None:
+        pass
+
+    @contextmanager
+    def watched(self, transaction: SqlTransaction) -> Iterator[None]:
+        """Show a handler's commits and statements to the guard, through whichever library."""
+        connection = transaction.driver_connection
+        cursor_factory: type = connection.cursor_factory
+
+        def rollback() -> None:
+            # Allowed, since a refusal may follow. Any other answer is then an error.
+            transaction.note_violation(ENDED_TRANSACTION)
+            type(connection).rollback(connection)
+
+        # Attributes of the object hide the methods of its class.
+        attributes = vars(connection)
+        attributes.update(
+            commit=lambda: transaction.reject_end("commit"), rollback=rollback, trypact=transaction
+        )
+        connection.cursor_factory = checked_cursor(cursor_factory)
+        try:
+            yield
+        finally:
+            connection.cursor_factory = cursor_factory
+            del attributes["commit"], attributes["rollback"], attributes["trypact"]
+
+    def after_handler(self, transaction: SqlTransaction) -> str:
+        status = transaction.driver_connection.pgconn.transaction_status
+        if status == TransactionStatus.INTRANS:
+            return ""
+        return ENDED_TRANSACTION if status == TransactionStatus.IDLE else HID_DATABASE_ERROR
+
+    def before_end(self, transaction: SqlTransaction, method: str) -> None:
+        # A callback of Django may have closed the connection after the commit.
+        connection = transaction.driver_connection
+        if connection and connection.pgconn.transaction_status == TransactionStatus.INTRANS:
+            replace_once(connection, method)
+
+
+SYNC_PSYCOPG = SyncPsycopg()
+ASYNC_PSYCOPG = Psycopg()
+
+
+class _CheckedCursor(Cursor):
+    """Rejects statements that would end a handler's transaction, or write outside of it."""
+
+    def execute(self, query: Query, *arguments: Any, **options: Any) -> Self:
+        self._check(query)
+        return super().execute(query, *arguments, **options)
+
+    def executemany(self, query: Query, *arguments: Any, **options: Any) -> None:
+        self._check(query)
+        super().executemany(query, *arguments, **options)
+
+    def copy(self, statement: Query, *arguments: Any, **options: Any) -> Any:
+        self._check(statement)
+        return super().copy(statement, *arguments, **options)
+
+    def _check(self, query: object) -> None:
+        connection = self.connection
+        if isinstance(query, sql.Composable):
+            query = query.as_string(connection)
+        text = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+        if transaction := vars(connection).get("trypact"):
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+                transaction.reject(ENDED_TRANSACTION)
+            transaction.check_statement(text)
+        elif transaction := running_transaction():
+            transaction.check_other_statement(text)
+
+
+@cache
+def checked_cursor(cursor_factory: type) -> type:
+    """Return a subclass of a connection's cursors with the check."""
+    unchecked = getattr(cursor_factory, "unchecked", cursor_factory)
+    return type("CheckedCursor", (_CheckedCursor, unchecked), {"unchecked": unchecked})
