@@ -45,13 +45,14 @@ if TYPE_CHECKING:
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
     from trypact.client.branches import Branch, message, notice, saga, tcc
-    from trypact.client.outcome import Attempt, BranchOutcome, DecisionStatus, Outcome, ReportResult
+    from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
     from trypact.client.outgoing_call import OutgoingCall, call_id, outside
     from trypact.client.sync_client import SyncClient
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
     from trypact.client.transaction import JoinedTransaction, Transaction
     from trypact.contrib.joining import joins
     from trypact.ids import new_xid
+    from trypact.outcome import BranchOutcome, Outcome
     from trypact.participant.handlers.bound import batch_handler
     from trypact.participant.handlers.statements import statement
     from trypact.participant.participant import Participant
@@ -119,7 +120,7 @@ __getattr__ = lazy_exports(
         "call": ["Call", "PENDING", "Reserved"],
         "client.async_client": ["Client"],
         "client.branches": ["Branch", "message", "notice", "saga", "tcc"],
-        "client.outcome": ["Attempt", "BranchOutcome", "DecisionStatus", "Outcome", "ReportResult"],
+        "client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
         "client.outgoing_call": ["OutgoingCall", "call_id", "outside"],
         "client.sync_client": ["SyncClient"],
         "client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
@@ -128,6 +129,7 @@ __getattr__ = lazy_exports(
         "fence": ["fence"],
         "ids": ["new_xid"],
         "instrumentation": ["instrumentation"],
+        "outcome": ["BranchOutcome", "Outcome"],
         "participant.handlers.bound": ["batch_handler"],
         "participant.handlers.statements": ["statement"],
         "participant.participant": ["Participant"],

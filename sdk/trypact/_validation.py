@@ -1,6 +1,8 @@
 """Checks of the arguments of public functions. Errors name the argument and its unit."""
 
-from trypact.errors import InvalidRequest
+from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
+from trypact.payload import encode
+from trypact.protocol.limits import PAYLOAD_BYTES_MAX
 from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 _PORT_MAX = 65535
@@ -70,3 +72,17 @@ def _is_host_and_port(address: str, port_min: int) -> bool:
     if not bare or set(bare) & set("/ @") or (bare != host) != (":" in bare):
         return False
     return port.isascii() and port.isdecimal() and port_min <= int(port) <= _PORT_MAX
+
+
+def encode_payload(payload: object, subject: str) -> bytes:
+    """Encode the payload of an action or a topic. Raises PayloadError and LimitExceeded."""
+    try:
+        data = encode(payload)
+    except PayloadError as error:
+        field = f"payload.{error.field}" if error.field else "payload"
+        raise PayloadError(field, f"{error.why} (of {subject})") from None
+    if len(data) > PAYLOAD_BYTES_MAX:
+        raise LimitExceeded(
+            f"payload of {subject}: is {len(data)} bytes long; allowed: at most {PAYLOAD_BYTES_MAX}"
+        )
+    return data

@@ -51,38 +51,72 @@ The first paragraph of a class's docstring is its default message. The `code` of
 google.rpc.ErrorInfo reason. Codes that callers handle in the same way share a class.
 """
 
-import sys
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from trypact._base_errors import (
+    HandlerAnswer,
+    PayloadError,
+    Refuse,
+    RequestRefused,
+    TrypactError,
+    UnknownBranch,
+)
 from trypact.protocol.limits import RETRY_AFTER_MS_MAX
-from trypact.protocol.refusals import decode_reason, encode_reason
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
-    from trypact.client.outcome import Outcome
+    from trypact.outcome import Outcome
 
-
-class TrypactError(Exception):
-    """The base class of all errors in this module.
-
-    >>> try:
-    ...     await client.get("order-0")
-    ... except TrypactError as error:
-    ...     print(error.code)
-    UNKNOWN_TRANSACTION
-    """
-
-    # The stable google.rpc.ErrorInfo reason; empty for errors that coordinators do not send.
-    code: str = ""
-
-    def __init__(self, message: str = "") -> None:
-        summary = (type(self).__doc__ or "").partition("\n\n")[0]
-        super().__init__(message or " ".join(summary.split()))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # By default, pickle passes `args` to the constructor, but subclasses have other parameters.
-        return Exception.__new__, (type(self), *self.args), vars(self)
-
+__all__ = [
+    "AlreadyCancelled",
+    "AlreadyCompleted",
+    "AlreadyConfirmed",
+    "BranchConflict",
+    "BranchRefused",
+    "CallNotJoined",
+    "CancelledBeforeCompletion",
+    "CompletionTooEarly",
+    "CoordinatorFault",
+    "CoordinatorUnavailable",
+    "EndpointTaken",
+    "FenceUnavailable",
+    "FieldViolation",
+    "HandlerAnswer",
+    "HeldElsewhere",
+    "InvalidRequest",
+    "JournalUnavailable",
+    "KindNotServed",
+    "LimitExceeded",
+    "NoTransaction",
+    "NotAllowed",
+    "NotDecided",
+    "NotPending",
+    "OtherInstallation",
+    "OutcomeUnknown",
+    "Overloaded",
+    "ParticipantError",
+    "ParticipantUnavailable",
+    "PayloadError",
+    "PivotSent",
+    "Refuse",
+    "RequestRefused",
+    "ResultTooLarge",
+    "RetryLater",
+    "TransactionCancelled",
+    "TransactionFailed",
+    "TryTooLate",
+    "TryUnsettled",
+    "TrypactError",
+    "Unauthenticated",
+    "UnknownAction",
+    "UnknownBranch",
+    "UnknownParticipant",
+    "UnknownTopic",
+    "UnknownTransaction",
+    "WrongTable",
+    "XidConflict",
+    "by_code",
+]
 
 # ---------------------------------------------------------------- outcomes of transactions
 
@@ -117,7 +151,7 @@ class TransactionCancelled(TrypactError):
         return self.outcome.xid
 
     @property
-    def refusal(self) -> "Refuse | None":
+    def refusal(self) -> Refuse | None:
         """The participant's refusal, with its `code` and `text`; None if no branch refused."""
         return self.outcome.refusal
 
@@ -169,7 +203,7 @@ class BranchRefused(TrypactError):
         super().__init__(f"{by} refused branch {branch_id!r} of transaction {xid}: {reason}")
 
     @property
-    def refusal(self) -> "Refuse":
+    def refusal(self) -> Refuse:
         """The participant's refusal, with its `code` and `text`."""
         return Refuse(self.reason)
 
@@ -249,10 +283,6 @@ class HeldElsewhere(JournalUnavailable):
 
 
 # ---------------------------------------------------------------- rejected requests
-
-
-class RequestRefused(TrypactError):
-    """The request was rejected and changed nothing; the caller must correct it."""
 
 
 class FieldViolation(NamedTuple):
@@ -341,12 +371,6 @@ class UnknownTransaction(RequestRefused):
     """The coordinator has no transaction with this xid, or has removed it after its retention."""
 
     code = "UNKNOWN_TRANSACTION"
-
-
-class UnknownBranch(RequestRefused):
-    """The transaction has no branch with this id."""
-
-    code = "UNKNOWN_BRANCH"
 
 
 class XidConflict(RequestRefused):
@@ -442,27 +466,6 @@ class CoordinatorFault(TrypactError):
     code = "INTERNAL"
 
 
-# ---------------------------------------------------------------- payloads
-
-
-class PayloadError(TrypactError):
-    """A payload cannot be encoded or decoded.
-
-    Attributes:
-        field: the path of the invalid field, "lines[0].sku"; empty for the whole payload.
-        why: the reason.
-
-        >>> tcc("inventory.reserve", {"pieces": {1, 2}})
-        Traceback (most recent call last):
-        trypact.errors.PayloadError: payload.pieces: is of type set, which is not supported (of ...)
-    """
-
-    def __init__(self, field: str, why: str) -> None:
-        self.field = field
-        self.why = why
-        super().__init__(f"{field}: {why}" if field else why)
-
-
 # ---------------------------------------------------------------- participants
 
 
@@ -540,44 +543,6 @@ class CancelledBeforeCompletion(NotPending):
 
 
 # ---------------------------------------------------------------- answers of handlers
-
-
-class HandlerAnswer(TrypactError):
-    """An answer that a handler raises. It is not a failure."""
-
-
-class Refuse(HandlerAnswer):
-    """Refuses the call for a business reason. Refusing a Try cancels the transaction.
-
-    A handler raises or returns it: `raise Refuse("out_of_stock", "3 wanted, 2 left")`. Its
-    database changes are rolled back, and the initiator reads `refusal.code` and `refusal.text` of
-    its error or outcome. The attribute `reason` has both in one string, cut to 1 KiB.
-
-    Args:
-        reason: a code for programs, of at most 64 ASCII letters, digits, "_", "." and "-". Without
-            `text`, it can also be a sentence, or the `reason` of another refusal.
-        text: the explanation, which the initiator may show to its user.
-        failed: the reason is a technical one, and a retry would not help. The initiator gets
-            TransactionFailed. Raise any other exception if a retry may help.
-
-        >>> def try_(call: trypact.Call[dict[str, int]], connection):
-        ...     if call.request["pieces"] <= 0:
-        ...         raise Refuse("invalid_amount")
-    """
-
-    def __init__(
-        self,
-        reason: str = "refused without a reason",
-        text: str | None = None,
-        *,
-        failed: bool = False,
-    ) -> None:
-        self.reason = shorten(str(reason) if text is None else encode_reason(reason, str(text)))
-        self.code, self.text = decode_reason(self.reason)
-        self.failed = failed
-        # Python sets it only for a raised exception, and a batch handler returns its refusals.
-        self.__context__ = sys.exception()
-        super().__init__(self.reason)
 
 
 class RetryLater(HandlerAnswer):

@@ -6,7 +6,7 @@ import time
 import pytest
 import trypact
 from trypact import enums, errors, ids
-from trypact.client.outcome import BranchOutcome, Outcome
+from trypact.outcome import BranchOutcome, Outcome
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.core import errors as core_errors
 

@@ -3,8 +3,8 @@
 import contextlib
 import logging
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator
-from threading import Event
 from typing import Any, TypeVar
 
 import click
@@ -77,7 +77,7 @@ def call_with_retries(
         response = poll(client, request, error_message)
         if response is not None and not repeats(response):
             return response
-        Event().wait(RETRY_AFTER_S)
+        time.sleep(RETRY_AFTER_S)  # noqa: TID251
     return call(client, request, error_message)
 
 

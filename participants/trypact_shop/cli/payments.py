@@ -1,6 +1,5 @@
 """The command `pay`."""
 
-import threading
 import time
 
 import click
@@ -59,13 +58,12 @@ def _wait(payment: payment_pb2.Payment, what: str) -> payment_pb2.Payment:
     undecided = (payment_pb2.PAYMENT_STATUS_OPEN, payment_pb2.PAYMENT_STATUS_RECEIVED)
     request = payment_pb2.ListPaymentsRequest(order_id=payment.order_id)
     deadline = time.monotonic() + TIMEOUT_S
-    pause = threading.Event()
     while time.monotonic() < deadline:
         found: payment_pb2.Payment
         for found in call("payment.ListPayments", request, what).payments:
             if found.pay_id == payment.pay_id and found.status not in undecided:
                 return found
-        pause.wait(_PAUSE_S)
+        time.sleep(_PAUSE_S)  # noqa: TID251
     raise Failure(
         what,
         f"payment {payment.pay_id} is not decided after {TIMEOUT_S:.0f} s",

@@ -5,7 +5,6 @@ import os
 import re
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -239,9 +238,8 @@ def wait_for(
 ) -> ValueT:
     """Poll until `find` returns a true value; return it. Raises DemoFailed."""
     deadline = time.monotonic() + timeout
-    rest = threading.Event()
     while not (found := find()):
         if time.monotonic() > deadline:
             raise DemoFailed(f"timed out after {timeout:.0f} s: {what}")
-        rest.wait(pause)
+        time.sleep(pause)  # noqa: TID251
     return found

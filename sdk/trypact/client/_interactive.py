@@ -31,10 +31,11 @@ from trypact.client._requests import (
 )
 from trypact.client._rpc import Rpc, RpcClient, RpcSteps
 from trypact.client.branches import Branch, message, notice, parse_enum, tcc, to_wire
-from trypact.client.outcome import BranchOutcome, Outcome, branch_outcome_of, outcome_of
+from trypact.client.outcome import branch_outcome_of, outcome_of
 from trypact.client.outgoing_call import OutgoingCall
 from trypact.enums import BranchState, DeliverOn, Kind, WaitUntil
 from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.outcome import BranchOutcome, Outcome
 from trypact.payload import decode
 from trypact.protocol.text import shorten
 from trypact.v1 import initiator_pb2

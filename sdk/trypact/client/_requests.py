@@ -13,16 +13,10 @@ from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch
-from trypact.client.outcome import (
-    Attempt,
-    DecisionStatus,
-    Outcome,
-    ReportResult,
-    decision_of,
-    outcome_of,
-)
+from trypact.client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
 from trypact.enums import Decision, Kind, Operation, WaitUntil
 from trypact.ids import new_xid
+from trypact.outcome import Outcome
 from trypact.protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
 from trypact.protocol.text import shorten
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2

@@ -23,9 +23,10 @@ from grpc_health.v1 import health_pb2
 from trypact import errors
 from trypact._validation import require_number
 from trypact.client._routes import Route, Routes
-from trypact.client.outcome import Outcome, describe_progress, outcome_of
+from trypact.client.outcome import describe_progress, outcome_of
 from trypact.clock import now_us
 from trypact.enums import Decision
+from trypact.outcome import Outcome
 from trypact.protocol.channels import ConnectionFailed, Connector, Options
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import TokenFileUnreadable

@@ -19,10 +19,11 @@ from trypact.client._rpc import (
     logger,
 )
 from trypact.client.branches import Branch
-from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
+from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact.client.transaction import JoinedTransaction, Transaction
 from trypact.enums import Kind, Operation, WaitUntil
 from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.outcome import Outcome
 from trypact.protocol.channels import Connector
 
 ResultT = TypeVar("ResultT")

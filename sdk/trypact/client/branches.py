@@ -13,12 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from trypact._validation import require_number, require_text
+from trypact._validation import encode_payload, require_number, require_text
 from trypact.action import Action
 from trypact.enums import DeliverOn, Kind
 from trypact.enums import from_wire as enum_from_wire
 from trypact.errors import InvalidRequest
-from trypact.payload.encoding import encode_payload
 from trypact.protocol.ids import default_branch_id
 from trypact.protocol.limits import (
     ATTEMPTS_MAX,

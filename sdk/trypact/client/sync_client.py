@@ -26,11 +26,12 @@ from trypact.client._rpc import (
     logger,
 )
 from trypact.client.branches import Branch
-from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
+from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
 from trypact.enums import Kind, Operation, WaitUntil
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.outcome import Outcome
 from trypact.protocol.channels import Channel, Connector
 from trypact.protocol.metadata import token_metadata
 

@@ -5,9 +5,10 @@ import re
 from enum import StrEnum
 from typing import Any, TypeVar, overload
 
+from trypact._validation import encode_payload
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest, LimitExceeded
-from trypact.payload.encoding import decode, encode_payload
+from trypact.payload import decode
 from trypact.replays import message_id
 
 ValueT = TypeVar("ValueT")

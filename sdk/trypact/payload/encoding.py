@@ -23,11 +23,11 @@ from typing import (
 )
 from uuid import UUID
 
-from trypact.errors import LimitExceeded, PayloadError
+from trypact._base_errors import PayloadError
 from trypact.payload.models import codec_of, join_path
 from trypact.payload.numbers import Number, check_number, untyped
 from trypact.payload.places import check_places
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX, PAYLOAD_DEPTH_MAX
+from trypact.protocol.limits import PAYLOAD_DEPTH_MAX
 
 ValueT = TypeVar("ValueT")
 _Reader = Callable[[Any, str], Any]
@@ -45,20 +45,6 @@ def encode(value: Any) -> bytes:
     if isinstance(value, bytes):
         return value
     return _JSON.encode(_to_json(value, "", 0)).encode("utf-8", "surrogatepass")
-
-
-def encode_payload(payload: Any, subject: str) -> bytes:
-    """Encode the payload of an action or a topic. Raises PayloadError and LimitExceeded."""
-    try:
-        data = encode(payload)
-    except PayloadError as error:
-        field = f"payload.{error.field}" if error.field else "payload"
-        raise PayloadError(field, f"{error.why} (of {subject})") from None
-    if len(data) > PAYLOAD_BYTES_MAX:
-        raise LimitExceeded(
-            f"payload of {subject}: is {len(data)} bytes long; allowed: at most {PAYLOAD_BYTES_MAX}"
-        )
-    return data
 
 
 _JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)

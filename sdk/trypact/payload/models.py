@@ -17,7 +17,7 @@ from typing import (
 
 from google.protobuf.message import Message
 
-from trypact.errors import PayloadError
+from trypact._base_errors import PayloadError
 from trypact.payload.numbers import Number, check_fits_float, check_number, untyped
 
 # Among the core schemas of a value, it stands for code that gets the value before pydantic does.

@@ -5,7 +5,7 @@ import re
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
-from trypact.errors import PayloadError
+from trypact._base_errors import PayloadError
 from trypact.protocol.limits import DECIMAL_EXPONENT_MAX
 
 # Decimal rejects such an exponent, but float returns infinity or zero.

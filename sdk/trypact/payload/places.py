@@ -23,7 +23,7 @@ from typing import (
     get_type_hints,
 )
 
-from trypact.errors import PayloadError
+from trypact._base_errors import PayloadError
 
 Annotation = type | GenericAlias | UnionType
 # An annotation, and the decimal places that it declares.
