@@ -18,7 +18,7 @@ from sqlalchemy import Connection, text
 from trypact.clock import now_us
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
 from trypact.ids import new_xid
 
 from tests.support.cleanup import CLOSED, clean_up

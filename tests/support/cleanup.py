@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from trypact.fence.rules import InspectedPage, InspectQuery
+from trypact.fence.inspection import InspectedPage, InspectQuery
 from trypact.participant.calls import inspection as inspector
 from trypact.protocol.limits import INSPECTED_ROWS_MAX
 from trypact_coordinator.core.transaction import Decision

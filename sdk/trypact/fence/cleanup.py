@@ -7,7 +7,7 @@ Each deletion also stores its cutoff, which Inspect returns. Otherwise the coord
 distinguish a deleted row from a row that a restored backup lacks, and would repeat its operations.
 """
 
-from trypact.fence.rules import REMOVABLE, Cleanup, InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.inspection import REMOVABLE, Cleanup, InspectedPage, InspectedRow, InspectQuery
 from trypact.fence.store import HandleT, RowStore
 from trypact.protocol.signatures import TOLERANCE_S
 

@@ -32,13 +32,12 @@ from trypact.errors import (
 )
 from trypact.fence import rules
 from trypact.fence.cleanup import answer_cleanup
+from trypact.fence.inspection import InspectedPage, InspectQuery, selected_rows
 from trypact.fence.rules import (
     RUN_INDIVIDUALLY,
     CallResult,
     Claim,
     HandlerResult,
-    InspectedPage,
-    InspectQuery,
     Key,
     Outcome,
     Row,
@@ -121,7 +120,10 @@ class Fence(Generic[HandleT]):
         keys = list(map(key_of, calls))
         if len(set(keys)) < len(keys):
             raise ValueError("two calls of one branch cannot share a claim")
-        with running_callbacks(is_async=self.is_async), self.store.begin(calls, work) as transaction:
+        with (
+            running_callbacks(is_async=self.is_async),
+            self.store.begin(calls, work) as transaction,
+        ):
             claims = transaction.claim(calls, self.now())
             # The clock is read again, because the claim may have waited for locks.
             now, answered, new = self.now(), {}, {}
@@ -330,7 +332,7 @@ class Fence(Generic[HandleT]):
         if query.cleanup:
             return self._retry(partial(answer_cleanup, self.store, query, query.cleanup, now))
         rows, cleaned_until, cursor = self._retry(partial(self.store.find_rows, query))
-        return InspectedPage(rules.selected_rows(query, rows), now, cleaned_until, cursor)
+        return InspectedPage(selected_rows(query, rows), now, cleaned_until, cursor)
 
     def identity(self) -> str:
         """Return the fence's id, 32 hex digits that the first call of this method has drawn.

@@ -7,7 +7,9 @@ waits by running it again.
 The async fence runs the same code in a greenlet, in which `_wait` awaits the client's coroutines.
 """
 
+import logging
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -30,9 +32,16 @@ from pymongo.database import Database
 from pymongo.read_concern import ReadConcern
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from trypact._database.errors import BEGIN_FIRST, ErrorClass, causes, error_code, not_a_connection
+from trypact._database.errors import (
+    BEGIN_FIRST,
+    ErrorClass,
+    causes,
+    driver_message,
+    error_code,
+    not_a_connection,
+)
 from trypact._database.running_handler import others_allowed
-from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
+from trypact._database.time_limits import time_limits
 from trypact.call import (
     HID_DATABASE_ERROR,
     NEVER_AWAITED,
@@ -46,20 +55,22 @@ from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse
 from trypact.fence import rules
 from trypact.fence.fence import COMPLETER, Fence, subject_of
-from trypact.fence.rules import (
-    CallResult,
-    Claim,
+from trypact.fence.inspection import (
+    CHECKED,
     ExpiredPage,
     ExpiredRow,
     FoundRows,
     InspectedRow,
     InspectQuery,
-    Key,
-    Row,
     RowFilter,
-    Status,
 )
+from trypact.fence.rules import CallResult, Claim, Key, Row, RowColumns
 from trypact.fence.store import UnsupportedDatabase, Work
+
+if pymongo.version_tuple[:2] < (4, 17):
+    raise ImportError("the fence on MongoDB needs `ClientSession.bind` of pymongo 4.17 or newer")
+
+logger = logging.getLogger("trypact.fence")
 
 ResultT = TypeVar("ResultT")
 SessionT = TypeVar("SessionT", bound=ClientSession | AsyncClientSession)
@@ -71,8 +82,13 @@ _Collection = Collection[_Document] | AsyncCollection[_Document]
 _MARKER = {"_id": ""}
 # The rows that one page of an inspection reads.
 _PAGE_ROWS = 1_000
-# The longest pause after repeated write conflicts.
-_PAUSE_MAX_S = 1.0
+# The longest pause after a write conflict. MongoDB has no queue for a document, so with longer
+# pauses, new calls would overtake a waiting call until its limit.
+_PAUSE_MAX_S = 0.1
+# The server keeps the locks of a killed process for its limit on transactions, and for up to half
+# as long again. With this limit, the transactions that wait for such a lock meet their deadline.
+_LIFETIME_ADVISED_S = 10
+_LIFETIME = "transactionLifetimeLimitSeconds"
 # The longest wait for a majority of the members, which never ends if an arbiter keeps the primary.
 _MAJORITY_WAIT_MS = 10_000
 _DURABLE = WriteConcern("majority", _MAJORITY_WAIT_MS, j=True)
@@ -101,6 +117,7 @@ class _Fence(Fence[SessionT]):
             )
         concern = database.client.write_concern.document | database.write_concern.document
         _require_durable("database", concern)
+        _check_writes()
         if self.is_async:
             _record_async_writes()
         # A linearizable read fails on a former primary, whose rows may be outdated.
@@ -110,11 +127,9 @@ class _Fence(Fence[SessionT]):
         super().__init__(self._rows, now=now)
 
     def run(self, calls: Sequence[IncomingCall], work: Work[SessionT]) -> list[CallResult]:
-        """Answer a call as `Fence.run` describes, and retry write conflicts until its timeout."""
+        """Do the same as `Fence.run`, and retry write conflicts until the limit of a lock wait."""
         (call,) = calls
-        # While a document is known to stay locked, its calls wait in the coordinator instead.
-        is_short = call.lock_wait_ms == SHORT_LOCK_WAIT_MS
-        wait_ms = call.lock_wait_ms if is_short else time_limits(call.timeout_ms).lock_ms
+        wait_ms = call.lock_wait_ms or time_limits(call.timeout_ms).lock_ms
         run = partial(super().run, calls, work._replace(on_lock_wait=lambda call: None))
         report = partial(work.on_lock_wait, call)
         return self._after_conflicts(run, subject_of(call), wait_ms, report)
@@ -134,22 +149,37 @@ class _Fence(Fence[SessionT]):
         self, run: Callable[[], ResultT], subject: str, wait_ms: int, on_timeout: Callable[[], None]
     ) -> ResultT:
         """Repeat a method while its attempts end in write conflicts, for up to `wait_ms`."""
-        started = time.monotonic()
+        ends_at = time.monotonic() + wait_ms / 1_000
         while True:
             try:
                 return run()
             except FenceUnavailable as error:
                 # A failover would have ended only one attempt.
                 if error_code(error) == "NoSuchTransaction":
-                    why = f"{HID_DATABASE_ERROR}, or outlasts transactionLifetimeLimitSeconds"
+                    why = f"{HID_DATABASE_ERROR}, or outlasts {_LIFETIME}"
                     raise ParticipantError(f"{subject} {why}") from None
                 if error_code(error) != "WriteConflict":
                     raise
-                if (waited_s := time.monotonic() - started) >= wait_ms / 1_000:
+                remaining_s = ends_at - time.monotonic()
+                if remaining_s <= 0:
                     on_timeout()
                     raise
-            # On a busy machine, the attempts would otherwise take the CPU from the lock's holder.
-            self._sleep(random.random() * min(waited_s, _PAUSE_MAX_S))  # noqa: S311
+            self._sleep(min(random.random() * _PAUSE_MAX_S, remaining_s))  # noqa: S311
+
+    def _retry(
+        self, attempt: Callable[[], ResultT], on_lock_wait: Callable[[], None] = lambda: None
+    ) -> ResultT:
+        """Leave write conflicts to `_after_conflicts`, which limits their total time."""
+
+        def attempt_once() -> ResultT:
+            try:
+                return attempt()
+            except errors.PyMongoError as error:
+                if error_code(error) == "WriteConflict":
+                    raise FenceUnavailable(driver_message(error)) from error
+                raise
+
+        return super()._retry(attempt_once, on_lock_wait)
 
 
 class MongoFence(_Fence[ClientSession]):
@@ -157,7 +187,8 @@ class MongoFence(_Fence[ClientSession]):
 
     Handlers receive the `ClientSession` of the fence's transaction. It is bound to the handler, so
     operations of the same client are in this transaction even without `session=`, except on other
-    threads. After a write conflict the handler runs again, until the call's timeout.
+    threads. After a write conflict the handler runs again, even if it has caught the error, so
+    one call often runs it several times.
 
     Args:
         database: keeps the fence's rows. Handlers can also write to its client's other databases.
@@ -255,7 +286,7 @@ class _Rows(Generic[SessionT]):
         page, last = self._page(after, limit)
         old = (row for row in page if max(row["updated_at"], row["not_after"]) <= before_us)
         rows = (ExpiredRow._make(row[name] for name in ExpiredRow._fields) for row in old)
-        checked = [row for row in rows if any(rule.matches(row) for rule in rules.CHECKED)]
+        checked = [row for row in rows if any(rule.matches(row) for rule in CHECKED)]
         return ExpiredPage(checked, last)
 
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
@@ -295,6 +326,25 @@ class _Rows(Generic[SessionT]):
                     "replica set or a sharded cluster; one `mongod --replSet NAME` is enough"
                 )
             self._has_transactions = True
+            self._warn_of_long_lifetime()
+
+    def _warn_of_long_lifetime(self) -> None:
+        admin = self._rows.database.client.admin
+        try:
+            lifetime_s = _wait(admin.command({"getParameter": 1, _LIFETIME: 1})).get(_LIFETIME, 0)
+        except errors.PyMongoError as error:
+            # The user may lack the right, and the router of a sharded cluster has no such setting.
+            logger.debug("cannot read MongoDB's %s: %s", _LIFETIME, driver_message(error))
+            return
+        if lifetime_s > _LIFETIME_ADVISED_S:
+            logger.warning(
+                "MongoDB's %(name)s is %(found)d. If a participant is killed inside a handler, its "
+                "documents stay locked for at least that many seconds, and the transactions that "
+                "need them time out. Unless your own transactions take longer, run "
+                "db.adminCommand({setParameter: 1, %(name)s: %(advised)d}) on each member, and add "
+                "the setting to `setParameter` in its configuration file",
+                {"name": _LIFETIME, "found": lifetime_s, "advised": _LIFETIME_ADVISED_S},
+            )
 
     def _marker(self) -> _Document:
         return next(iter(self._find({"$eq": _MARKER["_id"]})), {})
@@ -325,6 +375,7 @@ class _Transaction(Generic[SessionT]):
         self.coroutines: list[_Coroutine] = []
         self._subject = ""
         self._is_running = False
+        self.has_written = False
         # The error of a rejected operation, which a handler may have caught.
         self._rejected: ParticipantError | None = None
 
@@ -337,16 +388,19 @@ class _Transaction(Generic[SessionT]):
             if row is None:
                 _wait(self._rows.delete_one(document, session=self._session))
             elif row != self._written[key]:
-                change = {"$set": {**row._asdict(), "updated_at": now_us}}
+                change = {"$set": {**rules.encode_row(row)._asdict(), "updated_at": now_us}}
                 _wait(self._rows.update_one(document, change, session=self._session))
             self._written[key] = row
 
     def run(self, handler: Callable[[SessionT], ResultT], subject: str) -> ResultT:
         self._subject = subject
         refusals: list[Exception] = []
+        seen = _SessionErrors(self._session)
         try:
-            with self._bound():
+            with self._bound(), seen.watching():
                 result = handler(self._session)
+            if seen.transient:
+                raise seen.transient
             require_finished(result, subject)
             self._require_awaited()
             if isinstance(result, Refuse):
@@ -356,9 +410,9 @@ class _Transaction(Generic[SessionT]):
             # Every error aborts the transaction on the server, and only the next command shows it.
             _wait(self._rows.find_one(_MARKER, session=self._session))
         except Exception as error:
-            # A conflict or a failover is no reason to refuse or to fail, even inside another error.
+            # A conflict or a failover is no reason to refuse or to fail, even if it was caught.
             transient = filter(_is_transient, [*refusals, *causes(error)])
-            cause = self._rejected or next(transient, error)
+            cause = self._rejected or seen.transient or next(transient, error)
             if refusals and error_code(cause) == "NoSuchTransaction":
                 # A completer's refusal is then stored without its writes.
                 raise ParticipantError(f"{subject} {HID_DATABASE_ERROR}") from None
@@ -378,6 +432,7 @@ class _Transaction(Generic[SessionT]):
         if collection.database.client is self._session.client and given in (None, self._session):
             if given is None and others_allowed.get():
                 self._reject("must pass another `session=` within allow_other_connections()")
+            self.has_written = True
             return self._session if self._session.in_transaction else self._reject_end()
         if not others_allowed.get():
             self._reject(
@@ -391,9 +446,8 @@ class _Transaction(Generic[SessionT]):
         inserted = rules.complete_row(key, new, now_us, call.not_after_us)._asdict()
         change = {"$setOnInsert": inserted, "$inc": {"claims": 1}}
         claim = partial(self._rows.find_one_and_update, upsert=True, session=self._session)
-        if found := _wait(claim({"_id": _id_of(key)}, change)):
-            found["status"] = Status(found["status"])
-        row = Row._make(found[name] for name in Row._fields) if found else None
+        found = _wait(claim({"_id": _id_of(key)}, change))
+        row = rules.decode_row(*(found[name] for name in RowColumns._fields)) if found else None
         self._written[key] = row or new
         return row
 
@@ -430,6 +484,47 @@ class _Transaction(Generic[SessionT]):
         raise self._rejected
 
 
+class _SessionErrors:
+    """Finds the transient errors of a session, which a handler may catch.
+
+    The server reports only that a transaction is aborted, and not why. pymongo's listeners must be
+    passed to the constructor of a client, so two private methods of the session are wrapped.
+    """
+
+    def __init__(self, session: Any) -> None:
+        self._session = session
+        # The first error after which another attempt can succeed.
+        self.transient: Exception | None = None
+        self._has_failed = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        # Attributes of the object hide the methods of its class.
+        attributes = vars(self._session)
+        attributes.update(_process_response=self._on_reply, _unpin=self._on_unpin)
+        try:
+            yield
+        finally:
+            del attributes["_process_response"], attributes["_unpin"]
+
+    def _on_reply(self, reply: Mapping[str, Any]) -> None:
+        is_error = not reply.get("ok") or "writeErrors" in reply
+        if is_error and reply.get("codeName") != "NoSuchTransaction":
+            self._has_failed = True
+        type(self._session)._process_response(self._session, reply)  # noqa: SLF001
+
+    def _on_unpin(self) -> object:
+        """Note the current exception. The driver must unpin a session after a transient error."""
+        error = sys.exception()
+        if isinstance(error, errors.ClientBulkWriteException):
+            error = error.error
+        if self.transient is None and isinstance(error, Exception) and _is_transient(error):
+            # After an error such as a duplicate key, each command fails as if by a failover.
+            is_consequence = self._has_failed and error_code(error) == "NoSuchTransaction"
+            self.transient = None if is_consequence else error
+        return type(self._session)._unpin(self._session)  # noqa: SLF001
+
+
 def _require_durable(argument: str, concern: _Document) -> None:
     if concern.get("w", "majority") != "majority" or concern.get("j") is False:
         raise ValueError(
@@ -438,21 +533,21 @@ def _require_durable(argument: str, concern: _Document) -> None:
         )
 
 
-def _write_concern_for(owner: BaseObject, session: Any) -> WriteConcern:
-    """Check a handler's write; replaces the method that pymongo calls before each write.
+@cache
+def _check_writes() -> None:
+    """Wrap the method that pymongo calls before each write, so that a handler's are checked.
 
     The original overlooks a bound session. With `w=majority` in the URL, it would send this write
     concern inside the transaction, which the server rejects.
     """
-    if (transaction := _running.get()) and isinstance(owner, Collection | AsyncCollection):
-        session = transaction.session_of_write(owner, session)
-    return _original_write_concern_for(owner, session)
+    original = BaseObject._write_concern_for  # noqa: SLF001
 
+    def write_concern_for(owner: BaseObject, session: Any) -> WriteConcern:
+        if (transaction := _running.get()) and isinstance(owner, Collection | AsyncCollection):
+            session = transaction.session_of_write(owner, session)
+        return original(owner, session)
 
-if pymongo.version_tuple[:2] < (4, 17):
-    raise ImportError("the fence on MongoDB needs `ClientSession.bind` of pymongo 4.17 or newer")
-_original_write_concern_for = BaseObject._write_concern_for  # noqa: SLF001
-BaseObject._write_concern_for = _write_concern_for  # type: ignore[method-assign,assignment]  # noqa: SLF001
+    BaseObject._write_concern_for = write_concern_for  # type: ignore[method-assign,assignment]  # noqa: SLF001
 
 
 @cache

@@ -40,19 +40,17 @@ from trypact.clock import now_us
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import rules
 from trypact.fence.fence import Fence
-from trypact.fence.rules import (
-    Claim,
+from trypact.fence.inspection import (
+    CHECKED,
     ExpiredPage,
     ExpiredRow,
-    FenceRow,
     FoundRows,
     InspectedRow,
     InspectQuery,
-    Key,
-    Row,
     RowFilter,
-    Status,
+    selected_rows,
 )
+from trypact.fence.rules import Claim, FenceRow, Key, Row
 from trypact.fence.store import Work
 
 logger = logging.getLogger("trypact.fence")
@@ -469,7 +467,7 @@ class _Database:
         expired = {
             ExpiredRow(row.xid, row.branch_id, row.kind, row.status, row.action)
             for row in filter(None, map(_decode, stored))
-            if _is_expired(row, before_us) and any(rows.matches(row) for rows in rules.CHECKED)
+            if _is_expired(row, before_us) and any(rows.matches(row) for rows in CHECKED)
         }
         return ExpiredPage(sorted(expired), last)
 
@@ -518,7 +516,7 @@ class _Database:
         found: list[InspectedRow] = []
         for _ in range(_SCANNED_ROWS // _PAGE_ROWS):
             stored, after = self._place.page(after, _PAGE_ROWS)
-            found += rules.selected_rows(query, _inspected(stored))
+            found += selected_rows(query, _inspected(stored))
             if not after or len(stored) < _PAGE_ROWS or len(found) >= _LISTED_ROWS:
                 break
         if self._place.layout() != layout:
@@ -581,7 +579,8 @@ class _Transaction:
             if row is None:
                 self.handle.rows[key] = None
             elif stored is not None and row != _row_of(stored):
-                self.handle.rows[key] = stored._replace(**row._asdict(), updated_at=now_us)
+                columns = rules.encode_row(row)._asdict()
+                self.handle.rows[key] = stored._replace(**columns, updated_at=now_us)
 
     def run(self, handler: Callable[[Pipeline], ResultT], subject: str) -> ResultT:
         self._subject = subject
@@ -589,6 +588,11 @@ class _Transaction:
         require_finished(result, subject)
         self._require_intact()
         return result
+
+    @property
+    def has_written(self) -> bool:
+        # The fence queues its own commands only at the commit.
+        return bool(self.handle.command_stack)
 
     def commit(self) -> None:
         pipeline, subject = self.handle, self._subject
@@ -625,7 +629,7 @@ class _Transaction:
 
 
 def _row_of(stored: FenceRow) -> Row:
-    return Row(stored.action, stored.kind, Status(stored.status), stored.result, stored.reason)
+    return rules.decode_row(stored.action, stored.kind, stored.status, stored.result, stored.reason)
 
 
 def _queue_row(pipeline: _Pipeline, key: Key, row: FenceRow | None) -> None:

@@ -6,17 +6,8 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from trypact._database.errors import ErrorClass
 from trypact.call import IncomingCall
-from trypact.fence.rules import (
-    Claim,
-    ExpiredPage,
-    ExpiredRow,
-    FoundRows,
-    HandlerResult,
-    InspectQuery,
-    Key,
-    Row,
-    RowFilter,
-)
+from trypact.fence.inspection import ExpiredPage, ExpiredRow, FoundRows, InspectQuery, RowFilter
+from trypact.fence.rules import Claim, HandlerResult, Key, Row
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -77,6 +68,11 @@ class LocalTransaction(Protocol[HandleT_co]):
         """
         ...
 
+    @property
+    def has_written(self) -> bool:
+        """Whether a handler has sent a write. That of a stored function is not recognised."""
+        ...
+
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         """Give claimed rows their final values; None leaves no row."""
         ...
@@ -110,7 +106,7 @@ class RowStore(Protocol[HandleT]):
         """Return the rows to check among the `limit` rows that follow the xid `after`.
 
         The range also includes the remaining rows of its last xid. A row to check is in
-        `rules.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
+        `inspection.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
         """
         ...
 

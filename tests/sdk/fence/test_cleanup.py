@@ -17,7 +17,7 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.fence import cleanup as cleanup_module
-from trypact.fence.rules import Cleanup, ExpiredRow, InspectedPage, InspectQuery
+from trypact.fence.inspection import Cleanup, ExpiredRow, InspectedPage, InspectQuery
 from trypact_coordinator.ports import DecisionStatus
 
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse

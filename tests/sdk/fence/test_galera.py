@@ -16,7 +16,7 @@ from trypact.call import PENDING, IncomingCall, Ok, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
-from trypact.fence.rules import InspectQuery
+from trypact.fence.inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 
 from tests.sdk.fence.proxy_thread import ProxyThread

@@ -8,7 +8,7 @@ from trypact.call import Ok
 from trypact.enums import Kind
 from trypact.fence import mongodb as mongodb_module
 from trypact.fence import redis as redis_module
-from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
 from trypact.fence.sql import rows as rows_module
 
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse

@@ -1,5 +1,7 @@
 """The fence's rules as pure functions."""
 
+from typing import Any
+
 import pytest
 from trypact.call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
@@ -24,7 +26,7 @@ def call(operation: Operation, not_after_us: int = 0) -> IncomingCall:
 
 
 def row(status: Status, result: bytes = b"", reason: str = "") -> Row:
-    return Row("inventory.reserve", "tcc", status, result, reason)
+    return rules.decode_row("inventory.reserve", "tcc", status, result, reason)
 
 
 def resolved(operation: Operation, status: Status) -> Outcome | None:
@@ -130,3 +132,32 @@ def test_done_and_pending_status_belong_to_their_operation() -> None:
         assert pending.row is not None
         assert RESOLUTIONS[operation, done.row.status] is rules.Resolution.DONE
         assert RESOLUTIONS[operation, pending.row.status] is rules.Resolution.PENDING
+
+
+@pytest.mark.parametrize(
+    ("status", "result", "reason", "fields"),
+    [
+        (Status.TRIED, b"7", "", {"result": b"7"}),
+        (Status.TRIED, b"7", "runs again", {"result": b"7", "runs_again": True}),
+        (Status.REFUSED, b"", "runs again", {"refusal": Refused("runs again")}),
+        (Status.REFUSED, b"failed", "why", {"refusal": Refused("why", failed=True)}),
+        (Status.TRY_PENDING, b"", "", {}),
+        (Status.TRY_PENDING, b"", "no cancel", {"no_cancel": True}),
+        (Status.TRY_PENDING, b"", "refused: ", {"declined": Refused("")}),
+        (Status.TRY_PENDING, b"", "refused: failed: no", {"declined": Refused("failed: no")}),
+        (Status.TRY_PENDING, b"", "failed: no", {"declined": Refused("no", failed=True)}),
+    ],
+)
+def test_row_is_stored_in_the_columns_of_earlier_releases(
+    status: Status, result: bytes, reason: str, fields: dict[str, Any]
+) -> None:
+    columns = ("inventory.reserve", "tcc", str(status), result, reason)
+    state = Row("inventory.reserve", "tcc", status, **fields)
+
+    assert rules.decode_row(*columns) == state
+    assert rules.encode_row(state) == columns
+
+
+def test_decode_row_ignores_the_reason_of_an_earlier_status() -> None:
+    assert row(Status.CANCELLED, reason="refused: no") == row(Status.CANCELLED)
+    assert row(Status.TRIED, reason="no cancel") == row(Status.TRIED)

@@ -13,7 +13,7 @@ from trypact.call import PENDING, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
-from trypact.fence.rules import InspectQuery
+from trypact.fence.inspection import InspectQuery
 
 from tests.sdk.fence.stock import Gate, Shop, open_store
 from tests.support.databases import REDIS_STOCK, RedisStock

@@ -14,7 +14,7 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import RedisFence
 from trypact.fence import cleanup as cleanup_module
-from trypact.fence.rules import InspectQuery
+from trypact.fence.inspection import InspectQuery
 from trypact.outbox import Delivered, Failed, Message, RedisPublisher, RedisSubscription, Unknown
 from trypact.outbox.brokers.redis_streams import stream_of
 

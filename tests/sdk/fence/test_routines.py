@@ -26,7 +26,7 @@ from trypact.errors import (
     TryTooLate,
 )
 from trypact.fence import SqlAlchemyFence, Status, routines
-from trypact.fence.rules import InspectQuery
+from trypact.fence.inspection import InspectQuery
 from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from trypact.protocol.text import shorten
 from trypact_coordinator.ports import FenceQuery

@@ -14,7 +14,8 @@ from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import Fence
-from trypact.fence.rules import CallResult, Claim, InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.rules import CallResult, Claim
 from trypact.fence.store import Work
 
 Handler = Callable[[Any], "bytes | PendingType"]

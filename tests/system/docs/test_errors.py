@@ -67,8 +67,8 @@ SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
 def fence_refusals() -> dict[str, set[str]]:
     """Return the messages with which a fence refuses calls, by error code."""
     messages: dict[str, set[str]] = {}
-    rows = [Row("inventory.reserve", "tcc", status, b"", "") for status in Status]
-    other = Row("inventory.reserve", "tcc", Status.TRIED, b"", "")
+    rows = [Row("inventory.reserve", "tcc", status) for status in Status]
+    other = Row("inventory.reserve", "tcc", Status.TRIED)
     for operation in Operation:
         call = IncomingCall("order-17", "reserve", "inventory.reserve", Kind.TCC, operation)
         outcomes = [resolve(Claim(call, row), now_us=0) for row in (None, *rows)]

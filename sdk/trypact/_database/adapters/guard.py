@@ -1,12 +1,14 @@
 """Runs a handler in a local transaction, and commits only if the transaction is still intact.
 
 Drivers report a successful COMMIT even if the database has already rolled the transaction back, and
-they begin a new transaction without notice. The guard therefore does three things:
+they begin a new transaction without notice. The guard therefore does four things:
 
 * It rejects a handler's attempts to commit, where the library lets it see them.
 * It rejects a handler's writes on other connections, which a rollback would not undo.
 * It checks that the transaction is neither aborted nor replaced. By default the handler runs behind
   a savepoint, whose release fails otherwise. A `Driver` may know this without a round trip.
+* It raises a deadlock, a lock timeout or a lost connection even if the handler has caught it,
+  because the handler's answer may then rest on a statement that has not run.
 
 The classes here are the base classes of the adapters, and contain nothing of a particular library.
 """
@@ -23,7 +25,7 @@ from sqlalchemy import Dialect, Executable, Table
 from trypact._database.adapters.sql_text import find_transaction_end, is_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
-from trypact._database.errors import ErrorClass, driver_message, error_code
+from trypact._database.errors import ErrorClass, driver_message, error_code, is_interruption
 from trypact._database.queries import Result, result_of
 from trypact._database.running_handler import others_allowed, running_handler
 from trypact._database.time_limits import TimeLimits
@@ -32,7 +34,7 @@ from trypact.call import (
     HID_DATABASE_ERROR,
     require_finished,
 )
-from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError
+from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError, RetryLater
 
 logger = logging.getLogger("trypact.fence")
 
@@ -167,6 +169,8 @@ class SqlTransaction(SqlConnection):
     fence_table = ""
     # Whether the participant has several databases, so that any other one may be a tenant's.
     is_tenant = False
+    # Whether a handler has sent a statement that changes rows.
+    has_written = False
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -178,6 +182,8 @@ class SqlTransaction(SqlConnection):
         self._subject = ""
         self._violation: ParticipantError | None = None
         self._other_write: ParticipantError | None = None
+        # The errors of its statements after which another attempt can succeed.
+        self._interruptions: list[Exception] = []
         # Each with the name of its handler.
         self._hooks: list[tuple[Callable[[bool], object], str]] = []
 
@@ -208,21 +214,26 @@ class SqlTransaction(SqlConnection):
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
         transaction, has hidden an error that aborted it, has written on another connection, or has
-        returned a result that was never awaited.
+        returned a result that was never awaited. After an error that `note_error` has kept, raises
+        that error instead of any answer but RetryLater.
         """
         self._subject = subject
         self._violation = None
         self._other_write = None
+        self._interruptions = []
         self._send_deferred()
         self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
                 result = handler(self.handle)
-        except HandlerAnswer:
+        except Exception as error:
             # A handler that refuses after any error would hide the remedy.
-            if self._other_write is None:
-                raise
-            raise self._other_write from None
+            if self._other_write is not None and isinstance(error, HandlerAnswer):
+                raise self._other_write from None
+            if not isinstance(error, RetryLater):
+                self._raise_interruption()
+            raise
+        self._raise_interruption()
         require_finished(result, subject)
         if self._violation is not None:
             # The handler has caught the error and continued.
@@ -230,6 +241,21 @@ class SqlTransaction(SqlConnection):
         if problem := self._problem() or self.driver.after_handler(self):
             raise ParticipantError(f"{subject} {problem}")
         return result
+
+    def note_error(self, error: Exception, text: str) -> None:
+        """Keep the error of a handler's statement if it is a reason to repeat the call."""
+        if is_interruption(error, text):
+            self._interruptions.append(error)
+
+    def _raise_interruption(self) -> None:
+        """Raise the first error that `note_error` has kept, with the library's type."""
+        for error in self._interruptions:
+            if self.classify_error(error) is not ErrorClass.NONE:
+                raise error
+        if self._interruptions:
+            # The handler has used the driver below the library.
+            with self.wrapped_errors(""):
+                raise self._interruptions[0]
 
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
@@ -268,6 +294,7 @@ class SqlTransaction(SqlConnection):
 
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
+        self.has_written = self.has_written or is_write(text)
         if words := find_transaction_end(text, implicit_commits=self.backend.commits_ddl):
             self.reject_end(words)
         # In MySQL, a temporary table even hides a table that is named with its database.

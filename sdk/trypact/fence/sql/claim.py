@@ -7,6 +7,24 @@ updated instead, which locks it. The rows are sorted, so that two claims cannot 
 The claim also records the usual outcome in advance: a new row has the status of a success, and a
 Confirm or Cancel gives that status to a row in TRIED. `store` corrects the row of any other outcome
 before the commit. So the usual call writes its row only once.
+
+The rules need the row as it was before the claim, but an upsert returns only the new values. The
+former row is therefore inferred from `updated_at`, which equals the time of the claim exactly if
+the claim has recorded an outcome:
+
+    operation        stored row        row after the upsert                  the rules receive
+    ---------------  ----------------  ------------------------------------  -----------------
+    Try              none              TRIED, at the time of the claim       None
+    Deliver          none              DELIVERED, at the time of the claim   None
+    Confirm, Cancel  none              CONFIRMED or CANCELLED, at the time   None
+                                       of the claim, marked _WITHOUT_TRY
+    Confirm, Cancel  TRIED, with the   CONFIRMED or CANCELLED, at the time   the row in TRIED
+                     same action       of the claim
+    any              any other         the stored row, at another time       the stored row
+
+In the last case the claim adds a microsecond to `updated_at`, because Galera detects a conflict
+between nodes only in a changed row. It adds two if one would give the time of the claim: a repeated
+Try would otherwise be taken for the first one, and reserve again.
 """
 
 import json
@@ -22,7 +40,6 @@ from trypact._database.dialects.postgresql import at_most, limit_silence
 from trypact._database.time_limits import TimeLimits
 from trypact.call import IncomingCall
 from trypact.fence.rules import (
-    DONE_STATUS,
     WITH_RESULT,
     Claim,
     FenceRow,
@@ -30,7 +47,9 @@ from trypact.fence.rules import (
     Row,
     Status,
     complete_row,
+    decode_row,
     key_of,
+    new_row,
 )
 from trypact.fence.store import HandleT
 
@@ -42,10 +61,7 @@ _ENDS_TRY = (
     f"excluded.reason = '{_WITHOUT_TRY}' AND f.status = '{Status.TRIED}'"
     " AND f.action = excluded.action AND f.kind = excluded.kind"
 )
-# Only a new row, and a row whose Try the claim ends, get the time of the claim as `updated_at`,
-# by which `claim` recognises them. All other rows get a slightly different time, because Galera
-# detects a conflict between nodes only in changed rows. The status is set last, because on MySQL an
-# assignment sees the earlier ones.
+# The status is set last, because on MySQL an assignment sees the earlier ones.
 _CLAIM_EXISTING = f"""
     updated_at = CASE WHEN {_ENDS_TRY} THEN excluded.updated_at
         WHEN f.updated_at + 1 = excluded.updated_at THEN f.updated_at + 2 ELSE f.updated_at + 1 END,
@@ -80,17 +96,23 @@ class SqlRows(Generic[HandleT]):
         self._sql = sql
         self._limits = limits
         self._is_guarded = is_guarded
-        # The claimed rows, as this transaction has written them.
-        self._written: dict[Key, Row] = {}
+        # The claimed rows, as this transaction has written them; None for a marked row.
+        self._written: dict[Key, Row | None] = {}
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
         rows = sorted([_claiming_row(call, now_us) for call in calls])
         before: dict[Key, Row | None] = {}
         for returned in self._sql.claim(self._transaction, rows, self._limits):
             xid, branch_id, action, kind, status, result, reason, updated_at = returned
-            key, row = (xid, branch_id), Row(action, kind, Status(status), bytes(result), reason)
-            self._written[key] = row
-            before[key] = row if updated_at != now_us else _before_success(row)
+            key = (xid, branch_id)
+            row = decode_row(action, kind, status, bytes(result), reason)
+            if updated_at != now_us:
+                before[key] = row
+            elif status in (Status.TRIED, Status.DELIVERED) or reason == _WITHOUT_TRY:
+                before[key] = None
+            else:
+                before[key] = decode_row(action, kind, Status.TRIED, row.result, reason)
+            self._written[key] = None if reason == _WITHOUT_TRY else row
         return [Claim(call, before[key_of(call)]) for call in calls]
 
     def run(self, handler: Callable[[HandleT], ResultT], subject: str) -> ResultT:
@@ -109,22 +131,18 @@ class SqlRows(Generic[HandleT]):
         if changed:
             self._transaction.send(*self._sql.store(changed))
 
+    @property
+    def has_written(self) -> bool:
+        return self._transaction.has_written
+
     def commit(self) -> None:
         self._transaction.commit()
 
 
 def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:
     """Return the row that the claim inserts if the branch has none."""
-    reason = "" if call.operation in WITH_RESULT else _WITHOUT_TRY
-    row = Row(call.action, str(call.kind), DONE_STATUS[call.operation], b"", reason)
-    return complete_row(key_of(call), row, now_us, call.not_after_us)
-
-
-def _before_success(row: Row) -> Row | None:
-    """Return the former value of a row to which the claim has given the status of a success."""
-    # A Try or Deliver only inserts. A Confirm or Cancel inserts a marked row, or else ends a Try.
-    is_new = row.status in (Status.TRIED, Status.DELIVERED) or row.reason == _WITHOUT_TRY
-    return None if is_new else Row(row.action, row.kind, Status.TRIED, row.result, row.reason)
+    row = complete_row(key_of(call), new_row(call), now_us, call.not_after_us)
+    return row if call.operation in WITH_RESULT else row._replace(reason=_WITHOUT_TRY)
 
 
 # ---------------------------------------------------------------- the SQL of each database

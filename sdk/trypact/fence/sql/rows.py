@@ -16,7 +16,7 @@ from trypact._database.time_limits import (
     time_limits,
 )
 from trypact.call import IncomingCall
-from trypact.fence.rules import (
+from trypact.fence.inspection import (
     ExpiredPage,
     ExpiredRow,
     FoundRows,

@@ -26,7 +26,7 @@ from sqlalchemy import (
 
 from trypact._database.dialects import backend_of
 from trypact._database.dialects.mysql import BYTES, TABLE_OPTIONS, by_primary_key
-from trypact.fence import rules
+from trypact.fence.inspection import CHECKED
 from trypact.fence.rules import FenceRow, Status
 
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows, and its
@@ -94,7 +94,7 @@ class Statements:
                     columns.kind.in_(map(str, rows.kinds)),
                     columns.status.in_(map(str, rows.statuses)),
                 )
-                for rows in rules.CHECKED
+                for rows in CHECKED
             )
         )
         # Scans the primary key in ranges of a fixed number of rows, so that no statement is long

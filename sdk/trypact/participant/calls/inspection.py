@@ -16,12 +16,13 @@ from typing import TypeVar
 from trypact._database.outage_log import OutageLog
 from trypact.enums import Kind, from_wire
 from trypact.errors import FenceUnavailable
-from trypact.fence.rules import Cleanup, ExpiredRow, InspectedPage, InspectedRow, InspectQuery
+from trypact.fence.inspection import Cleanup, ExpiredRow, InspectedPage, InspectedRow, InspectQuery
 from trypact.fence.store import UnsupportedDatabase
 from trypact.participant.calls.answers import error_answer, other_fence_answer
 from trypact.participant.calls.databases import OtherFence
-from trypact.participant.calls.runner import Runner
+from trypact.participant.calls.runner import Runner, UnfitColumn
 from trypact.participant.calls.scheduler import ContextFactory
+from trypact.protocol.ids import PING_BRANCH
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import transaction_pb2
 from trypact.v1.participant_pb2 import FenceStatus, InspectRequest, InspectResponse
@@ -31,6 +32,12 @@ logger = logging.getLogger("trypact.participant")
 ResultT = TypeVar("ResultT")
 
 _IDENTITY_TIMEOUT_S = 2
+_COLUMNS_TIMEOUT_S = 2
+_HEALTH_TIMEOUT_S = 2
+_BLOCKED = (
+    "all {} workers still run calls whose timeouts have passed, because their connections to the "
+    "database are silent, or their handlers hang"
+)
 
 
 class FenceInspector:
@@ -69,6 +76,12 @@ class FenceInspector:
         if databases.are_named and not request.database:
             return InspectResponse(databases=InspectResponse.Databases(names=[*databases.fences]))
 
+        # Another connection may work, so reading the fence does not show that calls would work.
+        if _is_ping(request) and self._runner.is_blocked(request.database):
+            why = _BLOCKED.format(self._runner.workers)
+            self._outage_log.warn(f"{name}: a ping failed", why)
+            return _error(why)
+
         def inspect() -> InspectedPage:
             fence = databases.identified(request.database, request.fence_id, age_max_s=0)
             return fence.inspect(_query(request))
@@ -83,6 +96,15 @@ class FenceInspector:
         except Exception as error:
             self._outage_log.warn(f"{name}: Inspect failed", repr(error))
             return _error(f"Inspect raised {type(error).__name__}; see the participant's log")
+
+    async def passes_ping(self) -> bool:
+        """Whether a ping succeeds in time. The databases of tenants are not read."""
+        request = InspectRequest(participant=self._runner.actions.participant)
+        request.branches.add(xid=PING_BRANCH[0], branch_id=PING_BRANCH[1])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HEALTH_TIMEOUT_S):
+                return not (await self.answer(request)).HasField("error")
+        return False
 
     async def create_identity(self) -> None:
         """Give a new fence its id, so that a backup from before the first call has it too.
@@ -99,6 +121,17 @@ class FenceInspector:
                     except Exception as error:
                         if isinstance(error, UnsupportedDatabase):
                             raise
+
+    async def require_fitting_columns(self) -> None:
+        """Raise UnfitColumn if a statement does not fit the participant's only database."""
+        # If the database is down, the first call of each action makes this check instead.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_COLUMNS_TIMEOUT_S):
+                try:
+                    await self._read("", self._runner.require_fitting_columns)
+                except Exception as error:
+                    if isinstance(error, UnfitColumn):
+                        raise
 
     async def close(self) -> None:
         """Wait for the running query of a fence that blocks."""
@@ -127,6 +160,10 @@ def _end_turn(turn: asyncio.Lock, query: asyncio.Future[ResultT]) -> None:
     turn.release()
     if not query.cancelled():
         query.exception()  # asyncio would log the error of a query whose request has ended
+
+
+def _is_ping(request: InspectRequest) -> bool:
+    return [(key.xid, key.branch_id) for key in request.branches] == [PING_BRANCH]
 
 
 def _query(request: InspectRequest) -> InspectQuery:

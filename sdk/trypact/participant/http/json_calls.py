@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from trypact.call import IncomingCall
 from trypact.enums import Decision, Kind, Operation
-from trypact.fence.rules import InspectedRow
+from trypact.fence.inspection import InspectedRow
 from trypact.participant.calls.inspection import message_of, row_of
 from trypact.payload.encoding import JSON_SYNTAX
 from trypact.protocol.limits import CALL_BYTES_MAX
