@@ -2,7 +2,8 @@
 
 A server that hangs causes no error, and a driver that waits for it cannot be interrupted. So a
 thread shuts down the socket of each overdue transaction, which all drivers report as a lost
-connection. docs/decisions/0030-one-deadline-for-a-hung-database.md has the reasons.
+connection. That includes the waits inside the pool, such as its test of an idle connection.
+docs/decisions/0030-one-deadline-for-a-hung-database.md has the reasons.
 """
 
 import logging
@@ -25,6 +26,7 @@ from trypact._database.errors import is_lock_wait
 from trypact._database.outage_log import OutageLog
 from trypact._database.queries import Result
 from trypact._database.time_limits import TimeLimits, note_failure
+from trypact._database.waiting_connection import Worker, current_worker, waiting_connection
 from trypact.errors import FenceUnavailable
 
 if TYPE_CHECKING:
@@ -58,6 +60,7 @@ class Watch:
     """A running local transaction, including its wait for a connection."""
 
     deadline: float
+    worker: Worker
     # None while the connection belongs to its pool.
     session: Session | None = None
     # When the transaction got its connection.
@@ -77,13 +80,13 @@ class DeadlineMonitor:
         self._watcher: threading.Thread | None = None
         self._warn_once = cache(logger.warning)
         # Replaces the connections of psycopg's pool, including those that trypact has never used.
-        self.drain_pool: Callable[[], None] | None = None
+        self._drain_pool: Callable[[], None] | None = None
 
     @contextmanager
     def watching(self, limits: TimeLimits) -> Iterator[Watch]:
         """Watch a local transaction. Raises FenceUnavailable if it fails after its deadline."""
         seconds = limits.deadline_ms / 1_000
-        watch = Watch(time.monotonic() + seconds)
+        watch = Watch(time.monotonic() + seconds, current_worker())
         with self._lock:
             # A thread does not survive a fork, and the inherited transactions are the parent's.
             if self._watcher is None or not self._watcher.is_alive():
@@ -102,17 +105,27 @@ class DeadlineMonitor:
                 note_failure(limits, (time.monotonic() - watch.taken_at) * 1_000)
             raise
         finally:
-            with self._lock:
-                self._running.discard(watch)
+            self.stop(watch)
+
+    def stop(self, watch: Watch) -> None:
+        """Stop watching a local transaction, so that the application's later waits continue."""
+        with self._lock:
+            self._running.discard(watch)
 
     def take(self, watch: Watch, connection: _Connection) -> Session:
-        """Assign an idle DB-API connection to a local transaction. Raises the driver's errors."""
+        """Assign an idle DB-API connection to a local transaction.
+
+        Raises the driver's errors, and TimeoutError if the deadline has passed.
+        """
+        if time.monotonic() >= watch.deadline:
+            raise TimeoutError("the pool has returned a connection after the deadline")
         # SQLAlchemy wraps the connections of async drivers.
         driver = getattr(connection, "driver_connection", connection)
         watch.session = session = self._sessions.get(driver)
         if session is None:
-            with self._lock:
-                watch.session = session = self._sessions[driver] = _new_session(driver)
+            watch.session = session = self._add_session(driver)
+            if session.descriptor < 0:
+                _warn_of_hidden_socket(type(driver).__module__)
             try:
                 send = partial(_query, connection)
                 session.backend_pid = self._backend.examine(send, self._warn_once)
@@ -133,26 +146,58 @@ class DeadlineMonitor:
         with self._lock:
             for session in self._sessions.values():
                 session.is_obsolete = True
-        if self.drain_pool:
-            self.drain_pool()
+        if self._drain_pool:
+            self._drain_pool()
+
+    def _add_session(self, driver: object) -> Session:
+        with self._lock:
+            session = self._sessions[driver] = _new_session(driver)
+        if pool := getattr(driver, "_pool", None):
+            self._drain_pool = getattr(pool, "drain", None)
+        return session
 
     def _watch(self) -> None:
         """Enforce deadlines until no local transaction runs."""
-        # `Event.wait` sleeps, since the event is never set.
-        while not threading.Event().wait(_CHECK_INTERVAL_S):
+        while True:
+            time.sleep(_CHECK_INTERVAL_S)  # noqa: TID251
             # The lock keeps a connection from returning to its pool before it is shut down.
             with self._lock:
                 if not self._running:
                     self._watcher = None
                     return
-                now = time.monotonic()
-                overdue = [each.session for each in self._running if each.deadline <= now]
-                if silent := [each for each in overdue if each and each.fingerprint]:
-                    self._log.warn("connections are replaced after a deadline", _CAUSES)
-                    # The idle connections would each cost the same wait.
-                    self.replace_connections()
-                    for session in silent:
-                        _shut_down(session)
+                self._end_overdue_waits()
+                self._end_tests_of_obsolete_connections()
+
+    def _end_overdue_waits(self) -> None:
+        now = time.monotonic()
+        overdue = [self._session_of(each) for each in self._running if each.deadline <= now]
+        if silent := [each for each in overdue if each and each.fingerprint]:
+            self._log.warn("connections are replaced after a deadline", _CAUSES)
+            # The idle connections would each cost the same wait.
+            self.replace_connections()
+            for session in silent:
+                _shut_down(session)
+
+    def _session_of(self, watch: Watch) -> Session | None:
+        """Return the session of a transaction, or else the session on which its pool waits."""
+        if watch.session is not None:
+            return watch.session
+        if (driver := waiting_connection(watch.worker)) is None:
+            return None
+        if (session := self._sessions.get(driver)) is None:
+            session = self._add_session(driver)
+            # It has not been examined, so no transaction may take it.
+            session.is_obsolete = True
+        return session
+
+    def _end_tests_of_obsolete_connections(self) -> None:
+        """End a pool's test of a connection that would be closed even if it passed."""
+        if not any(each.is_obsolete and each.fingerprint for each in self._sessions.values()):
+            return
+        for watch in self._running:
+            driver = None if watch.session else waiting_connection(watch.worker)
+            if driver and (session := self._sessions.get(driver)) and session.is_obsolete:
+                _shut_down(session)
 
 
 def _query(connection: _Connection, statement: str) -> Result:
@@ -169,8 +214,6 @@ def _new_session(driver: object) -> Session:
     session = Session(_descriptor_of(driver))
     with suppress(OSError, ValueError), _duplicate(session.descriptor) as duplicate:
         session.fingerprint = _fingerprint(duplicate)
-    if session.descriptor < 0:
-        _warn_of_hidden_socket(type(driver).__module__)
     return session
 
 
@@ -210,11 +253,12 @@ def _warn_of_hidden_socket(driver: str) -> None:
 
 def _descriptor_of(driver: object) -> int:
     """Return the descriptor of a connection's socket, or -1 if its driver hides it."""
-    if transport := getattr(driver, "_transport", None):  # asyncpg, asyncmy
-        owner = transport.get_extra_info("socket")
-    else:
-        owner = getattr(driver, "_sock", driver)  # PyMySQL, psycopg
     try:
+        if transport := getattr(driver, "_transport", None):  # asyncpg, asyncmy
+            owner = transport.get_extra_info("socket")
+        else:
+            owner = getattr(driver, "_sock", driver)  # PyMySQL, psycopg
         return int(owner.fileno())
-    except (AttributeError, OSError):  # pg8000 has a buffer without a descriptor
+    except Exception:
+        # pg8000 has a buffer without a descriptor, and a closed connection raises a driver's error.
         return -1

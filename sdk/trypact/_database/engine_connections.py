@@ -115,8 +115,13 @@ def _monitor(engine: Engine) -> DeadlineMonitor:
             record.invalidate(soft=True)
 
     def on_close(connection: DBAPIConnection, record: object) -> None:
-        # asyncpg would wait 2 s for the server to close each silent connection.
-        if _own_checkout.get()[0] is dialect:
+        owner, watch = _own_checkout.get()
+        if owner is not dialect or watch is None:
+            return
+        # The checkout continues with another connection.
+        monitor.release(watch)
+        if dialect.driver == "asyncpg":
+            # It would wait 2 s for the server to close each silent connection.
             connection.driver_connection.terminate()
 
     prepare_engine(engine)
@@ -124,8 +129,7 @@ def _monitor(engine: Engine) -> DeadlineMonitor:
     event.listen(engine, "checkout", on_checkout, insert=True)
     event.listen(engine, "checkin", on_checkin)
     event.listen(engine, "do_connect", _on_connect)
-    if dialect.driver == "asyncpg":
-        event.listen(engine, "close", on_close)
+    event.listen(engine, "close", on_close)
     return monitor
 
 

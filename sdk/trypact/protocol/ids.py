@@ -6,6 +6,9 @@ from collections.abc import Container
 
 from trypact.protocol.limits import BRANCH_ID_BYTES_MAX
 
+# The xid and the branch id that the Inspect of `trypact participant ping` looks up.
+PING_BRANCH = ("ping", "ping")
+
 
 def uuid7() -> str:
     """Return a UUID of version 7 (RFC 9562): 48 bits of milliseconds, 74 random bits."""

@@ -5,7 +5,6 @@
 
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +16,7 @@ from trypact._database import engine_connections, time_limits
 from trypact._database.errors import is_read_only
 from trypact.call import Ok
 from trypact.errors import FenceUnavailable
-from trypact.fence import SqlAlchemyFence, postgresql_engine
-from trypact.fence.sql import engines
+from trypact.fence import SqlAlchemyFence
 
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import MYSQL_FAMILY, Shop, open_store, server_of
@@ -120,30 +118,6 @@ def test_fence_waits_for_a_lock_on_its_whole_table_until_the_deadline(
 
     assert isinstance(shop.run("try"), Ok)
     assert shop.stock == (8, 2, 0)
-
-
-@pytest.mark.parametrize("name", ["postgresql", "mariadb"])
-def test_ping_of_a_silent_connection_ends_at_the_deadline_or_the_read_timeout(
-    shop: Shop, proxy: ProxyThread, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url = shop.engine.url
-    if name == "postgresql":
-        engine = postgresql_engine(url)
-    else:
-        engine = create_engine(url, pool_pre_ping=True, connect_args={"read_timeout": 2})
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    monkeypatch.setattr(engines, "TESTED_AFTER_S", 0.0)
-    monkeypatch.setattr(time_limits, "DEADLINE_MIN_MS", 400)
-    proxy.proxy.abandon_connections()
-
-    # The pool repeats its checkout, and the new connection may be shut down too.
-    with suppress(FenceUnavailable):
-        fence.identity()
-    monkeypatch.undo()
-
-    assert fence.identity()
-    engine.dispose()
 
 
 @pytest.mark.parametrize("name", ["postgresql", "mariadb", "mariadb+asyncmy"])

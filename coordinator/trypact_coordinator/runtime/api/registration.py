@@ -8,6 +8,7 @@ import structlog
 from msgspec.structs import replace
 from trypact.protocol import connection_faults
 from trypact.protocol.connection_faults import Fault
+from trypact.protocol.ids import PING_BRANCH
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant
@@ -183,7 +184,7 @@ class Registration:
         if instance.endpoint not in live:
             # Another process may have the address by now, and must not receive the call key.
             return Unknown("lapsed, deregistered or revoked", Failure.NO_INSTANCE)
-        query = FenceQuery(instance.participant, (("ping", "ping"),), database=name)
+        query = FenceQuery(instance.participant, (PING_BRANCH,), database=name)
         page = await self._transport.inspect(query, live[instance.endpoint], timeout_ms)
         if isinstance(page, Unknown):
             return page

@@ -139,7 +139,7 @@ class FenceIds:
         """Inspect the unknown fences of an instance; return whether it has answered for each."""
         if fence_of(participant, database) in self._known:
             return True
-        query = FenceQuery(participant, (("ping", "ping"),), database=database)
+        query = FenceQuery(participant, (("identify", "identify"),), database=database)
         page = await self.inspect(query, endpoint, _LEARN_TIMEOUT_MS)
         if isinstance(page, Unknown):
             return bool(page.fence_id) or page.failure is Failure.NO_HANDLER

@@ -64,18 +64,13 @@ def url_of(servers: Failover, driver: str) -> str:
     return url.render_as_string()
 
 
-def pings(servers: Failover) -> bool:
-    """Return whether the pool tests its connections; no deadline ends that test in a hang."""
-    return servers.fault is not Fault.HANG
-
-
 def engine_of(driver: str, servers: Failover) -> Any:
     url = url_of(servers, driver)
     if driver == "postgresql":
         return fences.postgresql_engine(url)
     if driver == "mysql+pymysql":
-        return create_engine(url, pool_size=WORKERS, pool_pre_ping=pings(servers))
-    return create_async_engine(url, pool_size=WORKERS)
+        return create_engine(url, pool_size=WORKERS, pool_pre_ping=True)
+    return create_async_engine(url, pool_size=WORKERS, pool_pre_ping=True)
 
 
 async def fill_pool(engine: Any) -> None:
@@ -116,7 +111,7 @@ async def psycopg_pool_fence(servers: Failover) -> tuple[Any, Any]:
     pool = ConnectionPool(
         url_of(servers, "postgresql"),
         min_size=4 * WORKERS,
-        check=ConnectionPool.check_connection if pings(servers) else None,
+        check=ConnectionPool.check_connection,
         kwargs={"connect_timeout": 3},
         timeout=3,
         reconnect_timeout=3,
@@ -144,6 +139,7 @@ async def django_fence(driver: str, servers: Failover, *, pool: bool = False) ->
 
     alias = add_database(make_url(url_of(servers, driver)), "default")
     settings = connections.databases[alias]
+    settings["CONN_HEALTH_CHECKS"] = True
     settings["OPTIONS"]["connect_timeout"] = 3
     if pool:
         settings["OPTIONS"]["pool"] = {
