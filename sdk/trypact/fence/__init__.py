@@ -21,6 +21,7 @@ Fences that need an extra are imported at first use:
 
 from typing import TYPE_CHECKING
 
+from trypact._database.after_transaction import after_transaction
 from trypact._database.running_handler import allow_other_connections
 from trypact._optional_imports import lazy_exports
 from trypact.fence.external import Effect, EffectState, ExternalFence
@@ -50,6 +51,7 @@ __all__ = [
     "RedisFence",
     "SqlAlchemyFence",
     "Status",
+    "after_transaction",
     "allow_other_connections",
     "async_sqlite_engine",
     "fence_table",

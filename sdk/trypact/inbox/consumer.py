@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection
 
 from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
+from trypact._database.after_transaction import running_callbacks
 from trypact._database.errors import driver_message, is_outage, lock_as_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
@@ -322,7 +323,10 @@ class Consumer:
     ) -> Exception | None:
         deadline, is_new = time.monotonic() + self._limits.deadline_ms / 1_000, False
         try:
-            with self._guarded.begin(self._limits) as transaction:
+            with (
+                running_callbacks(is_async=self._guarded.dialect.is_async),
+                self._guarded.begin(self._limits) as transaction,
+            ):
                 transaction.backend.limit_transaction(self._limits, transaction.send)
                 with lock_as_outage():
                     is_new = self._inbox.take(transaction.handle, message, _source=source)

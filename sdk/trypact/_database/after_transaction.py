@@ -1,0 +1,83 @@
+"""Callbacks that follow the commit or the rollback of a handler's local transaction.
+
+The hooks of the libraries do not suffice to release a lock: Django's `on_commit` and SQLAlchemy's
+`after_commit` miss a rollback, and psycopg and pymongo have none.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from inspect import isawaitable
+
+from trypact.call import require_finished
+from trypact.errors import ParticipantError
+
+logger = logging.getLogger("trypact.fence")
+
+
+@dataclass(slots=True)
+class _Callbacks:
+    """The callbacks of one local transaction. A task of its handler may outlive them."""
+
+    waiting: list[Callable[[], object]] = field(default_factory=list)
+    has_ended: bool = False
+
+
+_callbacks: ContextVar[_Callbacks | None] = ContextVar("trypact_callbacks", default=None)
+
+
+def after_transaction(callback: Callable[[], object]) -> None:
+    """Call a function after the running handler's local transaction commits or rolls back.
+
+    Use it to release a lock or to evict a cache, because the commit follows the handler's return.
+    The callbacks run in the handler's thread, the last one first, before the call is answered or
+    the handler runs again. Their exceptions are only logged, and a crash loses them. The callback
+    of an async handler may return an awaitable.
+
+    Raises ParticipantError outside of the local transaction of a handler or a completer.
+
+    >>> import threading
+    >>> lock = threading.Lock()
+    >>> def debit(call, connection):
+    ...     lock.acquire()
+    ...     after_transaction(lock.release)
+    """
+    if not callable(callback):
+        raise TypeError(f"callback: is a {type(callback).__name__}; allowed: a function")
+    callbacks = _callbacks.get()
+    if callbacks is None or callbacks.has_ended:
+        raise ParticipantError(
+            "after_transaction was called outside of a handler's local transaction; allowed: in "
+            "a handler or a completer, except for the handlers of an ExternalFence"
+        )
+    # The callback sees the handler's context variables, such as Flask's application or a tenant.
+    callbacks.waiting.append(partial(copy_context().run, callback))
+
+
+@contextmanager
+def running_callbacks(*, is_async: bool) -> Iterator[None]:
+    """Surround a local transaction, and then run the callbacks that its handler has added."""
+    callbacks = _Callbacks()
+    token = _callbacks.set(callbacks)
+    try:
+        yield
+    finally:
+        _callbacks.reset(token)
+        callbacks.has_ended = True
+        while callbacks.waiting:
+            _run(callbacks.waiting.pop(), is_async=is_async)
+
+
+def _run(callback: Callable[[], object], *, is_async: bool) -> None:
+    try:
+        result = callback()
+        if is_async and isawaitable(result):
+            from sqlalchemy.util import await_only
+
+            result = await_only(result)
+        require_finished(result, "the callback")
+    except Exception:
+        logger.exception("a callback of after_transaction failed; the call keeps its outcome")
