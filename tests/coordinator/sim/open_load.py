@@ -46,8 +46,9 @@ class Arrivals:
         self._name, self._branch, self._metadata = name, branch, metadata
         self._rate, self._burst = rate, burst
 
-    async def run(self, coordinator: Coordinator, seconds: float) -> None:
-        draw, number = random.Random(self._name), 0
+    async def run(self, coordinator: Coordinator, seconds: float, seed: int = 1) -> None:
+        # Each caller has other arrivals for each seed.
+        draw, number = random.Random(self._name * seed), 0
         async with asyncio.TaskGroup() as tasks:
             while now() < seconds:
                 for _ in range(self._burst):
@@ -102,9 +103,12 @@ def offer(
     settings: RuntimeSettings = SETTINGS,
     seed: int = 1,
 ) -> None:
-    """Run the callers side by side, and wait for the decisions of their transactions."""
+    """Run the callers side by side, and wait for the decisions of their transactions.
+
+    The seed determines the arrivals, the jitter of retries, and the order of concurrent events.
+    """
 
     async def scenario(coordinator: Coordinator) -> None:
-        await asyncio.gather(*(each.run(coordinator, seconds) for each in callers))
+        await asyncio.gather(*(each.run(coordinator, seconds, seed) for each in callers))
 
     run(scenario, participant, settings, seed)

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from collections.abc import Sequence
 
 import pytest
 from msgspec.structs import replace
@@ -79,7 +80,29 @@ def participant(fault: str, *, has_tenants: bool, healthy_s: float = HEALTHY_S) 
     return answer
 
 
+def check_isolation(neighbour: str, fault: str, rate: float, seed: int) -> None:
+    healthy, *others = callers(neighbour, rate)
+
+    answer = participant(fault, has_tenants="tenant" in neighbour)
+    offer(answer, [healthy, *others], SECONDS, SMALL, seed)
+
+    # These two cases are beyond the bounds in docs/explanation/backpressure.md. The bursts of a
+    # busy tenant exceed half of the calls that five slow tenants leave. Without a name, it is
+    # judged by its neighbour's queue while one of its own calls is queued.
+    is_beyond_bound = rate > 1 and neighbour in ("tenants", "unnamed tenant")
+    rejections_max, delay_max_s = (0.03 * len(healthy.ended), 1.5) if is_beyond_bound else (0, 1)
+    outcomes = [each.outcome for each in healthy.ended]
+    assert set(outcomes) <= {"CONFIRM", "REJECTED"}, f"seed {seed}"
+    assert outcomes.count("REJECTED") <= rejections_max, f"seed {seed}"
+    assert max(each.seconds for each in healthy.ended) < HEALTHY_S + delay_max_s, f"seed {seed}"
+
+
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "seeds",
+    [[1], pytest.param(range(2, 21), marks=pytest.mark.soak)],
+    ids=["one seed", "more seeds"],
+)
 @pytest.mark.parametrize("rate", [0.3, 5], ids=["nearly idle", "busy"])
 @pytest.mark.parametrize("fault", ["down", "hangs", "raises", "slow", "overloaded"])
 @pytest.mark.parametrize(
@@ -87,17 +110,16 @@ def participant(fault: str, *, has_tenants: bool, healthy_s: float = HEALTHY_S) 
     ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant", "interactive"],
 )
 def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
-    neighbour: str, fault: str, rate: float
+    neighbour: str, fault: str, rate: float, seeds: Sequence[int]
 ) -> None:
-    healthy, *others = callers(neighbour, rate)
+    for seed in seeds:
+        check_isolation(neighbour, fault, rate, seed)
 
-    # Queues get equal turns, and not equal calls in flight. So beside two slow actions, the busy
-    # caller is at its capacity, and about every second seed rejects one of its transactions.
-    answer = participant(fault, has_tenants="tenant" in neighbour)
-    offer(answer, [healthy, *others], SECONDS, SMALL, seed=2)
 
-    assert {each.outcome for each in healthy.ended} == {"CONFIRM"}
-    assert max(each.seconds for each in healthy.ended) < HEALTHY_S + 1
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2, 8))
+def test_busy_action_keeps_its_share_beside_two_slow_actions(seed: int) -> None:
+    check_isolation("actions", "raises", 5, seed)
 
 
 @pytest.mark.parametrize("fault", ["down", "hangs"])

@@ -102,6 +102,9 @@ AVOID_MS = 5_000
 # "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
 ACTION_FACTOR = 7
 DATABASE_FACTOR = 1
+# With these factors alone, the free capacity would shrink with each further queue that is slow. So
+# this share is reserved for the queues that have fewer calls in flight than the average.
+RESERVED_SHARE = 1 / 8
 # The lowest in-flight limit of a database. Many of them may share the workers of an instance.
 DATABASE_CALLS_MIN = 2
 # The share of the calls in flight, to a participant and to each instance, that retries can use.
@@ -158,6 +161,8 @@ class ParticipantQueue:
         self.instances = 1
         self.in_flight = 0
         self.retries_in_flight = 0
+        # The number of queues with calls in flight.
+        self.busy_queues = 0
         # The numbers of calls that have ended with and without a response.
         self.responses = 0
         self.failures = 0
@@ -461,8 +466,7 @@ class Dispatcher:
         # Many databases of one server hang together, and must leave capacity for the others.
         is_retry = call.attempt > 1 or bool(queue.database and queue.failures)
         calls_max = self._concurrency * participant.instances
-        factor = DATABASE_FACTOR if queue.database else ACTION_FACTOR
-        if queue.in_flight >= factor * (calls_max - participant.in_flight):
+        if _has_its_share(queue, calls_max):
             return False
         # A few retries of a working queue do not wait for those of the others.
         is_rare = queue.retries_in_flight < CALLS_MIN and queue.failures < FAILURES_MIN
@@ -478,6 +482,7 @@ class Dispatcher:
             return True
         if not instance.has_capacity(is_retry):
             return False
+        participant.busy_queues += not queue.in_flight
         for counts in (participant, queue, instance):
             counts.in_flight += 1
             counts.retries_in_flight += is_retry
@@ -538,6 +543,7 @@ class Dispatcher:
         for counts in (participant, instance.queue):
             counts.in_flight -= 1
             counts.retries_in_flight -= is_retry
+        participant.busy_queues -= not instance.queue.in_flight
         now, kind, pause_us = self._clock.now(), type(answer), 0
         if instance.is_removed:
             answer, kind = _REMOVED, Unknown
@@ -627,6 +633,16 @@ def without_endpoint(route: Route | None, branch: BranchSpec, now: int) -> Retry
 def not_served(branch: BranchSpec) -> str:
     """Describe a branch whose participant has only live instances with other actions or kinds."""
     return f"no live instance serves {branch.action} ({branch.kind.name.lower()})"
+
+
+def _has_its_share(queue: ActionQueue, calls_max: int) -> bool:
+    """Whether a queue must leave the free capacity of its participant to the other queues."""
+    participant = queue.participant
+    free = calls_max - participant.in_flight
+    if queue.in_flight >= (DATABASE_FACTOR if queue.database else ACTION_FACTOR) * free:
+        return True
+    is_reserved = free <= calls_max * RESERVED_SHARE
+    return is_reserved and queue.in_flight * participant.busy_queues >= participant.in_flight
 
 
 def _is_overloaded(
