@@ -32,6 +32,10 @@ _CANCELLED = frozenset({"57014", 1317})
 _LOCK_TIMEOUTS = frozenset({"55P03", 1205, 3572, "WriteConflict"})
 # With deadlocks, and SQLite's lock on the whole database.
 _LOCK_WAITS = _LOCK_TIMEOUTS | {"40P01", 1213, "SQLITE_BUSY"}
+# A lost connection, or a session that the server has ended.
+_LOST_STATES = ("08", "57P")
+_LOST_NUMBERS = frozenset({1053, 1927, 2006, 2013, 2055})
+_NOWAIT = re.compile(r"\bNOWAIT\b", re.IGNORECASE)
 # Unique, check and exclusion constraints.
 _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
@@ -85,6 +89,22 @@ def is_lock_wait(error: Exception) -> bool:
 def is_lock_timeout(error: Exception) -> bool:
     """Whether a statement has not got a lock of a database server in time."""
     return _has_code(error, _LOCK_TIMEOUTS)
+
+
+def is_interruption(error: Exception, statement: str) -> bool:
+    """Whether a concurrent transaction or a lost connection has kept a statement from its result.
+
+    The failure of a lock with NOWAIT does not count, because it is the result that was requested.
+    """
+    code = error_code(error)
+    if code in _LOCK_TIMEOUTS:
+        return not _NOWAIT.search(statement)
+    if not code:
+        # The client library's own errors have no code.
+        is_invalidated = getattr(error, "connection_invalidated", False)
+        return is_invalidated or "OperationalError" in class_names(error)
+    is_lost = code.startswith(_LOST_STATES) if isinstance(code, str) else code in _LOST_NUMBERS
+    return is_lost or code in _RETRYABLE | _IDLE_TOO_LONG
 
 
 def is_violation(error: Exception) -> bool:

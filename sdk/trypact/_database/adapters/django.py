@@ -238,11 +238,15 @@ class DjangoTransaction(SqlTransaction):
     ) -> ResultT:
         """Check a handler's statement on any of this thread's connections, and run it."""
         alias = context["connection"].alias
-        if alias == self.handle.alias:
-            self.check_statement(str(text))
-        else:
+        if alias != self.handle.alias:
             self.check_other_statement(str(text), f"to the database {alias!r}")
-        return execute(text, parameters, many, context)
+            return execute(text, parameters, many, context)
+        self.check_statement(str(text))
+        try:
+            return execute(text, parameters, many, context)
+        except DatabaseError as error:
+            self.note_error(error, str(text))
+            raise
 
     def _problem(self) -> str:
         if self.handle.closed_in_transaction:
@@ -284,7 +288,7 @@ def _close_expired() -> None:
 
 
 def _passes_health_check(connection: BaseDatabaseWrapper) -> bool:
-    """Run the test of CONN_HEALTH_CHECKS now, or Django would later open an unwatched connection."""
+    """Run the test of CONN_HEALTH_CHECKS now; a later one could open an unwatched connection."""
     connection.close_if_health_check_failed()
     return connection.connection is not None
 

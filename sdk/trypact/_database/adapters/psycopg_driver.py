@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any, Self
 
-from psycopg import Cursor, sql
+from psycopg import Copy, Cursor, Error, sql
 from psycopg.abc import Query
 from psycopg.pq import TransactionStatus
 
@@ -89,21 +89,39 @@ ASYNC_PSYCOPG = Psycopg()
 
 
 class _CheckedCursor(Cursor):
-    """Rejects statements that would end a handler's transaction, or write outside of it."""
+    """Rejects statements that would end a handler's transaction, or write outside of it.
+
+    It also shows the errors of the handler's statements to the guard.
+    """
 
     def execute(self, query: Query, *arguments: Any, **options: Any) -> Self:
-        self._check(query)
-        return super().execute(query, *arguments, **options)
+        text = self._check(query)
+        try:
+            return super().execute(query, *arguments, **options)
+        except Error as error:
+            self._note_error(error, text)
+            raise
 
     def executemany(self, query: Query, *arguments: Any, **options: Any) -> None:
-        self._check(query)
-        super().executemany(query, *arguments, **options)
+        text = self._check(query)
+        try:
+            super().executemany(query, *arguments, **options)
+        except Error as error:
+            self._note_error(error, text)
+            raise
 
-    def copy(self, statement: Query, *arguments: Any, **options: Any) -> Any:
-        self._check(statement)
-        return super().copy(statement, *arguments, **options)
+    @contextmanager
+    def copy(self, statement: Query, *arguments: Any, **options: Any) -> Iterator[Copy]:
+        text = self._check(statement)
+        try:
+            with super().copy(statement, *arguments, **options) as copy:
+                yield copy
+        except Error as error:
+            self._note_error(error, text)
+            raise
 
-    def _check(self, query: object) -> None:
+    def _check(self, query: object) -> str:
+        """Return the text of a statement, unless it is rejected."""
         connection = self.connection
         if isinstance(query, sql.Composable):
             query = query.as_string(connection)
@@ -114,6 +132,11 @@ class _CheckedCursor(Cursor):
             transaction.check_statement(text)
         elif transaction := running_transaction():
             transaction.check_other_statement(text)
+        return text
+
+    def _note_error(self, error: Error, text: str) -> None:
+        if transaction := vars(self.connection).get("trypact"):
+            transaction.note_error(error, text)
 
 
 @cache

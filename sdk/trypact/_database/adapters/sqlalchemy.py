@@ -34,7 +34,7 @@ from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:
-    from sqlalchemy.engine.interfaces import DBAPICursor, ExecutionContext
+    from sqlalchemy.engine.interfaces import DBAPICursor, ExceptionContext, ExecutionContext
     from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
     from sqlalchemy.orm import scoped_session, sessionmaker
 
@@ -257,6 +257,12 @@ def _check_statement(connection: Connection, cursor: "DBAPICursor", text: str, *
         transaction.check_statement(text)
 
 
+def _note_error(context: "ExceptionContext") -> None:
+    error = context.sqlalchemy_exception
+    if isinstance(error, DBAPIError) and (transaction := _transaction_of(context.connection)):
+        transaction.note_error(error, context.statement or "")
+
+
 def _check_write(connection: Connection, text: str) -> None:
     transaction = running_transaction()
     if not isinstance(transaction, SqlAlchemyTransaction):
@@ -279,6 +285,7 @@ def _watch_engines() -> None:
     # Unlike `before_cursor_execute`, these do not turn on the dispatch of all connection events.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(Engine, name, check)
+    event.listen(Engine, "handle_error", _note_error)
 
 
 @cache
