@@ -86,7 +86,7 @@ _PAGE_ROWS = 1_000
 # pauses, new calls would overtake a waiting call until its limit.
 _PAUSE_MAX_S = 0.1
 # The server keeps the locks of a killed process for its limit on transactions, and for up to half
-# as long again. With this limit, the transactions that wait for such a lock meet their deadline.
+# as long again. This limit leaves the waiting transactions most of their default deadline.
 _LIFETIME_ADVISED_S = 10
 _LIFETIME = "transactionLifetimeLimitSeconds"
 # The longest wait for a majority of the members, which never ends if an arbiter keeps the primary.
@@ -140,9 +140,10 @@ class _Fence(Fence[SessionT]):
         branch_id: str,
         operation: Operation | str,
         effect: Callable[[SessionT], bytes | Refuse],
+        undo: Callable[[SessionT], object] | None = None,
     ) -> Ok | Refused:
         """Do the same as `Fence.run_and_complete`, and retry write conflicts for 15 s."""
-        run = partial(super().run_and_complete, xid, branch_id, operation, effect)
+        run = partial(super().run_and_complete, xid, branch_id, operation, effect, undo)
         return self._after_conflicts(run, COMPLETER, time_limits().lock_ms, lambda: None)
 
     def _after_conflicts(

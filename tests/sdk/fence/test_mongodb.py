@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+import itertools
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,8 @@ import trypact
 from pymongo import AsyncMongoClient, InsertOne, MongoClient, WriteConcern
 from pymongo.errors import DuplicateKeyError, PyMongoError
 from trypact._database.errors import is_lock_timeout
-from trypact.call import Ok, Refused
-from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse
+from trypact.call import PENDING, Ok, Refused
+from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse, RetryLater
 from trypact.fence import AsyncMongoFence, MongoFence, allow_other_connections
 from trypact.testing import conformance
 
@@ -27,6 +28,8 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 everywhere = on(*MONGODB)
 UNCHANGED = ((10, 0, 0), None)
+# MongoDB's code for a collection that a migration has locked.
+LOCK_TIMEOUT = 24
 
 
 def database_of(shop: Shop) -> Any:
@@ -139,6 +142,15 @@ def test_handler_can_refuse_but_not_succeed_after_a_database_error(shop: Shop) -
         assert (shop.stock, shop.status) == UNCHANGED
     assert shop.run("try", refuse) == Refused("exists")
 
+    def refuse_later(session: Any) -> bytes:
+        hide(session)
+        # The server labels this error as transient, although the duplicate key has caused it.
+        with contextlib.suppress(PyMongoError):
+            shop.move_try(session)
+        raise Refuse("exists")
+
+    assert shop.run("try", refuse_later, xid="y") == Refused("exists")
+
 
 @on("mongodb", "mongodb, async")
 def test_handler_runs_again_when_the_server_has_ended_its_transaction(shop: Shop) -> None:
@@ -222,8 +234,69 @@ def test_fence_retries_conflicts_even_if_the_handler_replaces_their_error(
     assert shop.stock == (8, 2, 0)
 
 
+@contextlib.contextmanager
+def next_update_fails(shop: Shop, **failure: object) -> Iterator[None]:
+    """Let the server fail the next update of the stock, which is not the fence's collection."""
+    configure = partial(database_of(shop).client.admin.command, "configureFailPoint", "failCommand")
+    data = {"failCommands": ["update"], "namespace": "stock.stock", **failure}
+    configure(mode={"times": 1}, data=data)
+    yield
+    configure(mode="off")
+
+
+@on("mongodb", "mongodb, async")
+@pytest.mark.parametrize("way", ["call", "completer"])
+def test_fence_repeats_a_handler_that_has_caught_a_transient_error(shop: Shop, way: str) -> None:
+    def take(session: Any) -> bool:
+        try:
+            return bool(shop.move_try(session))
+        except PyMongoError:
+            return False
+
+    def reserve(otherwise: Any, after_error: Callable[[], object], session: Any) -> Any:
+        if take(session):
+            return b"reserved"
+        after_error()
+        if isinstance(otherwise, Exception):
+            raise otherwise
+        return otherwise
+
+    def run(otherwise: object, after_error: Callable[[], object] = lambda: None) -> None:
+        xid, handler = next(xids), partial(reserve, otherwise, after_error)
+        if way == "call":
+            answer = shop.run("try", handler, xid=xid)
+        else:
+            shop.run("try", pending, xid=xid, no_cancel=True)
+            answer = shop.fence.run_and_complete(xid, "b", "try", handler)
+        assert (answer, shop.stock) == (Ok(b"reserved"), (8, 2, 0)), otherwise
+        database_of(shop).stock.update_one({"_id": "a"}, {"$set": {"sellable": 10, "frozen": 0}})
+
+    xids = map(str, itertools.count())
+    for otherwise in (Refuse("out_of_stock"), b"none", PENDING, RetryLater(60), RuntimeError()):
+        with contextlib.ExitStack() as lock:
+            lock.enter_context(locked_stock(shop))
+            # Another thread does not inherit the bound session.
+            run(otherwise, lambda lock=lock: shop._threads.submit(lock.close).result(SECONDS_MAX))
+    with next_update_fails(shop, errorCode=LOCK_TIMEOUT):
+        run(Refuse("out_of_stock"))
+
+
+@on("mongodb", "mongodb, async")
+def test_refusal_after_a_caught_disconnect_is_not_stored(shop: Shop) -> None:
+    def reserve(session: Any) -> bytes:
+        with contextlib.suppress(PyMongoError):
+            return shop.move_try(session)
+        raise Refuse("out_of_stock")
+
+    with next_update_fails(shop, closeConnection=True), pytest.raises(FenceUnavailable):
+        shop.run("try", reserve)
+    assert (shop.stock, shop.status) == UNCHANGED
+
+
 @everywhere
-@pytest.mark.parametrize("limit", [{"timeout_ms": 50}, {"timeout_ms": 10**6, "lock_wait_ms": 100}])
+@pytest.mark.parametrize(
+    "limit", [{"timeout_ms": 50}, *({"timeout_ms": 10**6, "lock_wait_ms": ms} for ms in (100, 150))]
+)
 def test_conflicts_end_as_one_lock_timeout(shop: Shop, limit: dict[str, int]) -> None:
     waits: list[object] = []
     with locked_stock(shop), pytest.raises(FenceUnavailable, match="conflict") as raised:
@@ -343,6 +416,31 @@ async def test_reconcile_replays_the_order_that_a_restore_has_removed(
             assert (await reconcile(*repair)).code == 0
 
         assert database.stock.find_one() == {"_id": "hot", "free": 8, "held": 0}
+
+
+@pytest.mark.parametrize("client_type", [MongoClient, AsyncMongoClient])
+async def test_participant_warns_once_of_a_long_lifetime_if_it_may_read_it(
+    mongodb_server: ReplicaSet, client_type: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def warnings_at_start() -> int:
+        caplog.clear()
+        mongo = client_type(mongodb_server.url("lifetime"))
+        async with stock_participant(mongo.lifetime).serve(coordinator="127.0.0.1:1"):
+            pass
+        await (mongo.close() or asyncio.sleep(0))
+        return caplog.text.count("setParameter: 1, transactionLifetimeLimitSeconds: 10")
+
+    command = mongodb_server.primary().command
+    before = command("setParameter", transactionLifetimeLimitSeconds=10)["was"]
+    try:
+        assert await warnings_at_start() == 0
+        command("setParameter", transactionLifetimeLimitSeconds=60)
+        assert await warnings_at_start() == 1
+        unauthorized = {"failCommands": ["getParameter"], "errorCode": 13}
+        command("configureFailPoint", "failCommand", mode={"times": 1}, data=unauthorized)
+        assert await warnings_at_start() == 0
+    finally:
+        command("setParameter", transactionLifetimeLimitSeconds=before)
 
 
 # ---------------------------------------------------------------- rejected databases
