@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from decimal import Decimal
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -163,8 +164,12 @@ _NOTABLE_WAIT_MS = 250
 _threads: "WeakKeyDictionary[object, threading.RLock]" = WeakKeyDictionary()
 _tasks: WeakKeyDictionary[Dialect, tuple[object, asyncio.Lock]] = WeakKeyDictionary()
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_threads.clear)
+
+@cache
+def _empty_queues_at_fork() -> None:
+    """Keep a forked child from waiting for a lock that a thread of its parent holds."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_threads.clear)
 
 
 def _begin_immediate(connection: Connection) -> None:
@@ -187,6 +192,7 @@ def _begin_immediate(connection: Connection) -> None:
 @contextmanager
 def first_thread(database: object, timeout_ms: int = _TURN_TIMEOUT_MS) -> Iterator[None]:
     """Wait until no earlier thread is in this block for the same database, or for the timeout."""
+    _empty_queues_at_fork()
     lock = _threads.setdefault(database, threading.RLock())
     is_first = lock.acquire(timeout=timeout_ms / 1_000)
     try:
