@@ -283,12 +283,11 @@ def test_mysql_fence_retries_after_deadlock(mysql: Engine) -> None:
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm"])
-def test_mysql_fence_detects_deadlock_hidden_by_handler(
+def test_mysql_fence_retries_after_deadlock_hidden_by_handler(
     mysql: Engine, mode: str, operation: str
 ) -> None:
     shop = Shop(SqlAlchemyStock(mysql), mode)
     shop.run("try")
-    before = shop.stock
     holds = threading.Event()
     done = threading.Event()
 
@@ -316,10 +315,6 @@ def test_mysql_fence_detects_deadlock_hidden_by_handler(
         return b""
 
     xid = "y" if operation == "try" else "x"
-    if mode == INDIVIDUALLY:
-        with pytest.raises(ParticipantError, match="ended its local transaction"):
-            shop.run(operation, hide, xid=xid)
-        assert shop.stock == before
     assert isinstance(shop.run(operation, hide, xid=xid), Ok)
     assert shop.stock[2] == 7
     shop.close()
