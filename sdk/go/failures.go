@@ -82,7 +82,9 @@ func isTransient(err error) bool {
 	return slices.Contains(transientNumbers, databaseCode(err))
 }
 
-func isLockTimeout(err error) bool { return hasCode(err, "55P03", "1205", "3572") }
+func isLockTimeout(err error) bool {
+	return errors.Is(err, errIgnoredTimeout) || hasCode(err, "55P03", "1205", "3572")
+}
 
 // isMissing reports whether a routine or a table does not exist. MySQL hides that behind 1370 from
 // a user who may not execute routines.

@@ -128,6 +128,11 @@ export function isLockTimeout(error: unknown): boolean {
   return hasCode(error, ["55P03", "1205", "3572"]);
 }
 
+/** Whether the database has aborted a transaction in favour of a concurrent one. */
+export function isConflict(error: unknown): boolean {
+  return hasCode(error, ["40001", "40P01", "1213", "1020"]);
+}
+
 function hasCode(error: unknown, wanted: string[]): boolean {
   const codes = causes(error).flatMap((cause) => [cause.originalCode, cause.code, cause.errno]);
   return codes.some((code) => wanted.includes(String(code)));
@@ -142,6 +147,11 @@ function causes(error: unknown, depth = 0): Failure[] {
 /** An open local transaction. */
 export interface Session<C> {
   transaction: C;
+  isMySql: boolean;
+  /** Runs a statement without a result. */
+  send(statement: string): Promise<unknown>;
+  /** Returns the only value of a query's result. */
+  value(statement: string): Promise<string | null>;
   /** Returns the text that a routine returns. */
   call(routine: string, ...values: string[]): Promise<string | null>;
 }
@@ -250,7 +260,9 @@ export class Fence<C> {
       if (!hasSavepoint) await query(["SAVEPOINT trypact_work"]);
       // PostgreSQL's version begins with its name.
       this.#isMySql ??= /^\d/.test(`${onlyValue(await query(["SELECT version()"]))}`);
-      const result = await body({ transaction, call });
+      const send = (statement: string) => query([statement]);
+      const value = (statement: string) => send(statement).then(onlyValue);
+      const result = await body({ transaction, isMySql: this.#isMySql, send, value, call });
       // On PostgreSQL, trypact_ok has proved the same.
       const isProved = !this.#isMySql && lastRoutine === "trypact_ok";
       if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);
@@ -274,8 +286,14 @@ export class Fence<C> {
  * Runs business code with a transaction that it cannot use after its end. When one function in a
  * `Promise.all` throws, the others continue, and their statements would otherwise run after the
  * rollback: in autocommit mode, or in the transaction of the connection's next user.
+ *
+ * @param onError receives each rejection of a method, even if the business code catches it
  */
-export async function lend<C, T>(transaction: C, business: (db: C) => Promise<T>): Promise<T> {
+export async function lend<C, T>(
+  transaction: C,
+  business: (db: C) => Promise<T>,
+  onError: (error: unknown, elapsedMs: number) => void,
+): Promise<T> {
   let hasEnded = false;
   const guard = (lent: C): C =>
     intercept(lent, (proceed, name, values) => {
@@ -286,7 +304,14 @@ export async function lend<C, T>(transaction: C, business: (db: C) => Promise<T>
           if (typeof value === "function") values[index] = (inner: C) => value(guard(inner));
         });
       }
-      return proceed();
+      const startedAt = performance.now();
+      const result = proceed();
+      // The other thenables are an ORM's builders, which `catch` would send too early.
+      if (!(result instanceof Promise) || result.constructor !== Promise) return result;
+      return result.catch((error) => {
+        onError(error, performance.now() - startedAt);
+        throw error;
+      });
     });
   try {
     return await business(guard(transaction));

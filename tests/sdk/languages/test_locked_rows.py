@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.sdk.languages import builds, wallet
+from tests.sdk.languages.recipes import start_recipes
 from tests.support.call_sequences import HELD, STOCK, StockAction
-from tests.support.language_services import TOOL_SECONDS_MAX, Service, connect, install_fence
+from tests.support.language_services import TOOL_SECONDS_MAX, connect, install_fence
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
@@ -20,14 +20,6 @@ BLOCKED = (
     "WHERE db = DATABASE() AND state LIKE 'Waiting for table%'"
 )
 WAITERS = [f"waiter-{number}" for number in range(4)]
-
-
-def start(library: str, server: str, url: str) -> Service:
-    if library == "go":
-        return Service(builds.go_recipes_command(), url)
-    if library == "java":
-        return Service(wallet.recipes_command(wallet.jdbc_url(server, url)), url)
-    return builds.start_typescript_recipes(url, "http://127.0.0.1:1")
 
 
 @pytest.mark.soak_with("mysql", "postgres")
@@ -47,7 +39,7 @@ def test_calls_for_a_locked_row_are_retried_and_take_two_connections(
     install_fence(url)
     with connect(url) as run, ThreadPoolExecutor(len(WAITERS)) as threads:
         run(STOCK)
-        with start(library, server, url) as shop:
+        with start_recipes(library, server, url) as shop:
             stock = StockAction(f"{shop.url}/{route}", name, url)
             locked, other = stock.add_item(), stock.add_item()
 

@@ -76,6 +76,15 @@ final class Failures {
         && causes(error).anyMatch(c -> hasState(c, "55P03") || hasNumber(c, Set.of(1205, 3572)));
   }
 
+  /** Whether a concurrent transaction or a lost connection has ended the transaction. */
+  static boolean isConflictOrLoss(Throwable error) {
+    return causes(error)
+        .anyMatch(
+            cause ->
+                hasState(cause, "40001|40P01|" + LOST_STATES)
+                    || hasNumber(cause, Set.of(1020, 1213)));
+  }
+
   private static Stream<Throwable> causes(Throwable error) {
     return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(32);
   }

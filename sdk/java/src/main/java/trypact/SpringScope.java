@@ -43,6 +43,7 @@ final class SpringScope {
   private final Connection connection;
   // Whether a routing DataSource still selects the database of the connection.
   private final BooleanSupplier isSelected;
+  private final Interruptions interruptions;
   private Method running;
   private TransactionDefinition lastCommitted;
   // The status of an open transaction that is separate from the fence's.
@@ -61,6 +62,7 @@ final class SpringScope {
     this.status = status;
     this.connection = connection;
     this.isSelected = isSelected;
+    interruptions = new Interruptions(connection);
   }
 
   <T> T run(Transactions.Work<T> work) throws Exception {
@@ -171,6 +173,9 @@ final class SpringScope {
 
   private Object end(MethodInvocation call) throws Throwable {
     var ended = (TransactionStatus) call.getArguments()[0];
+    if (ended.hasSavepoint() && separate == null && call.getMethod().getName().equals("rollback")) {
+      keepInterruption();
+    }
     if (ended == separate) {
       separate = null;
     } else if (running != null && ended == running.status) {
@@ -186,6 +191,14 @@ final class SpringScope {
       }
     }
     return call.proceed();
+  }
+
+  /** Keeps a deadlock or a lock timeout of a NESTED method, whose rollback leaves no trace. */
+  private void keepInterruption() {
+    SQLException caught = interruptions.readLastError();
+    if (caught != null && violation == null) {
+      violation = new IllegalStateException("a NESTED method was interrupted", caught);
+    }
   }
 
   /** Flushes as a commit would, so that later SQL reads the writes, and violations arise here. */

@@ -1,0 +1,130 @@
+package trypact;
+
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.lang.reflect.Proxy;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+
+/**
+ * Finds the deadlocks, lock timeouts and lost connections that a handler has caught. Its answer
+ * does not count then, because it may refuse although the stock is there.
+ */
+final class Interruptions {
+  // The shortest limits of trypact_enter. A lock that fails sooner was requested with NOWAIT.
+  private static final long POSTGRES_WAIT_MIN_NS = 100_000_000L;
+  private static final long MYSQL_WAIT_MIN_NS = 1_000_000_000L;
+  private static final int MYSQL_LOCK_TIMEOUT = 1205;
+
+  private final Connection connection;
+  private final long startedAt = System.nanoTime();
+  private volatile SQLException caught;
+
+  Interruptions(Connection connection) {
+    this.connection = connection;
+  }
+
+  /** Returns a view of the connection whose statements report their errors to this object. */
+  Connection watched() {
+    return watch(Connection.class, connection);
+  }
+
+  /** Throws the error that a handler has caught before it returned. */
+  void checkSuccess() throws SQLException {
+    // After any other error, the next routine fails.
+    if (caught == null && System.nanoTime() - startedAt >= MYSQL_WAIT_MIN_NS) {
+      readLastError();
+    }
+    if (caught != null) {
+      throw caught;
+    }
+  }
+
+  /** Throws the error that a handler has caught before it refused. */
+  void checkRefusal() throws SQLException {
+    readLastError();
+    if (caught == null && !Routines.isPostgres(connection)) {
+      // The handler can have run further statements since a deadlock.
+      try {
+        send("CALL _trypact_end_handler()");
+      } catch (SQLException ended) {
+        throw new SQLException(
+            "the transaction has ended before the refusal, as by a deadlock", ended);
+      }
+    }
+    if (caught != null) {
+      throw caught;
+    }
+  }
+
+  /**
+   * Returns the caught error, or null. It also finds an error of the last statement that has not
+   * passed through {@link #watched}, as those of Spring do not.
+   */
+  SQLException readLastError() {
+    try {
+      if (caught == null && Routines.isPostgres(connection)) {
+        // The driver's exception has the error that has aborted the transaction as its cause.
+        send("SELECT 1");
+      } else if (caught == null) {
+        raiseLastError();
+      }
+    } catch (SQLException error) {
+      note(error, startedAt);
+    }
+    return caught;
+  }
+
+  private void raiseLastError() throws SQLException {
+    try (var statement = connection.createStatement();
+        var errors = statement.executeQuery("SHOW ERRORS")) {
+      if (errors.next()) {
+        int number = errors.getInt("Code");
+        boolean hasWaited = System.nanoTime() - startedAt >= MYSQL_WAIT_MIN_NS;
+        if (number != MYSQL_LOCK_TIMEOUT || hasWaited) {
+          throw new SQLException(errors.getString("Message"), "HY000", number);
+        }
+      }
+    }
+  }
+
+  private void note(SQLException error, long since) {
+    boolean hasWaited = System.nanoTime() - since >= POSTGRES_WAIT_MIN_NS;
+    if (caught == null
+        && (Failures.isConflictOrLoss(error) || hasWaited && Failures.isLockTimeout(error))) {
+      caught = error;
+    }
+  }
+
+  private void send(String sql) throws SQLException {
+    try (var statement = connection.createStatement()) {
+      statement.execute(sql);
+    }
+  }
+
+  private <T> T watch(Class<T> type, Object target) {
+    return type.cast(
+        Proxy.newProxyInstance(
+            Interruptions.class.getClassLoader(),
+            new Class<?>[] {type},
+            (proxy, method, arguments) ->
+                method.getName().equals("equals")
+                    ? proxy == arguments[0]
+                    : invoke(target, method, arguments)));
+  }
+
+  private Object invoke(Object target, Method method, Object[] arguments) throws Throwable {
+    long since = System.nanoTime();
+    try {
+      Object result = method.invoke(target, arguments);
+      Class<?> type = method.getReturnType();
+      return Statement.class.isAssignableFrom(type) ? watch(type, result) : result;
+    } catch (InvocationTargetException failure) {
+      if (failure.getCause() instanceof SQLException error) {
+        note(error, since);
+      }
+      throw failure.getCause();
+    }
+  }
+}

@@ -1,0 +1,89 @@
+"""No library stores the refusal of a handler that has caught a deadlock or a lock timeout.
+
+Each handler refuses with OUT_OF_STOCK if the statement `needs` of its payload fails.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import pytest
+
+from tests.sdk.languages.recipes import start_recipes
+from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction
+from tests.support.language_services import TOOL_SECONDS_MAX, execute, install_fence
+from tests.support.lock_conflicts import deadlock, locked_row
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+
+OK = {"ok": None}
+LOCKED = {"retry": "the call needs a lock that another local transaction holds"}
+ROUTES = {
+    "go": ["sql", "gorm", "gorm-transaction"],
+    "java": ["catch-jdbc", "catch-template", "catch-nested"],
+    "typescript": ["driver", "prisma", "drizzle", "typeorm", "kysely"],
+}
+
+
+def new_try(stock: StockAction, needs: str) -> tuple[str, Callable[..., dict[str, Any]]]:
+    """Add an item, and return it with a function that sends its Try."""
+    sku = stock.add_item()
+    return sku, partial(stock.send, "try", sku, {"sku": sku, "n": 2, "then": "", "needs": needs})
+
+
+def check_deadlock(stock: StockAction, *, blocks_branch: bool) -> None:
+    with deadlock(stock.database_url, stock.add_item()) as statement:
+        sku, send = new_try(stock, statement)
+        assert "refused" not in send(), stock.route
+    if blocks_branch:
+        assert ("error" in send(), stock.row(sku)) == (True, UNCHANGED), stock.route
+    else:
+        assert (send(), stock.row(sku)) == (OK, HELD), stock.route
+
+
+def check_violation(stock: StockAction) -> None:
+    sku, send = new_try(stock, f"INSERT INTO stock VALUES ('{stock.add_item()}', 0, 0)")
+    assert (send()["refused"], stock.row(sku)) == ("OUT_OF_STOCK", UNCHANGED), stock.route
+
+
+def check_lock_timeout(stock: StockAction) -> None:
+    with locked_row(stock.database_url, stock.add_item()) as statement:
+        _, send_nowait = new_try(stock, f"{statement} NOWAIT")
+        # Under load, a failure can take as long as a wait, and the call is then repeated.
+        assert wait_until(lambda: send_nowait().get("refused")) == "OUT_OF_STOCK", stock.route
+        sku, send = new_try(stock, statement)
+        assert send(timeout_ms=1000) == LOCKED, stock.route
+    assert (send(), stock.row(sku)) == (OK, HELD), stock.route
+
+
+@pytest.mark.soak_with("mysql")
+@pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
+@pytest.mark.parametrize(
+    "library",
+    [
+        pytest.param("go", marks=pytest.mark.go),
+        pytest.param("java", marks=pytest.mark.maven),
+        pytest.param("typescript", marks=pytest.mark.node),
+    ],
+)
+def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_timeout(
+    library: str, server: str, request: pytest.FixtureRequest
+) -> None:
+    url: str = request.getfixturevalue(f"{server}_url")
+    install_fence(url)
+    execute(url, STOCK)
+    if server == "postgres":
+        execute(url, f"ALTER DATABASE {url.rpartition('/')[2]} SET deadlock_timeout = 20")
+    with start_recipes(library, server, url) as shop, ThreadPoolExecutor() as threads:
+        stocks = []
+        for route in ROUTES[library]:
+            participant = route if library == "typescript" else "shop"
+            stocks.append(StockAction(f"{shop.url}/{route}", f"{participant}.reserve", url))
+            # An ORM's statements after a deadlock may have been committed.
+            is_orm = library == "typescript" and route != "driver"
+            check_deadlock(stocks[-1], blocks_branch=is_orm and server != "postgres")
+            check_violation(stocks[-1])
+        # Last, because the waits are short afterwards.
+        list(threads.map(check_lock_timeout, stocks))
