@@ -249,6 +249,11 @@ paths:
                   accepted:
                     type: boolean
                     description: False for a late or duplicate report, which changed nothing.
+                  cancels_declined:
+                    type: boolean
+                    description: >-
+                      True since release 0.4: a Cancel follows the refusal of a pending Try,
+                      unless its call had no_cancel. Release 0.2 sends no such Cancel.
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -660,6 +665,11 @@ components:
           description: >-
             Sent only by `trypact conformance`, never by a coordinator. If a handler runs, the fence
             then rolls back instead of storing the outcome, and the response is 500.
+        slow_commit:
+          type: boolean
+          description: >-
+            Sent only by `trypact conformance`, never by a coordinator. After a successful handler,
+            the fence waits 150 ms before it commits.
         metadata: {$ref: "#/components/schemas/Texts"}
         payload: {$ref: "#/components/schemas/Value"}
     Inspect:

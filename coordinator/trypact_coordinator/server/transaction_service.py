@@ -222,7 +222,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             wire.reported_answer(request.answer, ahead_us),
             _rights(),
         )
-        return initiator_pb2.ReportBranchResponse(decision=wire.number(decision), accepted=accepted)
+        return initiator_pb2.ReportBranchResponse(
+            decision=wire.number(decision), accepted=accepted, cancels_declined=True
+        )
 
 
 def _rights() -> Rights:

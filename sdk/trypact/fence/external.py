@@ -118,9 +118,10 @@ class ExternalFence(Fence[Effect]):
         branch_id: str,
         operation: Operation | str,
         effect: Callable[[Any], bytes | Refuse],
+        undo: Callable[[Any], object] | None = None,
     ) -> Ok | Refused:
         """Complete a PENDING operation. `effect` receives a connection of the other fence."""
-        return self._fence.run_and_complete(xid, branch_id, operation, effect)
+        return self._fence.run_and_complete(xid, branch_id, operation, effect, undo)
 
     def _commit_intent(self, call: IncomingCall) -> tuple[Outcome, Claim | None]:
         """Return the stored outcome, and the claim if this transaction has made it pending."""
@@ -138,11 +139,17 @@ class ExternalFence(Fence[Effect]):
     ) -> CallResult:
         """Complete the pending operation with the handler's result, and return the answer."""
         is_first = before.state is EffectState.NOTHING or call.is_replay
-        arguments = rules.key_of(call), call.operation, lambda handle: result
+        attempt = partial(
+            self._attempt_completion,
+            rules.key_of(call),
+            call.operation,
+            lambda handle: result,
+            # The handler itself has refused, so its effect is the handler's to undo.
+            undo=lambda handle: None,
+            needs_no_cancel=is_first,
+        )
         try:
-            answer = self._retry(
-                lambda: self._attempt_completion(*arguments, needs_no_cancel=is_first)
-            )
+            answer = self._retry(attempt)
         except (CompletionTooEarly, NotPending) as error:
             # A concurrent attempt has completed it, or the branch has been cancelled.
             (stored, _), _ = self._retry(partial(self._commit_intent, call))

@@ -56,6 +56,8 @@ logger = logging.getLogger("trypact.fence")
 # Attempts at a local transaction that the database aborts because of a concurrent one.
 ATTEMPTS_MAX = 5
 RETRY_SPREAD_S = 0.02
+# The wait of a test call with `slow_commit`, which is the same in the SQL routines.
+SLOW_COMMIT_S = 0.15
 # The name of a completer's effect in error messages.
 COMPLETER = "the effect of a completer"
 _ID_PATTERNS = (f"[!-~]{{1,{XID_BYTES_MAX}}}", f"[!-~]{{1,{BRANCH_ID_BYTES_MAX}}}")
@@ -140,6 +142,8 @@ class Fence(Generic[HandleT]):
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
+                if calls[0].slow_commit:
+                    self._sleep(SLOW_COMMIT_S)
             transaction.commit()
         return [answered[key] for key in keys]
 
@@ -262,17 +266,20 @@ class Fence(Generic[HandleT]):
         branch_id: str,
         operation: Operation | str,
         effect: Callable[[HandleT], bytes | Refuse],
+        undo: Callable[[HandleT], object] | None = None,
     ) -> Ok | Refused:
         """Run an effect and complete a PENDING operation, in a new local transaction.
 
         The effect returns the encoded result, or raises Refuse. Its writes commit with a refusal
-        only if no Cancel follows, and any other exception rolls them back. Like a handler, it runs
-        again if the database aborts the transaction.
+        only if no Cancel follows, and any other exception rolls them back. `undo` runs after such
+        a refusal. Like a handler, both run again if the database aborts the transaction.
 
         Raises CompletionTooEarly, AlreadyCompleted, CancelledBeforeCompletion, FenceUnavailable,
-        and the errors of `effect`.
+        and the errors of `effect`. Raises ParticipantError if a refused Try would keep its writes,
+        because it gets no Cancel, the effect has written nothing, and `undo` is None.
         """
-        attempt = partial(self._attempt_completion, (xid, branch_id), Operation(operation))
+        key = (xid, branch_id)
+        attempt = partial(self._attempt_completion, key, Operation(operation), undo=undo)
         try:
             return self._retry(partial(attempt, effect))
         except Refuse as raised:
@@ -286,6 +293,7 @@ class Fence(Generic[HandleT]):
         operation: Operation,
         effect: Callable[[HandleT], bytes | Refuse],
         *,
+        undo: Callable[[HandleT], object] | None,
         needs_no_cancel: bool = False,
     ) -> Ok | Refused:
         """Run one local transaction. With `needs_no_cancel`, the operation has had no effect."""
@@ -302,6 +310,10 @@ class Fence(Generic[HandleT]):
                 result = transaction.run(effect, COMPLETER)
             else:
                 result = _run_keeping_writes(transaction, effect)
+                if isinstance(result, Refuse) and undo is not None:
+                    transaction.run(undo, COMPLETER)
+                elif isinstance(result, Refuse) and row.no_cancel and not transaction.has_written:
+                    raise _not_undone(key)
             answer: Ok | Refused = (
                 Refused(result.reason, result.failed) if isinstance(result, Refuse) else Ok(result)
             )
@@ -351,6 +363,16 @@ def follows_database_error(result: object) -> bool:
     """Whether a result is a refusal that was raised while handling an error of the database."""
     cause = result.__context__ if isinstance(result, Refuse) else None
     return isinstance(cause, Exception) and bool(error_code(cause))
+
+
+def _not_undone(key: Key) -> ParticipantError:
+    xid, branch_id = key
+    return ParticipantError(
+        f"the Try of branch {branch_id!r} of transaction {xid} stays pending, because its refusal "
+        "would keep its writes: no Cancel follows a pivot, a step after it, or a step without a "
+        "compensation; allowed: `completer.refuse(..., undo=function)`, with a function that "
+        "undoes these writes, or that does nothing if there are none"
+    )
 
 
 def _run_keeping_writes(

@@ -96,13 +96,18 @@ class PendingCompleter:
         operation: Operation | str,
         reason: str,
         text: str | None = None,
+        *,
+        undo: Effect | None = None,
     ) -> CompletionResult:
         """Complete an operation as refused; `reason` and `text` are those of `Refuse`.
 
-        The Cancel of a refused Try then undoes its writes. For a step without a Cancel, undo them
-        in an effect of `run` that raises Refuse.
+        The Cancel of a refused Try then undoes its writes. Where no Cancel follows, `undo` runs
+        instead, with the fence's open connection: for a pivot, a step after it, a step without a
+        compensation, and any operation but Try. Such a Try cannot be refused without `undo`, and
+        stays pending after the ParticipantError.
         """
-        return self.run(xid, branch_id, operation, _refusing(Refuse(reason, text)))
+        pending = _Pending(xid, branch_id, Operation(operation))
+        return self._complete(pending, _refusing(Refuse(reason, text)), undo)
 
     def run(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
@@ -118,11 +123,16 @@ class PendingCompleter:
                 with the completion. It returns the result, which may be Reserved for the Try of a
                 tcc branch, or raises Refuse. A refusal rolls these writes back if a Cancel follows,
                 and commits them otherwise: for a pivot, a step without a compensation, and any
-                operation but Try. Any other exception is raised here, and the operation stays
-                PENDING.
+                operation but Try. For such a Try they must undo its writes, so a refusal without
+                any write raises ParticipantError. Any other exception is raised here too, and the
+                operation stays PENDING.
         """
-        pending = _Pending(xid, branch_id, Operation(operation))
-        outcome = pending.commit(self._fence, effect)
+        return self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+
+    def _complete(
+        self, pending: "_Pending", effect: Effect, undo: Effect | None = None
+    ) -> CompletionResult:
+        outcome = pending.commit(self._fence, effect, undo)
         try:
             return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
         except _REPORT_ERRORS as error:
@@ -165,9 +175,12 @@ class AsyncPendingCompleter:
         operation: Operation | str,
         reason: str,
         text: str | None = None,
+        *,
+        undo: Effect | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused; `reason` and `text` are those of `Refuse`."""
-        return await self.run(xid, branch_id, operation, _refusing(Refuse(reason, text)))
+        """Complete an operation as refused; see `PendingCompleter.refuse`."""
+        pending = _Pending(xid, branch_id, Operation(operation))
+        return await self._complete(pending, _refusing(Refuse(reason, text)), undo)
 
     async def run(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
@@ -176,14 +189,18 @@ class AsyncPendingCompleter:
 
         With an async fence, the effect is an `async def`.
         """
-        pending = _Pending(xid, branch_id, Operation(operation))
+        return await self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+
+    async def _complete(
+        self, pending: "_Pending", effect: Effect, undo: Effect | None = None
+    ) -> CompletionResult:
         with self._client._paused():  # noqa: SLF001 (own class)
             if self._fence.is_async:
                 from sqlalchemy.util import greenlet_spawn
 
-                outcome = await greenlet_spawn(pending.commit, self._fence, effect)
+                outcome = await greenlet_spawn(pending.commit, self._fence, effect, undo)
             else:
-                outcome = await asyncio.to_thread(pending.commit, self._fence, effect)
+                outcome = await asyncio.to_thread(pending.commit, self._fence, effect, undo)
         try:
             reported = await self._client.report(*pending, **_report_of(outcome))
         except _REPORT_ERRORS as error:
@@ -205,17 +222,26 @@ class _Pending(NamedTuple):
     branch_id: str
     operation: Operation
 
-    def commit(self, fence: Fence[HandleT], effect: Effect) -> Ok | Refused:
-        """Run the effect, and complete the operation. Raises TypeError for a wrong effect."""
-        if is_async_def(effect) and not fence.is_async:
-            raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
-        run = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
+    def commit(self, fence: Fence[HandleT], effect: Effect, undo: Effect | None) -> Ok | Refused:
+        """Run the effect, and complete the operation. Raises TypeError for a wrong function."""
+        run = self._blocking(fence, effect)
 
         def encoded(connection: HandleT) -> bytes:
-            with handling("completion", *self):
-                return _encode(run(connection), self.operation)
+            return _encode(run(connection), self.operation)
 
-        return fence.run_and_complete(*self, encoded)
+        return fence.run_and_complete(*self, encoded, undo and self._blocking(fence, undo))
+
+    def _blocking(self, fence: Fence[HandleT], effect: Effect) -> Callable[[HandleT], object]:
+        """Return a function that runs an effect as a handler runs."""
+        if is_async_def(effect) and not fence.is_async:
+            raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
+        call = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
+
+        def run(connection: HandleT) -> object:
+            with handling("completion", *self):
+                return call(connection)
+
+        return run
 
     def reported(self, outcome: Ok | Refused, reply: ReportResult) -> CompletionResult:
         tried = self.operation is Operation.TRY and isinstance(outcome, Ok)

@@ -933,19 +933,26 @@ class ReportBranchResponse(_message.Message):
 
     DECISION_FIELD_NUMBER: _builtins.int
     ACCEPTED_FIELD_NUMBER: _builtins.int
+    CANCELS_DECLINED_FIELD_NUMBER: _builtins.int
     decision: _transaction_pb2.Decision.ValueType
     """The current decision. After Cancel, the participant must undo the reported work."""
     accepted: _builtins.bool
     """False for a late or duplicate report, which changed nothing."""
+    cancels_declined: _builtins.bool
+    """Always true since release 0.4: the coordinator sends a Cancel after the refusal of a pending
+    Try, unless its call had `no_cancel`. Release 0.2 sends none, so a participant that reports
+    such a refusal logs a warning if this is false.
+    """
     def __init__(
         self,
         *,
         decision: _transaction_pb2.Decision.ValueType = ...,
         accepted: _builtins.bool = ...,
+        cancels_declined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "decision", b"decision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "cancels_declined", b"cancels_declined", "decision", b"decision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -143,6 +143,7 @@ class BranchCall(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     SHARED_RESULTS_FIELD_NUMBER: _builtins.int
     NO_CANCEL_FIELD_NUMBER: _builtins.int
+    SLOW_COMMIT_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -179,6 +180,10 @@ class BranchCall(_message.Message):
     """For the Try of a pivot or of a step after it: no Cancel can follow. If the Try answers PENDING
     and is refused later, that refusal must undo its writes. Any other such Try gets a Cancel.
     """
+    slow_commit: _builtins.bool
+    """Set only by `trypact conformance`, never by a coordinator. After a successful handler, the fence
+    waits 150 ms before it commits, so that other calls meet a lock that the handler has released.
+    """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The metadata of the transaction."""
@@ -213,10 +218,11 @@ class BranchCall(_message.Message):
         database: _builtins.str = ...,
         shared_results: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         no_cancel: _builtins.bool = ...,
+        slow_commit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "slow_commit", b"slow_commit", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from trypact.call import Ok, Refused
 from trypact.enums import Operation
-from trypact.errors import Refuse
+from trypact.errors import Refuse, TryTooLate
 
 from tests.sdk.fence.stock import IN_BATCH, LOCKING, Gate, Shop, in_all_modes
 from tests.support.waiting import SECONDS_MAX
@@ -58,6 +58,27 @@ def test_fence_runs_concurrent_tries_once(shop: Shop, gate: Gate) -> None:
     assert first.result(SECONDS_MAX) == second.result(SECONDS_MAX) == Ok(b"result of run 1")
     assert shop.ran == [TRY]
     assert shop.stock == (8, 2, 0)
+
+
+def test_fence_rejects_waiting_try_when_not_after_has_passed_meanwhile(
+    shop: Shop, gate: Gate
+) -> None:
+    def fail(handle: Any) -> bytes:
+        gate.hold(shop.move_try)(handle)
+        raise RuntimeError("a bug")
+
+    not_after_us = shop.clock_us
+    first = shop.start("try", fail, not_after_us=not_after_us)
+    assert gate.inside.wait(SECONDS_MAX)
+    waiting = shop.store.arrivals(1)
+    second = shop.start("try", not_after_us=not_after_us)
+    assert waiting.wait(SECONDS_MAX)
+    shop.clock_us += 1
+    gate.open()
+
+    assert first.exception(SECONDS_MAX) is not None
+    assert isinstance(second.exception(SECONDS_MAX), TryTooLate)
+    assert (shop.status, shop.stock) == (None, (10, 0, 0))
 
 
 def test_fence_runs_waiting_try_when_first_one_fails(shop: Shop, gate: Gate) -> None:

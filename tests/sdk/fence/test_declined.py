@@ -81,6 +81,54 @@ async def test_declined_try_is_undone_once(
     assert (store.stock(), store.status()) == (UNCHANGED, status)
 
 
+@pytest.mark.parametrize(
+    ("branch", "has_cancel"),
+    [
+        (saga("shop.reserve", id="b"), True),
+        (saga("shop.reserve", id="b", pivot=True), False),
+        (saga("shop.take", id="b"), False),
+    ],
+    ids=["saga", "pivot", "no compensation"],
+)
+async def test_undo_of_a_refusal_runs_only_when_no_cancel_follows(
+    store: StockStore, branch: Any, has_cancel: bool
+) -> None:
+    undone: list[bool] = []
+
+    def undo(handle: Any) -> None:
+        undone.append(True)
+        store.change(handle, sellable=2)
+
+    shop = shop_with(store)
+    async with Environment([shop]) as env:
+        await env.execute("order", [branch], xid="x", wait_until="begun")
+        await env.advance(seconds=1)
+        await shop.completer(env).refuse("x", "b", "try", "declined", undo=undo)
+        await assert_atomic(env)
+
+    assert (store.stock(), bool(undone)) == (UNCHANGED, not has_cancel)
+
+
+async def test_pivot_stays_pending_when_its_completer_only_reads_and_refuses(
+    store: StockStore,
+) -> None:
+    def decline(connection: Any) -> None:
+        connection.exec_driver_sql("SELECT * FROM stock")
+        raise trypact.Refuse("declined")
+
+    shop = shop_with(store)
+    async with Environment([shop]) as env:
+        pivot = saga("shop.reserve", id="b", pivot=True)
+        await env.execute("order", [pivot], xid="x", wait_until="begun")
+        await env.advance(seconds=1)
+        with pytest.raises(trypact.errors.ParticipantError, match="no Cancel follows a pivot"):
+            await shop.completer(env).run("x", "b", "try", decline)
+        await env.advance(seconds=60)
+
+        assert (await env.get("x")).state == "trying"
+        await shop.completer(env).complete("x", "b", "try")
+
+
 @pytest.mark.parametrize("pivot", [False, True])
 async def test_caller_of_complete_undoes_only_a_try_without_a_cancel(
     store: Any, pivot: bool

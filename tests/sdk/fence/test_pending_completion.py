@@ -11,6 +11,7 @@ from trypact.errors import (
     CancelledBeforeCompletion,
     CompletionTooEarly,
     InvalidRequest,
+    ParticipantError,
     Refuse,
     ResultTooLarge,
 )
@@ -183,5 +184,20 @@ def test_completion_without_a_cancel_can_refuse_after_a_database_error(shop: Sho
 
     shop.run("try", pending, no_cancel=True)
 
-    assert shop.fence.run_and_complete("x", "b", TRY, refuse) == Refused("nothing is frozen")
-    assert shop.status == "REFUSED"
+    answer = shop.fence.run_and_complete("x", "b", TRY, refuse, lambda handle: None)
+
+    assert (answer, shop.status) == (Refused("nothing is frozen"), "REFUSED")
+
+
+def test_try_without_a_cancel_is_refused_only_with_an_undo(shop: Shop) -> None:
+    def refuse(handle: Any) -> bytes:
+        raise Refuse("no")
+
+    shop.run("try", partial(reserve_and_wait, shop), no_cancel=True)
+
+    with pytest.raises(ParticipantError, match=r"stays pending.*undo=function"):
+        shop.fence.run_and_complete("x", "b", TRY, refuse)
+    assert (shop.status, shop.stock) == ("TRY_PENDING", (8, 2, 0))
+
+    assert shop.fence.run_and_complete("x", "b", TRY, refuse, shop.move_cancel) == Refused("no")
+    assert (shop.status, shop.stock) == ("REFUSED", (10, 0, 0))

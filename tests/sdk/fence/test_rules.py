@@ -1,5 +1,7 @@
 """The fence's answer to every call in every order, with every fence."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -26,6 +28,20 @@ def test_fence_returns_first_result_to_duplicate_try(shop: Shop) -> None:
     assert answers == [Ok(b"result of run 1")] * 3
     assert shop.ran == [TRY]
     assert shop.stock == (8, 2, 0)
+
+
+@pytest.mark.parametrize("operation", ["try", "deliver"])
+def test_fence_runs_no_handler_for_duplicate_when_the_clock_has_hardly_moved(
+    shop: Shop, operation: str
+) -> None:
+    # A claim in SQL recognises its own row by the time, and changes the time of other rows.
+    for later_us in (1, 0, 2, -1):
+        shop.ran.clear()
+        first = shop.run(operation, xid=f"x{later_us}")
+        shop.clock_us += later_us
+
+        assert shop.run(operation, xid=f"x{later_us}") == first
+        assert shop.ran == [operation]
 
 
 def test_fence_returns_empty_result_to_duplicate_try(shop: Shop) -> None:
@@ -181,6 +197,30 @@ def test_fence_rejects_try_after_not_after_and_stores_no_row(shop: Shop) -> None
 
     assert (shop.ran, shop.status) == ([], None)
     assert isinstance(shop.run("try", not_after_us=shop.clock_us), Ok)
+
+
+def test_fence_rejects_try_when_not_after_passes_during_its_claim(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = shop.fence.store.begin
+
+    @contextmanager
+    def begin_with_a_slow_claim(*arguments: Any) -> Iterator[Any]:
+        with begin(*arguments) as transaction:
+            claim = transaction.claim
+
+            def slow_claim(*arguments: Any) -> Any:
+                shop.clock_us += 1
+                return claim(*arguments)
+
+            transaction.claim = slow_claim
+            yield transaction
+
+    monkeypatch.setattr(shop.fence.store, "begin", begin_with_a_slow_claim)
+
+    with pytest.raises(TryTooLate):
+        shop.run("try", not_after_us=shop.clock_us)
+    assert (shop.ran, shop.status) == ([], None)
 
 
 def test_fence_returns_stored_result_after_not_after(shop: Shop) -> None:

@@ -98,7 +98,7 @@ class CorrectFence(Fence[Counter[str]]):
         self.rows[key] = ("TRIED", result)
         return Ok(result)
 
-    def run_and_complete(self, xid: str, branch_id: str, operation: object, effect: object) -> None:
+    def run_and_complete(self, xid: str, branch_id: str, *arguments: object) -> None:
         """Decline a pending Try."""
         self.rows[xid, branch_id] = (self.declined_status, b"declined")
 

@@ -152,7 +152,8 @@ def cancelled_delivery(cancelled: bool) -> Response:
 
 def report(decision: int, accepted: bool) -> Response:
     """Return the response to a report."""
-    return Response(200, _encode({"decision": _DECISIONS[decision], "accepted": accepted}))
+    body = {"decision": _DECISIONS[decision], "accepted": accepted, "cancels_declined": True}
+    return Response(200, _encode(body))
 
 
 def _transaction(outcome: transaction_pb2.TransactionOutcome) -> dict[str, object]:

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc.aio
@@ -113,7 +113,7 @@ class GatewayPublisher(TopicPublisher):
         row = await in_thread(self._engine, _refund_of, refund_id)
         if row.refusal:
             # The gateway could pay a repeated request, although its transaction is cancelled.
-            return await self._complete(branch, _refusing(row.refusal))
+            return await self._refuse_refund(branch, row.refusal)
         gateway, number = self._gateways[row.gateway], str(refund_id)
         try:
             await gateway.refund(row.out_trade_no, number, row.amount_cents, row.paid_cents)
@@ -122,7 +122,7 @@ class GatewayPublisher(TopicPublisher):
             refusal = trypact.Refuse("refund_refused", text)
             status = Status(refused_status)
             await in_thread(self._engine, payments.refuse_refund, refund_id, refusal, status)
-            return await self._complete(branch, _refusing(refusal.reason))
+            return await self._refuse_refund(branch, refusal.reason)
         return await self._complete(
             branch, lambda connection: payments.record_refund(connection, refund_id)
         )
@@ -130,8 +130,21 @@ class GatewayPublisher(TopicPublisher):
     async def _complete(
         self, branch: dict[str, str], effect: Callable[[Connection], None]
     ) -> PublishResult:
+        return await self._published(
+            self._completer.run(branch["xid"], branch["branch_id"], "try", effect)
+        )
+
+    async def _refuse_refund(self, branch: dict[str, str], reason: str) -> PublishResult:
+        # A refund is a pivot and gets no Cancel. `payments.refuse_refund` has already undone it.
+        return await self._published(
+            self._completer.refuse(
+                branch["xid"], branch["branch_id"], "try", reason, undo=lambda connection: None
+            )
+        )
+
+    async def _published(self, completion: Awaitable[object]) -> PublishResult:
         try:
-            await self._completer.run(branch["xid"], branch["branch_id"], "try", effect)
+            await completion
         except NotPending as error:
             # A repeated request, or its transaction was cancelled meanwhile.
             logger.info("%s", error)
@@ -156,10 +169,3 @@ def _refund_of(connection: Connection, refund_id: int) -> Any:
     query = select(refund, pay_order.c.out_trade_no, pay_order.c.gateway, pay_order.c.paid_cents)
     query = query.join(pay_order)
     return connection.execute(query.where(refund.c.refund_id == refund_id)).one()
-
-
-def _refusing(reason: str) -> Callable[[Connection], None]:
-    def refuse(connection: Connection) -> None:
-        raise trypact.Refuse(reason)
-
-    return refuse

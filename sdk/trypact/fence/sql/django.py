@@ -55,7 +55,8 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         branch_id: str,
         operation: Operation | str,
         effect: Callable[[BaseDatabaseWrapper], bytes | Refuse],
+        undo: Callable[[BaseDatabaseWrapper], object] | None = None,
     ) -> Ok | Refused:
         """Run an effect and complete a PENDING operation, on the calling thread's connection."""
         with in_users_thread():
-            return super().run_and_complete(xid, branch_id, operation, effect)
+            return super().run_and_complete(xid, branch_id, operation, effect, undo)

@@ -8,7 +8,9 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 
 import sqlalchemy as sa
@@ -19,7 +21,7 @@ from werkzeug import Request, Response
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
-from tests.sdk.languages.values import Values, engine_of
+from tests.sdk.languages.values import TYPES, dataclass_of, engine_of
 
 
 @dataclass
@@ -84,13 +86,23 @@ def work(call: Call[Work], connection: sa.Connection) -> object:
     return endings.get(order.then, result)
 
 
-def store(call: Call[Values], connection: sa.Connection) -> Values | None:
+def store(call: Call[Any], connection: sa.Connection) -> object:
+    table, field = call.request.table, call.request
+    if call.operation != "try":
+        field = call.try_result(type(field))
+    value = field.value
+    if isinstance(value, datetime) and value.tzinfo:
+        value = value.astimezone(UTC)  # PyMySQL drops the offset.
+    insert(connection, table, call.xid, str(call.operation), value)
+    read = connection.scalar(sa.text(f"SELECT value FROM {table} WHERE xid = '{call.xid}'"))
+    return {"table": table, "value": bool(read) if isinstance(value, bool) else read}
+
+
+def store_result(call: Call[Any], connection: sa.Connection) -> object:
     if call.operation == "try":
-        return call.request
-    values = call.try_result(Values)
-    # PyMySQL would drop the offset of a datetime.
-    row = vars(values) | {"instant": values.instant.isoformat()}
-    insert(connection, "seen", call.xid, *row.values())
+        return call.request.value
+    result = json.dumps(call.try_result())
+    insert(connection, call.request.table, call.xid, str(call.operation), result)
     return None
 
 
@@ -136,11 +148,12 @@ def control(request: Request) -> Response:
         completer, key = library.completer(client), (query["xid"], "work", query["operation"])
         try:
             if "refuse" in query:
-                completer.refuse(*key, query["refuse"])
+                undo = (lambda connection: None) if "undo" in query else None
+                completer.refuse(*key, query["refuse"], undo=undo)
             else:
                 completer.complete(*key)
         except trypact.TrypactError as error:
-            answer = type(error).__name__
+            answer = repr(error)
     return Response(json.dumps(answer))
 
 
@@ -167,12 +180,16 @@ if __name__ == "__main__":
     client = trypact.SyncClient(coordinator)
     fence = SqlAlchemyFence(engine_of(os.environ["DATABASE_URL"]))
     library = trypact.Participant("library", fence=fence)
-    handlers: dict[str, Callable[..., object]] = {"store": store, "read": read}
+    handlers: dict[str, Callable[..., object]] = {"read": read}
     handlers |= dict.fromkeys(("work", "hurried", "locking", "added", "renamed", "result"), work)
     if release == "2":
         handlers |= {"added": added, "renamed": renamed, "result": renamed_result}
     for verb, handler in handlers.items():
         serve(library, verb, handler)
+    for type_ in TYPES:
+        handler = store_result if type_ == "result" else store
+        action = SimpleNamespace(try_=handler, confirm=handler, cancel=handler)
+        library.tcc(f"store_{type_}", request=dataclass_of(type_))(action)
     fences, moved = {"first": fence}, dict[str, str]()
     bank = trypact.Participant("bank", fence=fences, database=tenant_of)
     fences.clear()
