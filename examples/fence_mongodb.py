@@ -23,7 +23,7 @@ from trypact.fence import MongoFence
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 TEA = {"_id": "tea"}
 
-shop = MongoClient[dict[str, Any]](sys.argv[1]).get_default_database()
+shop = MongoClient[dict[str, Any]](sys.argv[1], socketTimeoutMS=30_000).get_default_database()
 
 
 @dataclass

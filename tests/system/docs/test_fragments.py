@@ -179,7 +179,11 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
 
 
 def test_fragments_of_all_pages_are_run() -> None:
-    others = ("testing/test_sync_environment.py", "fence/test_application_sessions.py")
+    others = (
+        "testing/test_sync_environment.py",
+        "fence/test_application_sessions.py",
+        "fence/test_locks_and_caches.py",
+    )
     modules = (Path(__file__), *(Path(__file__).parents[2] / "sdk" / each for each in others))
     used = " ".join(word for module in modules for word in module.read_text().split())
     # The README contains a complete program, which has its own test. Excerpts of programs are
@@ -729,7 +733,7 @@ async def test_fences_page_redis_fragment_completes_pending_operation(
 
 async def test_databases_page_fragment_sets_timeouts(postgres_url: str) -> None:
     (fragment,) = fragments("docs/reference/databases.md", "Timeouts")
-    pool, client = fragment.splitlines()[:2]
+    pool, client, mongodb = fragment.splitlines()[:3]
     names = {"ConnectionPool": ConnectionPool, "Redis": Redis, "url": postgres_url}
     await run(pool, names)
     await run(client, names := {**names, "url": "redis://127.0.0.1:1"})
@@ -737,6 +741,9 @@ async def test_databases_page_fragment_sets_timeouts(postgres_url: str) -> None:
     with names["pool"], names["pool"].connection() as connection:
         assert connection.info.get_parameters()["connect_timeout"] == "3"
     assert names["client"].connection_pool.connection_kwargs["socket_timeout"] == 5
+    await run(mongodb, names := {"MongoClient": MongoClient, "url": "mongodb://127.0.0.1:1"})
+    with names["client"]:
+        assert names["client"].options.pool_options.socket_timeout == 30
 
 
 # ---------------------------------------------------------------- outbox and inbox
