@@ -140,6 +140,8 @@ class IncomingCall(NamedTuple):
     # The database that an earlier call of the branch has chosen.
     database: str = ""
     shared_results: Mapping[str, bytes] = MappingProxyType({})
+    # Whether the fence must wait between the handler and the commit, for a test of lost updates.
+    slow_commit: bool = False
 
 
 class PendingType(Enum):

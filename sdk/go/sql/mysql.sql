@@ -147,7 +147,7 @@ BEGIN
   CALL _trypact_fields(body, head);
   -- The usual call has no result, and needs only one statement.
   IF CAST(COALESCE(result, 'null') AS BINARY) = 'null' AND expires_at IS NULL
-    AND NOT JSON_CONTAINS_PATH(head, 'one', '$.rehearsal', '$.replay')
+    AND NOT JSON_CONTAINS_PATH(head, 'one', '$.rehearsal', '$.replay', '$.slow_commit')
   THEN
     SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
       operation = JSON_VALUE(head, '$.operation');
@@ -163,6 +163,10 @@ BEGIN
   IF is_stored THEN
     SELECT '{"ok": null}' AS answer;
   ELSE
+    -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
+    IF JSON_CONTAINS(head, 'true', '$.slow_commit') THEN
+      DO SLEEP(0.15);
+    END IF;
     CALL _trypact_store_result(head, result, expires_at);
   END IF;
 END $$

@@ -133,7 +133,7 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries about sixty branches and confirms some of them, so use a test database. The calls
+    The test tries about 120 branches and confirms up to 30, so use a test database. The calls
     to a URL are signed with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case
     fails, or if a check could not run and is not waived.
     """

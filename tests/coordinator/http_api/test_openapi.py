@@ -49,6 +49,7 @@ def validate(document: Any, name: str, value: object) -> None:
     assert isinstance(value, dict)
     optional = {
         "rehearsal",
+        "slow_commit",
         "shared_results",
         "cleanup",
         "expired_until_us",

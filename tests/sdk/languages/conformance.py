@@ -148,7 +148,7 @@ async def check_conformance(
         assert service.get(probe) == before
     finally:
         await target.close()
-    # No Try of the examples is pending.
-    others = [one for one in report.results if one.name != "declined-try"]
+    # No Try of the examples is pending, and their amounts are integers.
+    others = [one for one in report.results if one.name not in ("declined-try", "decimal-places")]
     assert [one for one in others if one.status is not CaseStatus.PASSED] == []
     assert "crash-before-commit" in {one.name for one in report.results}

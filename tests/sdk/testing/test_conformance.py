@@ -19,12 +19,14 @@ PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
 WAITING = {"pieces": 1, "waits": True}
 INPUTS = ["probe", "refused-payload", "restart"]
+OF_HANDLERS = ("lost-update", "decimal-places")
 
 
 def test_every_conformance_case_has_a_broken_fence() -> None:
     failing = {fence.failing_case for fence in BROKEN_FENCES}
 
-    assert {case.name for case in CASES} == failing
+    # test_lost_updates.py breaks the other cases, with handlers.
+    assert {case.name for case in CASES if not case.name.startswith(OF_HANDLERS)} == failing
 
 
 @pytest.mark.parametrize("broken", BROKEN_FENCES, ids=lambda fence: fence.__name__)
@@ -67,7 +69,10 @@ async def test_correct_fence_passes_every_conformance_case(action: str) -> None:
         probe=lambda: dict(+fence.ledger),
     )
 
-    assert str(report).endswith(f"\n{action}: {len(report.results)} passed")
+    others = {one.status for one in report.results if not one.name.startswith(OF_HANDLERS)}
+    assert others == {CaseStatus.PASSED}
+    # This fence does not wait, so the suite does not claim that it loses no update.
+    assert "requires a fence that waits for `slow_commit`" in str(report)
 
 
 @pytest.mark.parametrize("verb", ["reserve", "move", "notify", "hint"])
@@ -153,7 +158,7 @@ async def test_conformance_report_names_what_skipped_cases_require(warehouse: Wa
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
     assert "skipped, requires a way to restart the participant: crash-between-calls" in text
     assert text.splitlines()[-1] == (
-        "warehouse.reserve: 18 passed, 5 skipped; not checked: probe, refused-payload, restart"
+        "warehouse.reserve: 18 passed, 9 skipped; not checked: probe, refused-payload, restart"
     )
 
 
@@ -227,7 +232,7 @@ async def test_conformance_fails_crash_cases_when_the_restart_fails(
         await target.close()
 
     assert report.failed == ("crash-after-delivery",)
-    assert "The participant is unreachable after its restart" in report.results[-1].message
+    assert "The participant is unreachable after its restart" in str(report)
 
 
 async def test_conformance_raises_unreachable_when_the_port_is_closed(tmp_path: Path) -> None:

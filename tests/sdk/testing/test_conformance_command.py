@@ -114,7 +114,7 @@ async def test_conformance_command_exits_0_when_omitted_checks_are_waived(addres
     assert rows[1].split()[:2] == ["passed", "try-and-cancel"]
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
     assert rows[-1] == (
-        "warehouse.reserve: 18 passed, 5 skipped; not checked: probe, refused-payload, restart"
+        "warehouse.reserve: 18 passed, 9 skipped; not checked: probe, refused-payload, restart"
     )
 
 
@@ -140,6 +140,8 @@ async def test_conformance_command_prints_json(address: str) -> None:
         ("inspect-branches", "passed"),
         ("inspect-changes", "passed"),
         ("crash-after-delivery", "skipped"),
+        ("decimal-places", "skipped"),
+        ("lost-update-in-delivery", "skipped"),
     ]
 
 

@@ -122,7 +122,7 @@ DECLARE
   answer text;
 BEGIN
   IF coalesce(result, 'null') = 'null' AND expires_at IS NULL
-    AND NOT jsonb_exists_any(fields, '{rehearsal,replay}')
+    AND NOT jsonb_exists_any(fields, '{rehearsal,replay,slow_commit}')
     AND current_setting('trypact.entered', true)
       = _trypact_mark(fields ->> 'xid', fields ->> 'branch_id', fields ->> 'operation')
   THEN
@@ -133,6 +133,10 @@ BEGIN
       _trypact_fail_rehearsal(body),
       _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
     answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+    -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
+    IF fields -> 'slow_commit' = 'true' THEN
+      PERFORM pg_sleep(0.15);
+    END IF;
   END IF;
   -- Last, because a rollback to a savepoint does not open the cursor again.
   CLOSE handler;

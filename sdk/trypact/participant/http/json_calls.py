@@ -180,6 +180,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         database=field("database", str, ""),
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
+        slow_commit=field("slow_commit", bool, default=False),
         first_result=None if first_result is None else str(first_result).encode(),
         shared_results=dict(map(_shared_result, field("shared_results", list, []))),
     )

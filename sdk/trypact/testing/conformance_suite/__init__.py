@@ -2,8 +2,9 @@
 
     report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
-The cases cover atomicity, crashes, and duplicate, reordered, concurrent and late calls. The command
-`trypact conformance ADDRESS ACTION` runs them against a participant in any language.
+The cases cover atomicity, crashes, lost updates, rounded amounts, and duplicate, reordered,
+concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them against a
+participant in any language.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -52,7 +53,8 @@ async def conformance(
             tested too: each restart calls it again.
         action: for example "inventory.reserve"; optional if the participant has only one action.
         payload: a payload that the action can accept about sixty times in a row, or a function that
-            returns such a payload for a number, which is different for each branch.
+            returns such a payload for a number, which is different for each branch. Only
+            branches that change the same rows can show a lost update.
         refused_payload: a payload that the action refuses, or a function that returns it.
         pending_payload: the same for a payload whose Try returns PENDING, which is then declined.
         metadata: the metadata of each call, for example its tenant.
@@ -90,11 +92,17 @@ async def conformance(
     return await _run_all_kinds(target, subject, kinds)
 
 
-async def _run_all_kinds(target: Target, subject: ActionUnderTest, kinds: Sequence[Kind]) -> Report:
+async def _run_all_kinds(
+    target: LocalTarget, subject: ActionUnderTest, kinds: Sequence[Kind]
+) -> Report:
     """Run the cases for each kind, and close the target. Raises NotConformant."""
     try:
         with folded_log():
-            reports = [await run_cases(target, replace(subject, kind=kind)) for kind in kinds]
+            reports = []
+            for kind in kinds:
+                fits = partial(target.fits_request, subject.action, kind)
+                of_kind = replace(subject, kind=kind, fits_request=fits)
+                reports.append(await run_cases(target, of_kind))
     finally:
         await target.close()
     whole = replace(reports[0], results=tuple(each for one in reports for each in one.results))

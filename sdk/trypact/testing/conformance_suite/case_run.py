@@ -39,6 +39,12 @@ REFUSAL_ATTEMPTS = 3
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
 _NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
 
+# Why an operation must succeed; shown when it is refused.
+TRY_MUST = "Pass a payload that this action accepts."
+CONFIRM_MUST = "Confirm must always succeed: the transaction is decided and cannot be undone."
+CANCEL_MUST = "Cancel must always succeed, or the effects of Try are never undone."
+DELIVER_MUST = "A delivery must always succeed: the coordinator retries it until then."
+
 
 @dataclass(frozen=True)
 class ActionUnderTest:
@@ -58,6 +64,8 @@ class ActionUnderTest:
     probe: Callable[[], Awaitable[Any]] | None = None
     # Kills and restarts the participant; None if that is not possible.
     restart: Restart | None = None
+    # Whether a payload fits the request type, which is known only in the participant's process.
+    fits_request: Callable[[bytes], bool] = lambda payload: True
     # Seconds within which a call must succeed or be refused, retries included.
     request_timeout: float = 10.0
     # The metadata of each call, and its results of earlier steps.
@@ -112,6 +120,8 @@ class CaseRun:
         self.target = target
         # Whether a rehearsal has found a fence for effects that no rollback can undo.
         self.has_external_effects = False
+        # Whether a call with `slow_commit` has succeeded without the wait.
+        self.ignores_slow_commit = False
         # The checks that apply to the action but could not run, as keys of `WAIVERS`.
         self.unchecked: list[str] = []
         # All branches of a case use the database that the participant has chosen for the first.
@@ -134,10 +144,12 @@ class CaseRun:
         attempt: int = 1,
         not_after_us: int | None = None,
         rehearsal: bool = False,
+        slow_commit: bool = False,
     ) -> Answer:
         """Send one call and return its answer."""
         body = self._body(operation, branch, attempt, not_after_us)
         body.rehearsal = rehearsal
+        body.slow_commit = slow_commit
         answer = await self.target.call(operation, body)
         if isinstance(answer, DatabaseChosen):
             body.database = self.database = self.database or answer.name

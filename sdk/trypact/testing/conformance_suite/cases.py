@@ -15,7 +15,12 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
 from trypact.enums import Kind, Operation
+from trypact.testing.conformance_suite import amounts, lost_updates
 from trypact.testing.conformance_suite.case_run import (
+    CANCEL_MUST,
+    CONFIRM_MUST,
+    DELIVER_MUST,
+    TRY_MUST,
     ActionUnderTest,
     Branch,
     CaseRun,
@@ -37,11 +42,7 @@ _EXPIRED_FOR_US = 60_000_000
 _RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
 _PAGES_MAX = 10_000
 
-# Why an operation must succeed; shown when it is refused.
-TRY_MUST = "Pass a payload that this action accepts."
-CONFIRM_MUST = "Confirm must always succeed: the transaction is decided and cannot be undone."
-CANCEL_MUST = "Cancel must always succeed, or the effects of Try are never undone."
-DELIVER_MUST = "A delivery must always succeed: the coordinator retries it until then."
+# Why a repeated or reordered operation must succeed; shown when it is refused.
 RETRY_MUST = (
     "The coordinator repeats a call when the reply is lost, so the repetition must succeed."
 )
@@ -486,7 +487,12 @@ async def _gather(calls: Sequence[Awaitable[ResultT]]) -> list[ResultT]:
 _TCC = frozenset({Kind.TCC})
 _WITH_TRY = frozenset({Kind.TCC, Kind.SAGA})
 _DELIVERIES = frozenset({Kind.MESSAGE, Kind.NOTICE})
+_PROBE = "probe"
 _RESTART = "restart"
+
+
+def _has_probe(subject: ActionUnderTest) -> bool:
+    return subject.probe is not None
 
 
 def _can_restart(subject: ActionUnderTest) -> bool:
@@ -494,7 +500,7 @@ def _can_restart(subject: ActionUnderTest) -> bool:
 
 
 CASES: tuple[Case, ...] = (
-    Case(atomicity, frozenset(Kind), "probe", lambda subject: subject.probe is not None),
+    Case(atomicity, frozenset(Kind), _PROBE, _has_probe),
     Case(try_and_cancel, _WITH_TRY),
     Case(try_and_confirm, _TCC),
     Case(duplicate_try, _WITH_TRY),
@@ -525,4 +531,10 @@ CASES: tuple[Case, ...] = (
     Case(crash_between_calls, _WITH_TRY, _RESTART, _can_restart),
     Case(crash_after_confirm, _TCC, _RESTART, _can_restart),
     Case(crash_after_delivery, _DELIVERIES, _RESTART, _can_restart),
+    Case(amounts.decimal_places, frozenset(Kind), _PROBE, _has_probe),
+    Case(lost_updates.lost_update_in_try, _WITH_TRY, _PROBE, _has_probe),
+    Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _PROBE, _has_probe),
+    # These come last, because they may use up most of a limited stock.
+    Case(lost_updates.lost_update_in_confirm, _TCC, _PROBE, _has_probe),
+    Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _PROBE, _has_probe),
 )

@@ -76,6 +76,8 @@ class HttpTarget:
         if body.rehearsal:
             # The coordinator's encoder lacks this field, so that no transaction can set it.
             data = b'{"rehearsal":true,' + data.removeprefix(b"{")
+        if body.slow_commit:
+            data = b'{"slow_commit":true,' + data.removeprefix(b"{")
         keys, suffix, age_s = self._signing
         headers = http_wire.headers_of(call, data + suffix, keys, now_us() / 1e6 - age_s)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)

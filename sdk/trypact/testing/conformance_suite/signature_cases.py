@@ -7,8 +7,8 @@ from trypact_coordinator.core.transaction import Failure
 
 from trypact.enums import Kind
 from trypact.protocol.signatures import TOLERANCE_S
-from trypact.testing.conformance_suite.case_run import CaseRun, Failed
-from trypact.testing.conformance_suite.cases import CANCEL, CANCEL_MUST, DELIVER, TRY, Case
+from trypact.testing.conformance_suite.case_run import CANCEL_MUST, CaseRun, Failed
+from trypact.testing.conformance_suite.cases import CANCEL, DELIVER, TRY, Case
 from trypact.testing.conformance_suite.http_target import HttpTarget, Signing
 
 _OTHER_KEY = b"the key of another participant"

@@ -12,7 +12,8 @@ from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import FencePage, FenceQuery
 from trypact_coordinator.transport import inspection, wire
 
-from trypact.enums import Decision, Operation
+from trypact.call import IncomingCall
+from trypact.enums import Decision, Kind, Operation
 from trypact.errors import Refuse, TrypactError
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
@@ -127,6 +128,16 @@ class LocalTarget:
                 return await self._process.call(body, operation, decision.number)
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+
+    def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
+        """Whether a payload fits the action's request type, with the places that it declares."""
+        operation = Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
+        call = IncomingCall("", "", action, kind, operation, payload=payload)
+        try:
+            self.participant.runner.actions.handler_of(call).argument(call)
+        except Refuse:
+            return False
+        return True
 
     async def decline(self, xid: str, database: str) -> None:
         """Complete the pending Try of the branch "b" as refused, as a completer does."""

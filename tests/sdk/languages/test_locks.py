@@ -1,0 +1,70 @@
+"""Each README's lock that ends before the commit fails conformance, and its repairs hold."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from trypact.protocol.signatures import key_of
+from trypact.testing.conformance_suite.http_target import HttpTarget
+
+from tests.sdk.languages import builds, wallet
+from tests.support.language_services import (
+    TOOL_SECONDS_MAX,
+    Service,
+    connect,
+    execute,
+    install_fence,
+)
+from tests.support.locks import ACCOUNT, Wallet
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
+
+# The variants of the second repair, whose handlers must not wait for their own lock.
+VARIANTS = {
+    "go": ["late-unlock-repeated"],
+    "java": ["late-unlock-twice", "late-unlock-jdbc", "late-unlock-repeated"],
+    "typescript": [],
+}
+
+
+def start(library: str, server: str, url: str) -> Service:
+    if library == "go":
+        return Service(builds.go_recipes_command(), url)
+    if library == "java":
+        return Service(wallet.recipes_command(wallet.jdbc_url(server, url)), url)
+    return builds.start_typescript_recipes(url, "http://127.0.0.1:1")
+
+
+@asynccontextmanager
+async def wallet_at(service: Service, route: str) -> AsyncIterator[Wallet]:
+    target = HttpTarget(f"{service.url}/{route}", key_of(service.secret))
+    try:
+        with connect(service.database_url) as query:
+            yield Wallet(target, query)
+    finally:
+        await target.close()
+
+
+@pytest.mark.soak_with("mysql")
+@pytest.mark.parametrize(
+    ("library", "server"),
+    [
+        pytest.param("go", "postgres", marks=pytest.mark.go),
+        pytest.param("typescript", "postgres", marks=pytest.mark.node),
+        # At REPEATABLE READ, a snapshot that the fence began would be older than the lock.
+        pytest.param("java", "mariadb", marks=pytest.mark.maven),
+        pytest.param("java", "mysql", marks=pytest.mark.maven),
+    ],
+)
+async def test_early_unlock_fails_conformance_and_both_repairs_book_every_debit(
+    library: str, server: str, request: pytest.FixtureRequest
+) -> None:
+    url: str = request.getfixturevalue(f"{server}_url")
+    install_fence(url)
+    execute(url, ACCOUNT)
+    with start(library, server, url) as service:
+        for route in ("row-lock", "late-unlock", *VARIANTS[library]):
+            async with wallet_at(service, route) as repaired:
+                await repaired.check_books_every_debit()
+        async with wallet_at(service, "early-unlock") as mistaken:
+            await mistaken.check_fails_conformance()
