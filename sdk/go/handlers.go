@@ -31,6 +31,17 @@ type Call[P any] struct {
 
 	tryResult     func() (string, error)
 	sharedResults []sharedResult
+	callbacks     *callbacks
+}
+
+// AfterTransaction calls a function after the handler's local transaction commits or rolls back.
+// Use it instead of defer to release a lock or to evict a cache, because the commit follows the
+// handler's return. The functions run before the call is answered or the handler runs again, the
+// last one first. A panic is only logged. Without an open transaction, the function runs at once.
+func (c Call[P]) AfterTransaction(callback func()) {
+	if c.callbacks == nil || !c.callbacks.add(callback) {
+		callback()
+	}
 }
 
 type sharedResult struct {
@@ -181,7 +192,7 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 	}
 	return Call[P]{
 		raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
-		raw.TraceParent, payload, raw.tryResult, raw.sharedResults,
+		raw.TraceParent, payload, raw.tryResult, raw.sharedResults, raw.callbacks,
 	}, nil
 }
 

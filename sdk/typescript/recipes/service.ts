@@ -3,6 +3,7 @@
 import "./drivers.js";
 import "./drizzle.js";
 import "./kysely.js";
+import "./locks.js";
 import "./prisma.js";
 import "./typeorm.js";
 

@@ -17,7 +17,7 @@ export function postgresPool() {
 }
 
 export type Change = { sku: string; free: number; held: number };
-type Order = { sku: string; n: number; then: string };
+type Order = { sku: string; n: number; then: string; needs?: string };
 
 /** The application's code for a transaction of type C. */
 interface DataLayer<C> {
@@ -46,8 +46,16 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
   let kept: C;
   const step =
     (free: number, held: number) =>
-    async (tx: C, { payload: { sku, n, then } }: Call<Order>) => {
+    async (
+      tx: C,
+      { payload: { sku, n, then, needs }, metadata, afterTransaction }: Call<Order>,
+    ) => {
+      if (metadata.observe) {
+        afterTransaction(() => logRow(sku));
+        afterTransaction(() => Promise.reject(new Error("the cache is down")));
+      }
       if (then === "pend") return PENDING;
+      if (needs) await raw(tx, needs).catch(() => Promise.reject(new Refuse("OUT_OF_STOCK")));
       const change = { sku, free: free * n, held: held * n };
       await move(tx, change);
       const lock = (other: string) => move(tx, { sku: other, free: 0, held: 0 });
@@ -68,6 +76,16 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
     cancel: async () => {},
   });
   listeners.set(name, shop.listener);
+}
+
+/** Logs the committed row from another connection, and fails if a transaction still locks it. */
+async function logRow(sku: string) {
+  const other: { query(sql: string): Promise<any>; end(): Promise<void> } = isPostgres
+    ? postgresPool()
+    : await mysql.createConnection(url);
+  const sql = `SELECT free FROM stock WHERE sku = '${sku}' FOR UPDATE NOWAIT`;
+  const result = await other.query(sql).finally(() => other.end());
+  console.log(`after the transaction, ${sku} has ${(result.rows ?? result[0])[0].free}`);
 }
 
 /** Makes the transaction that has locked the row `sku` the victim of a deadlock in `lock`. */

@@ -62,6 +62,17 @@ def test_recipe_gets_all_sequences_right(service: Service, name: str) -> None:
 
 
 @each_recipe
+def test_callback_runs_after_the_commit_or_rollback(service: Service, name: str) -> None:
+    action = action_of(service, name)
+    for then, answer, (free, _) in [("", "ok", HELD), ("refuse", "refused", UNCHANGED)]:
+        line = {"sku": (sku := action.add_item()), "n": 2, "then": then}
+
+        assert answer in action.send("try", sku, line, metadata={"observe": "yes"})
+
+        service.process.wait_for(f"after the transaction, {sku} has {free}")
+
+
+@each_recipe
 def test_recipe_answers_an_inspection(service: Service, name: str) -> None:
     action = action_of(service, name)
     sku = action.add_item()

@@ -54,6 +54,7 @@ func withGorm(orm *gorm.DB, dialect trypact.Dialect) (*trypact.Participant[*gorm
 type move struct {
 	store.MoveParams
 	ignored []string
+	needed  string // replaces all other statements, and its error is returned
 }
 
 func (m move) statements() []string {
@@ -66,6 +67,10 @@ type executor interface {
 }
 
 func moveSQL[Tx executor](tx Tx, m move) error {
+	if m.needed != "" {
+		_, err := tx.Exec(m.needed)
+		return err
+	}
 	for _, statement := range m.statements() {
 		tx.Exec(statement)
 	}
@@ -83,6 +88,9 @@ func moveSqlc(queries *store.Queries, m move) error { return queries.Move(backgr
 
 // moveGorm has two transactions of its own, and rolls the first back.
 func moveGorm(db *gorm.DB, m move) error {
+	if m.needed != "" {
+		return db.Exec(m.needed).Error
+	}
 	update := func(tx *gorm.DB) error {
 		return tx.Table("stock").Where("sku = ?", m.Sku).Updates(map[string]any{
 			"free": gorm.Expr("free + ?", m.Free), "held": gorm.Expr("held + ?", m.Held),
@@ -101,6 +109,7 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 		Sku, Then string
 		N         int32
 		Ignored   []string
+		Needs     string // a statement after whose failure the handler refuses
 	}
 	step := func(free, held int32) func(context.Context, Tx, line) error {
 		return func(_ context.Context, tx Tx, l line) error {
@@ -108,8 +117,11 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 				return trypact.ErrPending
 			}
 			change := store.MoveParams{Sku: l.Sku, Free: free * l.N, Held: held * l.N}
+			if l.Needs != "" && write(tx, move{needed: l.Needs}) != nil {
+				return trypact.Refuse("OUT_OF_STOCK")
+			}
 			endings := map[string]error{"refuse": trypact.Refuse("NO"), "raise": errors.New("late")}
-			return errors.Join(write(tx, move{change, l.Ignored}), endings[l.Then])
+			return errors.Join(write(tx, move{MoveParams: change, ignored: l.Ignored}), endings[l.Then])
 		}
 	}
 	trypact.TCC(shop, "shop.reserve",
@@ -195,6 +207,7 @@ func main() {
 		return nil
 	})
 	serveWrongWays(db, dialect)
+	serveLocks(db, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())
 	log.Fatal(http.Serve(listener, nil))

@@ -5,6 +5,7 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Instant;
+import java.util.Objects;
 
 /** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
 public final class Call<P> {
@@ -18,6 +19,7 @@ public final class Call<P> {
   private final P payload;
   private final Connection connection;
   private final Payloads payloads;
+  Callbacks callbacks;
   Object result;
   Instant expiresAt;
   boolean isPending;
@@ -100,6 +102,16 @@ public final class Call<P> {
       }
     }
     return null;
+  }
+
+  /**
+   * Runs a function after the handler's local transaction commits or rolls back. Use it instead of
+   * {@code finally} to release a lock or to evict a cache, because the commit follows the handler's
+   * return. The functions run in the handler's thread, the last one first, before the call is
+   * answered or the handler runs again. An exception is only logged.
+   */
+  public void afterTransaction(Runnable callback) {
+    Objects.requireNonNull(callbacks, "only a handler has a local transaction").add(callback);
   }
 
   /** Returns the value of a handler that has succeeded. */

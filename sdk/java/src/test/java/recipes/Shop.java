@@ -40,6 +40,7 @@ import trypact.Call;
 import trypact.Client;
 import trypact.Envelope;
 import trypact.Participant;
+import trypact.Refusal;
 import trypact.SpringTransactions;
 import trypact.TransactionGuard;
 import trypact.Transactions;
@@ -51,7 +52,7 @@ import trypact.Transactions;
 public final class Shop {
   @Configuration
   @EnableTransactionManagement
-  @Import({TransactionGuard.class, Stocks.class})
+  @Import({TransactionGuard.class, Stocks.class, Locks.class, Locks.Accounts.class})
   static class Beans {
     @Bean
     DataSource pool() {
@@ -95,7 +96,7 @@ public final class Shop {
     }
   }
 
-  public record Line(String sku, int n, String then, List<String> ignored) {}
+  public record Line(String sku, int n, String then, List<String> ignored, String needs) {}
 
   private interface Write {
     void run(Connection connection, Move move) throws Exception;
@@ -120,6 +121,8 @@ public final class Shop {
     shop.serveIsolation();
     shop.serveAttributes();
     shop.serveDecisions();
+    shop.serveCaughtErrors();
+    shop.beans.getBean(Locks.class).serve(shop.server);
     for (String way : List.of("no-transaction", "no-work", "no-commit", "swallowed-error", "own")) {
       shop.serve(way, new Participant(shop.handwritten(way)), Shop::update);
     }
@@ -305,6 +308,48 @@ public final class Shop {
       case "raise" -> throw new IllegalStateException("late");
       default -> call.ok();
     };
+  }
+
+  /** Serves handlers that refuse if the statement `needs` fails, as a helper returns false. */
+  private void serveCaughtErrors() {
+    var second = beans.getBean("second", PlatformTransactionManager.class);
+    serveCatching(
+        "catch-jdbc",
+        Transactions.jdbc(db),
+        call -> {
+          Connection connection = call.connection();
+          var savepoint = connection.setSavepoint();
+          try (var statement = connection.prepareStatement(call.payload().needs)) {
+            statement.execute();
+          } catch (SQLException error) {
+            connection.rollback(savepoint);
+            throw error;
+          }
+        });
+    Work<Call<Line>> template = call -> jdbc.execute(call.payload().needs);
+    serveCatching("catch-template", new SpringTransactions(tm, db), template);
+    serveCatching(
+        "catch-nested",
+        new SpringTransactions(second, db),
+        call -> stocks.nested(() -> jdbc.execute(call.payload().needs)));
+  }
+
+  private void serveCatching(String name, Transactions transactions, Work<Call<Line>> helper) {
+    var shop = new Participant(transactions);
+    shop.tcc(
+        "shop.reserve",
+        Line.class,
+        call -> {
+          try {
+            helper.run(call);
+          } catch (Exception error) {
+            throw new Refusal("OUT_OF_STOCK");
+          }
+          return step(call, Shop::update, -1, 1);
+        },
+        Call::ok,
+        Call::ok);
+    mount(server, name, shop);
   }
 
   private void serve(String name, Work<Move> method) {

@@ -1,0 +1,45 @@
+package trypact
+
+import (
+	"log/slog"
+	"sync"
+)
+
+// callbacks holds the functions of [Call.AfterTransaction] for one run of a handler.
+type callbacks struct {
+	mutex    sync.Mutex
+	waiting  []func()
+	hasEnded bool
+}
+
+// add keeps a function, and returns false if the transaction has already ended.
+func (c *callbacks) add(callback func()) bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if !c.hasEnded {
+		c.waiting = append(c.waiting, callback)
+	}
+	return !c.hasEnded
+}
+
+// run calls each function once, the last one first. It does nothing if c is nil.
+func (c *callbacks) run(logger *slog.Logger) {
+	if c == nil {
+		return
+	}
+	c.mutex.Lock()
+	waiting := c.waiting
+	c.waiting, c.hasEnded = nil, true
+	c.mutex.Unlock()
+	for i := len(waiting) - 1; i >= 0; i-- {
+		if err := recovered(waiting[i]); err != nil {
+			logger.Error("trypact: a function of AfterTransaction has failed", "error", err)
+		}
+	}
+}
+
+func recovered(callback func()) (err error) {
+	defer recoverInto(&err)
+	callback()
+	return nil
+}
