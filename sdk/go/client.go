@@ -258,10 +258,13 @@ func (c *Client) send(
 func (c *Client) newRequest(method, path string, value any) (*http.Request, error) {
 	var body []byte
 	var err error
-	if value != nil {
-		if body, err = json.Marshal(value); err != nil {
-			return nil, err
-		}
+	if method == "PUT" { // it has payloads, whereas the text of a reason may be altered
+		body, err = encode(value)
+	} else if value != nil {
+		body, err = json.Marshal(value)
+	}
+	if err != nil {
+		return nil, err
 	}
 	address := strings.TrimRight(c.URL, "/") + path
 	request, err := http.NewRequest(method, address, bytes.NewReader(body))

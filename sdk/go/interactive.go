@@ -148,7 +148,7 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 // branches in its After must then exist.
 func (t *Interactive) Send(ctx context.Context, message Branch) error {
 	// The payload is encoded here, because the caller may change it before the commit.
-	payload, err := json.Marshal(message.Payload)
+	payload, err := encode(message.Payload)
 	if err != nil {
 		return err
 	}

@@ -26,6 +26,8 @@ func decode(data []byte, into any) error {
 	encoded, err := json.Marshal(into)
 	if err != nil || unmarshal(encoded, &read) != nil || unmarshal(data, &sent) != nil {
 		return nil // the type can only be decoded
+	} else if err := checkSurrogates(data, encoded); err != nil {
+		return err
 	}
 	return compareNumbers("$", sent, read)
 }

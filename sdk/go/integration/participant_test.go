@@ -254,6 +254,24 @@ func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 	b.expect(b.debit("try"), `200 {"ok": {"vip": false}}`)
 }
 
+func TestTextThatJSONWouldAlterFailsItsCall(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	cut := "né"[:2]
+	b.returns(map[string]string{"name": cut}, nil)
+	b.expect(b.debit("try"), `500 {"error": "handler_failed"`)
+	b.expectEffects("")
+	branches := []trypact.Branch{{Action: "bank.debit", Payload: cut}}
+	_, err := b.Client.Execute(context.Background(), trypact.Request{Name: "cut", Branches: branches})
+	if errs := fmt.Sprint(&b.log, err); strings.Count(errs, "is not valid UTF-8") != 2 {
+		t.Error("the remedy is missing:", errs)
+	}
+	trypact.Message(b.Participant, "bank.note", func(context.Context, *sql.Tx, trypact.Call[string]) error {
+		return nil
+	})
+	half := signed(b.body("bank.note", "message", "deliver", `"a\ud83d"`), time.Now())
+	b.expect(half, `200 {"failed": true, "refused": "invalid payload: a string has half of a`)
+}
+
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
 	b, soldOut := newBank(t, trypact.PostgreSQL), errors.New("sold out")
 	failure := fmt.Errorf("wrapped: %w", soldOut)

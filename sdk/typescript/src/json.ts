@@ -71,15 +71,44 @@ export function parse(text: string, keepsScale = false): unknown {
   });
 }
 
-/** Returns JSON, also for bigint and ExactDecimal. Throws a TypeError for NaN and Infinity. */
-export function stringify(root: unknown): string {
-  const text = JSON.stringify(root ?? null, (_, value: unknown) => {
-    if (typeof value === "number" && !Number.isFinite(value)) {
-      throw new TypeError(`${value} is not a JSON number`);
-    }
+/**
+ * Returns JSON, also for bigint and ExactDecimal. Throws a TypeError for a value that JSON would
+ * alter, such as NaN or a Map.
+ */
+export function stringify(root: unknown, allowsDates = true): string {
+  const text = JSON.stringify(root ?? null, function (this: any, key, value: unknown) {
+    rejectAltered(this[key], value, key || "the value", allowsDates);
     return typeof value === "bigint" || value instanceof ExactDecimal ? `${MARK}${value}` : value;
   });
   return text.replace(MARKED, "$1");
+}
+
+/**
+ * Returns the JSON of a result, which must have no Date. Drivers read a day or a local time as a
+ * Date in the process's zone, and a Cancel would write its text in UTC, which may be another day.
+ */
+export function stringifyResult(result: unknown): string {
+  return stringify(result, false);
+}
+
+/** `converted` is the value after its `toJSON`. */
+function rejectAltered(value: unknown, converted: unknown, key: string, allowsDates: boolean) {
+  if (typeof converted === "number" && !Number.isFinite(converted)) {
+    throw new TypeError(`${converted} is not a JSON number`);
+  }
+  if (converted instanceof Map || converted instanceof Set) {
+    throw new TypeError(`${key} would be empty in JSON; allowed: an object or an array`);
+  }
+  if (value instanceof Uint8Array) {
+    throw new TypeError(`${key} has bytes, which JSON lacks; allowed: a string such as base64`);
+  }
+  if (value instanceof Date && !allowsDates) {
+    throw new TypeError(
+      `${key} is a Date, which a Confirm or Cancel would receive as a string in UTC; allowed: ` +
+        "the column as text, or toISOString() with `new Date` where the result is read",
+    );
+  }
+  if (value instanceof Date && converted === null) throw new TypeError(`${key} is an invalid Date`);
 }
 
 function withoutExponent(text: string): string {

@@ -257,6 +257,21 @@ test("Try whose result is false fails without an effect", async (t) => {
   assert.equal(await bank.call("try"), '200 {"ok":{"vip":false}}');
 });
 
+test("Try fails without an effect when its Cancel would receive another result", async (t) => {
+  const bank = new Bank(t);
+  const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+  // The driver reads the day as a Date at local midnight.
+  const { rows } = (await bank.pool.query("SELECT DATE '2028-02-29' AS day")) as pg.QueryResult;
+  for (const result of [rows[0], new Map([["cents", 5]]), [new Set([5])], Buffer.from("a")]) {
+    bank.finishTry = async () => result;
+    assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
+    assert.match(String(bank.log.pop()), /; allowed: /);
+    await assert.rejects(bank.participant.complete(key, result), /; allowed: /);
+  }
+  assert.equal(stringify([new Date(0)]), '["1970-01-01T00:00:00.000Z"]');
+  assert.throws(() => stringify({ at: new Date("soon") }), /at is an invalid Date/);
+});
+
 test("other handler or effect whose result is false fails without an effect", async (t) => {
   const bank = new Bank(t);
   let result: unknown = false;

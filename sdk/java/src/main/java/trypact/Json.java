@@ -12,6 +12,7 @@ import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
+import com.fasterxml.jackson.databind.annotation.JsonSerialize;
 import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
 import com.fasterxml.jackson.databind.cfg.PackageVersion;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
@@ -20,8 +21,10 @@ import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.fasterxml.jackson.databind.module.SimpleModule;
 import com.fasterxml.jackson.databind.util.NameTransformer;
+import com.fasterxml.jackson.databind.util.StdConverter;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
+import java.sql.Timestamp;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.stream.Stream;
@@ -65,6 +68,7 @@ final class Json implements Payloads {
 
   private static ObjectMapper exact(ObjectMapper mapper) {
     return mapper
+        .addMixIn(Timestamp.class, ExactTimestamp.class)
         .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
         .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
         .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
@@ -88,7 +92,16 @@ final class Json implements Payloads {
 
   @Override
   public String write(Object result) throws IOException {
-    return mapper.writeValueAsString(result);
+    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(result));
+  }
+
+  /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */
+  @JsonSerialize(converter = ExactTimestamp.class)
+  static final class ExactTimestamp extends StdConverter<Timestamp, Timestamp> {
+    @Override
+    public Timestamp convert(Timestamp timestamp) {
+      return Times.requireMilliseconds(timestamp);
+    }
   }
 
   @SuppressWarnings("serial")
@@ -97,12 +110,14 @@ final class Json implements Payloads {
     public JsonDeserializer<?> modifyDeserializer(
         DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> reader) {
       boolean isChecked =
-          reader instanceof BeanDeserializerBase || Payloads.isNumber(bean.getBeanClass());
+          reader instanceof BeanDeserializerBase
+              || Payloads.isNumber(bean.getBeanClass())
+              || Times.isChecked(bean.getBeanClass(), reader);
       return isChecked ? new Checked(reader) : reader;
     }
   }
 
-  /** Rejects a number that is not finite, and an object that lacks a primitive number. */
+  /** Rejects a number that is not finite, an altered time, and a missing primitive number. */
   @SuppressWarnings("serial")
   private static final class Checked extends DelegatingDeserializer {
     Checked(JsonDeserializer<?> reader) {
@@ -128,11 +143,15 @@ final class Json implements Payloads {
           && !parser.isExpectedStartArrayToken()) {
         return completeObject(bean, parser, context);
       }
+      String text = parser.hasToken(JsonToken.VALUE_STRING) ? parser.getText() : "";
       Object value = super.deserialize(parser, context);
       if (Payloads.isNumber(handledType()) && !Payloads.isFinite(value)) {
         return context.reportInputMismatch(this, "not a finite number in the range of a double");
       }
-      return value;
+      if (Times.isAltered(value, text)) {
+        return context.reportInputMismatch(this, "its type would drop a zone, a time or digits");
+      }
+      return Times.withLocalDay(value, text);
     }
 
     /** Reads an object, and checks that each primitive number has its name or a default. */

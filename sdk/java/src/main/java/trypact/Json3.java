@@ -1,5 +1,6 @@
 package trypact;
 
+import java.sql.Timestamp;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.stream.Stream;
@@ -13,6 +14,7 @@ import tools.jackson.databind.DeserializationContext;
 import tools.jackson.databind.DeserializationFeature;
 import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.ValueDeserializer;
+import tools.jackson.databind.annotation.JsonSerialize;
 import tools.jackson.databind.cfg.JsonNodeFeature;
 import tools.jackson.databind.deser.ValueDeserializerModifier;
 import tools.jackson.databind.deser.bean.BeanDeserializerBase;
@@ -20,6 +22,7 @@ import tools.jackson.databind.deser.std.DelegatingDeserializer;
 import tools.jackson.databind.exc.InvalidDefinitionException;
 import tools.jackson.databind.module.SimpleModule;
 import tools.jackson.databind.util.NameTransformer;
+import tools.jackson.databind.util.StdConverter;
 
 /** The rules of {@link Json} for Jackson 3, which Spring Boot 4 uses and which shares no types. */
 final class Json3 implements Payloads {
@@ -29,6 +32,7 @@ final class Json3 implements Payloads {
     mapper =
         ((ObjectMapper) original)
             .rebuild()
+            .addMixIn(Timestamp.class, ExactTimestamp.class)
             .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
             .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
             .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
@@ -54,7 +58,16 @@ final class Json3 implements Payloads {
 
   @Override
   public String write(Object result) {
-    return mapper.writeValueAsString(result);
+    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(result));
+  }
+
+  /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */
+  @JsonSerialize(converter = ExactTimestamp.class)
+  static final class ExactTimestamp extends StdConverter<Timestamp, Timestamp> {
+    @Override
+    public Timestamp convert(Timestamp timestamp) {
+      return Times.requireMilliseconds(timestamp);
+    }
   }
 
   @SuppressWarnings("serial")
@@ -63,12 +76,14 @@ final class Json3 implements Payloads {
     public ValueDeserializer<?> modifyDeserializer(
         DeserializationConfig config, BeanDescription.Supplier bean, ValueDeserializer<?> reader) {
       boolean isChecked =
-          reader instanceof BeanDeserializerBase || Payloads.isNumber(bean.getBeanClass());
+          reader instanceof BeanDeserializerBase
+              || Payloads.isNumber(bean.getBeanClass())
+              || Times.isChecked(bean.getBeanClass(), reader);
       return isChecked ? new Checked(reader) : reader;
     }
   }
 
-  /** Rejects a number that is not finite, and an object that lacks a primitive number. */
+  /** Rejects a number that is not finite, an altered time, and a missing primitive number. */
   private static final class Checked extends DelegatingDeserializer {
     Checked(ValueDeserializer<?> reader) {
       super(reader);
@@ -93,11 +108,15 @@ final class Json3 implements Payloads {
           && !parser.isExpectedStartArrayToken()) {
         return completeObject(bean, parser, context);
       }
+      String text = parser.hasToken(JsonToken.VALUE_STRING) ? parser.getString() : "";
       Object value = super.deserialize(parser, context);
       if (Payloads.isNumber(handledType()) && !Payloads.isFinite(value)) {
         return context.reportInputMismatch(this, "not a finite number in the range of a double");
       }
-      return value;
+      if (Times.isAltered(value, text)) {
+        return context.reportInputMismatch(this, "its type would drop a zone, a time or digits");
+      }
+      return Times.withLocalDay(value, text);
     }
 
     /** Reads an object, and checks that each primitive number has its name or a default. */

@@ -4,12 +4,15 @@ import java.io.IOException;
 import java.lang.reflect.Field;
 import java.math.BigDecimal;
 import java.util.List;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /** Converts payloads and results with a mapper of Jackson 2 or 3, and has their common rules. */
 interface Payloads {
   // The exponent of the smallest double.
   int EXPONENT_MAX = 324;
+  // It matches only half of a pair, because a whole pair is one code point.
+  Pattern SURROGATE = Pattern.compile("\\p{Cs}");
 
   /** A value does not fit its type. The message has its path, such as "$.lines[0].cents". */
   @SuppressWarnings("serial")
@@ -32,6 +35,13 @@ interface Payloads {
   }
 
   String write(Object result) throws IOException;
+
+  /** Escapes each half of a surrogate pair, which a driver would send as a question mark. */
+  static String withEscapedSurrogates(String json) {
+    return SURROGATE
+        .matcher(json)
+        .replaceAll(half -> "\\\\u" + Integer.toHexString(half.group().charAt(0)));
+  }
 
   static boolean isPrimitiveNumber(Class<?> type) {
     return List.of(byte.class, short.class, int.class, long.class, float.class, double.class)

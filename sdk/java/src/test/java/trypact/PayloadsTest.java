@@ -2,6 +2,7 @@ package trypact;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.fasterxml.jackson.annotation.JsonAlias;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
@@ -10,9 +11,16 @@ import com.fasterxml.jackson.annotation.JsonUnwrapped;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import com.fasterxml.jackson.databind.module.SimpleModule;
+import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
 import java.math.BigDecimal;
+import java.sql.Timestamp;
+import java.time.LocalDate;
+import java.time.LocalDateTime;
+import java.util.Date;
 import java.util.List;
+import java.util.Map;
+import java.util.TimeZone;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.MethodSource;
@@ -64,6 +72,7 @@ class PayloadsTest {
   static List<Payloads> mappers() {
     var second =
         new ObjectMapper()
+            .registerModule(new JavaTimeModule())
             .setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE)
             .registerModule(new SimpleModule().addAbstractTypeMapping(Priced.class, Exact.class));
     var third =
@@ -121,6 +130,39 @@ class PayloadsTest {
     assertEquals("$.parts[0].amount_cents", mismatch("{'cents': 5, 'parts': [{}]}", Bean.class));
     mismatch("{'type': 'card'}", Payment.class);
     mismatch("{'net_tip': 1}", Flat.class);
+  }
+
+  @Test
+  void timeThatItsTypeWouldAlterIsRejected() throws IOException {
+    var zoned = "'2027-03-01T01:00:00.123456Z'";
+    for (var type : List.of(LocalDateTime.class, LocalDate.class, Date.class, Timestamp.class)) {
+      mismatch(zoned, type);
+    }
+    assertEquals(9, read("'2027-03-01T09:00:00'", LocalDateTime.class).getHour());
+    assertEquals(123, read("'1970-01-01T00:00:00.123000Z'", Date.class).getTime());
+  }
+
+  @Test
+  void valueOfJdbcArrivesFromAResultOrIsRejected() throws IOException {
+    var zone = TimeZone.getDefault();
+    TimeZone.setDefault(TimeZone.getTimeZone("America/Chicago"));
+    try {
+      var day = java.sql.Date.valueOf("2028-02-29");
+      assertEquals(day, payloads.read(payloads.write(day), java.sql.Date.class));
+      assertEquals(day, read("'2028-02-29'", java.sql.Date.class));
+      var exact = Timestamp.valueOf("2027-03-01 09:00:00.123");
+      assertEquals(exact, payloads.read(payloads.write(exact), Timestamp.class));
+      var row = Map.of("at", Timestamp.valueOf("2027-03-01 09:00:00.123456"));
+      var error = assertThrows(Exception.class, () -> payloads.write(row));
+      assertTrue(error.getMessage().contains("would lose its microseconds"), error.toString());
+    } finally {
+      TimeZone.setDefault(zone);
+    }
+  }
+
+  @Test
+  void halfOfASurrogatePairIsEscaped() throws IOException {
+    assertEquals("\"😀\\ud83d\"", payloads.write("😀😀".substring(0, 3)));
   }
 
   @Test
