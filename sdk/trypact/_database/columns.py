@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from trypact._database.errors import error_code
 from trypact._database.queries import Result
@@ -26,6 +26,8 @@ class Column:
         is_nullable: whether it can be NULL.
         ignores_case: whether it takes "a" and "A" for equal.
         exact_case_sql: if it ignores case, the statement that ends this; "" if there is none.
+        charset: its character set in MySQL.
+        is_unsigned: whether it is a number of MySQL that cannot be negative.
     """
 
     name: str
@@ -33,6 +35,8 @@ class Column:
     is_nullable: bool
     ignores_case: bool = False
     exact_case_sql: str = ""
+    charset: str = ""
+    is_unsigned: bool = False
 
     @property
     def scale(self) -> int | None:
@@ -89,6 +93,17 @@ def alters_unfit_values(send: Send, dialect: str) -> bool:
     if dialect in ("postgresql", "sqlite"):
         return False
     return "STRICT_" not in send("SELECT @@sql_mode").rows[0][0]
+
+
+def is_session_in_utc(send: Send, dialect: str) -> bool:
+    """Whether the session's time zone is UTC, in winter and in summer."""
+    if dialect == "sqlite":
+        return True
+    is_utc = "CONVERT_TZ('{0}', '+00:00', @@time_zone) = TIMESTAMP '{0}'"
+    if dialect == "postgresql":
+        is_utc = "TIMESTAMPTZ '{0}Z' = TIMESTAMP '{0}'"
+    days = (is_utc.format(f"2025-{month}-01 00:00:00") for month in ("01", "07"))
+    return bool(send(f"SELECT {' AND '.join(days)}").rows[0][0])
 
 
 _ColumnsAndKeys = tuple[list[Column], list[list[str]]]
@@ -175,13 +190,21 @@ def _mysql_column(table: str, found: re.Match[str], defaults: re.Match[str] | No
     source = found if found["charset"] or found["collation"] or not defaults else defaults
     # The default collation of each character set for text ignores case.
     collation = source["collation"] or f"{source['charset']}_ci"
+    column = Column(
+        name,
+        type_,
+        is_nullable,
+        charset=collation.partition("_")[0],
+        is_unsigned=rest.startswith(" unsigned"),
+    )
     if (
         not _MYSQL_TEXT.match(type_)
         or not collation.endswith("_ci")
         or source["charset"] == "binary"
     ):
-        return Column(name, type_, is_nullable)
-    return Column(name, type_, is_nullable, True, _modify(table, name, type_, collation) + rest)
+        return column
+    exact_case_sql = _modify(table, name, type_, collation) + rest
+    return replace(column, ignores_case=True, exact_case_sql=exact_case_sql)
 
 
 def _listed_mysql_columns(send: Send, table: str) -> list[Column]:
@@ -193,7 +216,14 @@ def _listed_mysql_columns(send: Send, table: str) -> list[Column]:
         raise
     # The list lacks parts of a definition, which an ALTER TABLE would remove.
     return [
-        Column(name, _text(type_), null == "YES", (collation or "").endswith("_ci"))
+        Column(
+            name,
+            _text(type_),
+            null == "YES",
+            (collation or "").endswith("_ci"),
+            charset=(collation or "").partition("_")[0],
+            is_unsigned=" unsigned" in _text(type_),
+        )
         for name, type_, collation, null, *_ in rows
     ]
 

@@ -1,11 +1,12 @@
 """Statements change the declared rows with exact values, or are refused, on every SQL fence."""
 
 from dataclasses import dataclass, make_dataclass
-from datetime import UTC, date, datetime
+from datetime import date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Annotated, Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 import sqlalchemy as sa
@@ -125,7 +126,8 @@ def test_order_changes_nothing_when_a_line_is_refused(inventory: Inventory) -> N
 
 @on(SERVERS)
 def test_cancel_of_inserted_lines_must_declare_its_rows(inventory: Inventory) -> None:
-    inventory.sql("CREATE TABLE line (xid VARCHAR(8), sku VARCHAR(8))")
+    exact = "COLLATE utf8mb4_bin" if inventory.fence.dialect in ("mysql", "mariadb") else ""
+    inventory.sql(f"CREATE TABLE line (xid VARCHAR(8) {exact}, sku VARCHAR(8))")
     insert = statement("INSERT INTO line VALUES (:xid, :sku)", each="lines")
     delete = "DELETE FROM line WHERE xid = :xid"
     add = declare(inventory, "add", Order, insert, cancel=statement(delete, rows=(1, None)))
@@ -233,7 +235,7 @@ def test_try_is_refused_when_it_violates_a_constraint(inventory: Inventory) -> N
 @on(DRIVERS)
 def test_statement_writes_each_type_exactly(inventory: Inventory) -> None:
     is_postgres = inventory.fence.dialect == "postgresql"
-    instant, uuid = ("TIMESTAMPTZ", "UUID") if is_postgres else ("DATETIME(6)", "CHAR(36)")
+    instant, uuid = ("TIMESTAMPTZ", "UUID") if is_postgres else ("TIMESTAMP(6)", "CHAR(36)")
     inventory.sql(
         f"CREATE TABLE seen (price NUMERIC(30, 9), id BIGINT, at {instant}, due DATE, uuid {uuid},"
         " tip INT)"
@@ -256,7 +258,11 @@ def test_statement_writes_each_type_exactly(inventory: Inventory) -> None:
 
     ((price, id_, at, due, key, tip),) = inventory.sql("SELECT * FROM seen")
     at = datetime.fromisoformat(str(at))
-    at, due = at.replace(tzinfo=at.tzinfo or UTC), date.fromisoformat(str(due))
+    # The servers of MySQL run in the time of Berlin.
+    at, due = (
+        at.replace(tzinfo=at.tzinfo or ZoneInfo("Europe/Berlin")),
+        date.fromisoformat(str(due)),
+    )
     assert [Decimal(str(price)), id_, at, due, UUID(str(key)), tip] == list(values.values())
 
 
@@ -342,7 +348,7 @@ def test_try_fails_when_its_cancel_would_round(inventory: Inventory) -> None:
 
 @on(POSTGRES)
 def test_group_has_only_the_decimals_that_fit_their_places(inventory: Inventory) -> None:
-    inventory.sql("CREATE TABLE account AS SELECT CAST(0 AS NUMERIC(12, 2)) AS free")
+    inventory.sql("CREATE TABLE account AS SELECT CAST(0 AS NUMERIC(19, 9)) AS free")
     take = "UPDATE account SET free = free - :price RETURNING :price * 0.5 AS half"
     give = statement("UPDATE account SET free = free + :try_half", places={"try_half": 2})
     declare(inventory, "add", Money, statement(take), cancel=give)
@@ -367,7 +373,7 @@ def test_sqlite_takes_amounts_only_as_integers_of_64_bits(inventory: Inventory) 
 def test_cancel_runs_when_an_earlier_release_has_accepted_its_try(inventory: Inventory) -> None:
     payload = {"price": 1.0000000005}
     assert declare(inventory, "add", None)("try", "x", payload) == Ok()
-    cancel = statement("UPDATE stock SET sold = :price", rows=(1, None))
+    cancel = statement("UPDATE stock SET sold = ROUND(:price)", rows=(1, None))
     upgraded = declare(Inventory(inventory.store), "add", Money, cancel=cancel)
 
     assert upgraded("try", "y", payload).failed
@@ -400,7 +406,8 @@ def test_statement_is_rejected_when_sqlalchemy_casts_a_fraction_to_an_integer(
     stock = sa.table("stock", sa.column("sellable", sa.Integer), sa.column("sold", sa.Integer))
 
     def sell(verb: str, type_: Any) -> Any:
-        sql = stock.update().values(sold=stock.c.sellable * sa.bindparam("price", type_=type_))
+        product = stock.c.sellable * sa.bindparam("price", type_=type_)
+        sql = stock.update().values(sold=sa.func.round(product))
         return declare(inventory, verb, Money, statement(sql, rows=2))("try", verb, {"price": 7.4})
 
     with pytest.raises(TypeError, match="type_=Numeric"):
@@ -419,10 +426,27 @@ def test_mysql_refuses_an_offset_but_finishes_accepted_branches(inventory: Inven
     book = declare(upgraded, "book", request, cancel=statement("DELETE FROM slot WHERE at = :at"))
     upgraded.participant.message("log", request=request)(statement("INSERT INTO slot VALUES (:at)"))
 
-    assert "would lose its offset" in book("try", "y", local).reason
+    assert "allowed: a time without an offset" in book("try", "y", local).reason
     assert book("cancel", "x", local) == Ok()
-    assert upgraded.answers(call("deliver", "z", {"at": "2030-01-31T12:00:00.1Z"}, "log")) == [Ok()]
+    assert upgraded.answers(call("deliver", "z", {"at": "2030-01-31T12:00:00"}, "log")) == [Ok()]
     assert numbers(inventory, "SELECT hour(at) FROM slot ORDER BY at") == [9, 12]
+
+
+@on((*SERVERS[1:], "asyncpg"))
+def test_cancel_finds_the_row_by_the_instant_of_its_try(inventory: Inventory) -> None:
+    is_postgres = inventory.fence.dialect == "postgresql"
+    inventory.sql(f"CREATE TABLE slot (at {'TIMESTAMPTZ' if is_postgres else 'TIMESTAMP'})")
+    request, slot = make_dataclass("Slot", [("at", datetime)]), {"at": "2030-01-31T10:00:00+08:00"}
+    take = "INSERT INTO slot VALUES (:at)" + " RETURNING at" * is_postgres
+    free = f"DELETE FROM slot WHERE at = :{'try_' * is_postgres}at"
+    book = declare(inventory, "book", request, statement(take), cancel=statement(free))
+
+    assert isinstance(book("try", "x", slot), Ok)
+    assert book("cancel", "x", slot) == Ok()
+    if not is_postgres:
+        later = statement("INSERT INTO slot VALUES (:at + INTERVAL 1 DAY)")
+        refused = declare(inventory, "later", request, later)("try", "y", slot)
+        assert "would lose its offset in an expression" in refused.reason
 
 
 @on(SERVERS[:1])
