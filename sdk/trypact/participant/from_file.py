@@ -19,24 +19,28 @@ from sqlalchemy import Connection, Engine, create_engine, inspect, make_url
 from sqlalchemy import text as sql_text
 from sqlalchemy.exc import DBAPIError
 
+from trypact._database.adapters.join import transaction_of
 from trypact._database.adapters.sql_text import without_quoted
 from trypact._database.compiled import compiled
 from trypact._database.dialects import DRIVERS
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.time_limits import time_limits
-from trypact.errors import FenceUnavailable
+from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
+from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
+from trypact.participant.handlers.column_checks import Catalog, column_problem
 from trypact.participant.handlers.statements import Statement, statement
 from trypact.participant.participant import Participant
+from trypact.payload.encoding import JSON_SYNTAX, decode, encode
 from trypact.payload.models import join_path
-from trypact.payload.places import Annotation, Places
+from trypact.payload.places import NULL_IS_DEFAULT, Annotation, Places
 from trypact.protocol.urls import url_problem
 
 # A table of the file, or a part of its schema.
 Table = dict[str, Any]
 
 _SCHEMA: Table = json.loads(Path(__file__).with_name("participant.schema.json").read_bytes())
-_JSON_TYPES = {"object": dict, "array": list, "string": str, "integer": int}
+_JSON_TYPES = {"object": dict, "array": list, "string": str, "integer": int, "boolean": bool}
 # For each type of a field: that of Python, and that in which PostgreSQL receives a value.
 _TYPES: dict[str, tuple[type, str]] = {
     "string": (str, ""),
@@ -69,18 +73,43 @@ _NOTATION = {
 
 
 class _Field(NamedTuple):
-    """The type of a field that is no list, such as "decimal(2)?"."""
+    """The type of a field that is no list, such as "decimal(2)?" or "integer = 0"."""
 
     python: type
     # The type in which PostgreSQL receives a value; "" for a string.
     postgresql: str
     places: int
     is_optional: bool
+    # The value in TOML that replaces a missing field or a null; "" for none.
+    default: str
 
     @classmethod
     def parse(cls, text: str) -> "_Field":
-        name, _, places = text.rstrip(")?").partition("(")
-        return cls(*_TYPES[name], int(places or 0), text.endswith("?"))
+        type_, _, default = (part.strip() for part in text.partition("="))
+        name, _, places = type_.rstrip(")?").partition("(")
+        return cls(*_TYPES[name], int(places or 0), type_.endswith("?"), default)
+
+    @property
+    def annotation(self) -> Annotation:
+        """The type in Python."""
+        type_ = self.python | None if self.is_optional or self.default else self.python
+        marks = [Places(self.places)] if self.python is Decimal else []
+        if self.default:
+            type_ = cast("type", Annotated[type_, NULL_IS_DEFAULT])
+        return cast("type", Annotated[type_, *marks]) if marks else type_
+
+    def default_value(self) -> object:
+        """Return the default, or None. Raises ValueError unless a payload could have it."""
+        if not self.default:
+            return None
+        try:
+            value = tomllib.loads(f"value = {self.default}", parse_float=Decimal)["value"]
+            return decode(encode(value), self.annotation)
+        except tomllib.TOMLDecodeError:
+            why = "is not TOML; allowed: a value such as 0, 1.50, false or 'standard'"
+        except PayloadError as error:
+            why = error.why.replace("is a string, not", "is not")
+        raise ValueError(f"the default {self.default} {why}")
 
 
 def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
@@ -176,13 +205,17 @@ def _add_action(
     participant: Participant[Connection], kind: str, verb: str, action: Table, database: Connection
 ) -> None:
     handlers, request = {}, action.get("request", {})
-    model = _type(request) if request else None
+    with _at(f"{kind}.{verb}.request"):
+        model = _type(request) if request or action.get("strict") else None
+    if model and "strict" not in action:
+        setattr(model, NEW_PAYLOAD_CHECK, partial(_reject_misspelt, request))
     for name in ("try", "confirm", "cancel", "deliver"):
         if isinstance(table := action.get(name), dict):
             result = {} if name == "try" else action.get("result", {})
             method = "try_" if name == "try" else name
             handlers[method] = _statement(f"{kind}.{verb}.{name}", table, request, result, database)
     options = {"compensation": "cancel" in handlers} if kind == "saga" else {}
+    options["strict"] = action.get("strict", False)
     handler = handlers.get("deliver") or SimpleNamespace(**handlers)
     with _at(f"{kind}.{verb}"):
         getattr(participant, kind)(verb, handler=handler, request=model, **options)
@@ -211,7 +244,25 @@ def _statement(key: str, table: Table, request: Table, result: Table, db: Connec
                 "`request`, and after the Try :try_NAME for a field NAME of `result`"
             )
         _check_in_database(one, fields, db)
+        _check_values(one, fields, db)
     return one
+
+
+def _check_values(one: Statement, fields: Table, connection: Connection) -> None:
+    """Reject a statement that could compute with a null, or that does not fit its columns."""
+    transaction = transaction_of(connection)
+    scalars = {n: _Field.parse(fields[n]) for n in one.parameters if isinstance(fields[n], str)}
+    for name in sorted(one.null_operands(transaction.backend) & scalars.keys()):
+        if scalars[name].is_optional:
+            default = "" if name.startswith("try_") else ', or a default as in "integer = 0"'
+            raise ValueError(
+                f"computes with :{name}, which is optional, and the result would be NULL; allowed: "
+                f"COALESCE(:{name}, 0){default}"
+            )
+    parsed = one.parsed(transaction.backend)
+    places = {name: field.places for name, field in scalars.items()}
+    if problem := column_problem(parsed, places, Catalog(transaction, [parsed])):
+        raise ValueError(problem)
 
 
 def _check_in_database(one: Statement, fields: Table, connection: Connection) -> None:
@@ -254,14 +305,48 @@ def _type(field: str | list[str | Table] | Table) -> Annotation:
     if isinstance(field, list):
         return GenericAlias(list, _type(field[0]))
     if isinstance(field, dict):
-        optional = {name: None for name, each in field.items() if str(each).endswith("?")}
-        model = type("request", (SimpleNamespace,), {"__doc__": "A request.", **optional})
+        model = type("request", (_Request,), {"__doc__": "A request.", **_defaults(field)})
         model.__annotations__ = {name: _type(each) for name, each in field.items()}
         # Generated methods could have no field such as `from`, which is a keyword of Python.
         return dataclass(init=False, repr=False, eq=False)(model)
-    plain, _, places, is_optional = _Field.parse(field)
-    scalar = plain | None if is_optional else plain
-    return cast("type", Annotated[scalar, Places(places)]) if plain is Decimal else scalar
+    return _Field.parse(field).annotation
+
+
+class _Request:
+    """The base of a request and of the elements of its lists. Its class has the defaults."""
+
+    def __init__(self, /, **fields: object) -> None:
+        # Many encoders write null for a field without a value.
+        vars(self).update({name: value for name, value in fields.items() if value is not None})
+
+
+def _defaults(fields: Table) -> dict[str, object]:
+    """Return the values of the fields that may be missing. Raises ValueError for an invalid one."""
+    scalars = {name: _Field.parse(each) for name, each in fields.items() if isinstance(each, str)}
+    defaults = {}
+    for name, field in scalars.items():
+        if field.is_optional or field.default:
+            with _at(name):
+                defaults[name] = field.default_value()
+    return defaults
+
+
+def _reject_misspelt(request: Table, payload: bytes) -> None:
+    """Raise PayloadError for an unknown field that may be an optional one, which is missing."""
+    given = JSON_SYNTAX.decode(payload.decode("utf-8", "surrogatepass"))
+    objects = [("", request, given)]
+    for name, declared in request.items():
+        if isinstance(declared, list) and isinstance(declared[0], dict):
+            objects += [(join_path(name, n), declared[0], one) for n, one in enumerate(given[name])]
+    for path, fields, value in objects:
+        unknown = [name for name in value if name not in fields]
+        missing = [name for name in fields if name not in value]
+        if unknown and missing:
+            raise PayloadError(
+                join_path(path, unknown[0]),
+                f"is unknown, and may be the missing {missing[0]}; allowed: {', '.join(fields)}, "
+                "or any field with strict = false in the action",
+            )
 
 
 @contextmanager

@@ -28,6 +28,8 @@ from trypact._base_errors import PayloadError
 Annotation = type | GenericAlias | UnionType
 # An annotation, and the decimal places that it declares.
 Alternative = tuple[Annotation, int | None]
+# In `Annotated`, marks an optional field whose model replaces a null by the field's default.
+NULL_IS_DEFAULT: Final = "null is the default"
 _EXACT = Context(prec=MAX_PREC, traps=[])
 
 
@@ -125,6 +127,17 @@ def alternatives(type_: Annotation, places: int | None = None) -> list[Alternati
     if aliased := getattr(type_, "__supertype__", None) or getattr(type_, "__value__", None):
         return alternatives(_substituted(aliased, type_), places)
     return [] if type_ is NoneType else [(type_, places)]
+
+
+def allows_null(type_: Annotation) -> bool:
+    """Whether a decoded value of a type can be None."""
+    origin, arguments = get_origin(type_), get_args(type_)
+    if origin is Annotated:
+        return NULL_IS_DEFAULT not in arguments[1:] and allows_null(arguments[0])
+    if origin in (Union, UnionType, Required, NotRequired, Final):
+        return any(map(allows_null, arguments))
+    aliased = getattr(type_, "__supertype__", None) or getattr(type_, "__value__", None)
+    return allows_null(_substituted(aliased, type_)) if aliased else type_ is NoneType
 
 
 def field_types(type_: Annotation) -> dict[str, Annotation]:

@@ -18,12 +18,15 @@ import jsonschema
 import pytest
 import trypact
 from click.testing import CliRunner
+from trypact.call import IncomingCall
+from trypact.enums import Kind, Operation
 from trypact.fence import routines
 from trypact.participant.cli import serve
 from trypact.participant.from_file import load
 from trypact.testing import Environment
 from trypact_coordinator.cli.certificates import write_certificates
 
+from tests.support.calls import answer_one
 from tests.support.pages import sections
 from tests.support.repository import ROOT
 from tests.support.servers import sql
@@ -65,7 +68,7 @@ def run(folder: Path, text: str, *options: str, **variables: str) -> tuple[int, 
 INVALID_KEYS = [
     ("name =", "nam =", "nam: is unknown; allowed: name, database, tcc, saga, message"),
     ('name = "stock"', "", "name: is missing; allowed: the first part"),
-    ("[tcc.reserve]", "[tcc]", "tcc.request.sku: is unknown; allowed: request, result, try,"),
+    ("[tcc.reserve]", "[tcc]", "tcc.request.sku: is unknown; allowed: request, strict, result,"),
     ("[tcc.reserve]", "[saga.reserve]", "saga.reserve.confirm: is unknown; allowed: request,"),
     ("[tcc.reserve]", "[[tcc.reserve]]", "tcc.reserve: is invalid; allowed: a table with"),
     ("try.refuse", "try.refused", "tcc.reserve.try.refused: is unknown; allowed: sql, refuse,"),
@@ -92,7 +95,10 @@ INVALID_MEANINGS = [
     ("held - :n", "held - :m", "tcc.reserve.confirm.sql: :m is not declared; allowed: :sku, :n,"),
     ("held - :n", "held - :try_n", "tcc.reserve.confirm.sql: :try_n is not declared; allowed:"),
     ('"integer"', '["integer"]', "tcc.reserve: stock.reserve: its try has the list :n, and"),
-    ('"integer"', '"decimal(2)"', "tcc.reserve: stock.reserve: its try has the parameter :n, wh"),
+    ('"integer"', '"decimal(2)"', "tcc.reserve.try.sql: the column stock.free is INTEGER, and wo"),
+    ('"integer"', '"integer?"', "tcc.reserve.try.sql: computes with :n, which is optional, and"),
+    ('"integer"', '"integer = 0.5"', "tcc.reserve.request: n: the default 0.5 is not an integer"),
+    ('"integer"', '"integer = one"', "tcc.reserve.request: n: the default one is not TOML; allowe"),
 ]
 
 
@@ -139,7 +145,7 @@ def test_database_checks_statements_without_a_change(url: str, tmp_path: Path) -
     files = {path: path.read_bytes() for path in tmp_path.iterdir()}
     for valid in (
         "DELETE FROM stock",
-        "UPDATE stock SET free = -:n * :n / (:n - :n) % 2 WHERE sku LIKE '%@?' OR sku = :xid",
+        "UPDATE stock SET free = -:n * :n / (:n - :n) % 2 WHERE sku LIKE '%@?' OR :xid = ''",
         "INSERT INTO stock VALUES (:sku, :n, 0);",
     ):
         assert check(valid) == (0, "stock.toml: the database accepts all statements\n")
@@ -171,11 +177,13 @@ def test_database_checks_statements_without_a_change(url: str, tmp_path: Path) -
 def test_check_rejects_parameters_that_would_fail_or_change_in_a_call(
     url: str, tmp_path: Path
 ) -> None:
-    fields = 'request = { sku = "string", n = "integer?" }\nresult = { due = "date" }'
+    fields = (
+        'request = { sku = "string", n = "integer", m = "integer?" }\nresult = { due = "date" }'
+    )
     file = re.sub("request = .*", fields, EXAMPLE)
     for condition, error in {
         ":sku IS NULL": "could not determine data type",
-        ":n IS NULL": "could not determine data type",
+        ":m IS NULL": "could not determine data type",
         "CURRENT_DATE < :try_due + 1": "operator does not exist",
         "sku = 'of :sku'": "has a parameter within quotes",
     }.items():
@@ -342,6 +350,54 @@ async def test_file_declares_each_form_of_a_statement(
     rows = sql.execute(url, "SELECT * FROM stock ORDER BY sku")
     assert rows == [("cup", 1098, 0), ("tea", 1099, 1)]
     assert sql.execute(url, "SELECT xid, origin, note, is_new FROM log") == [("x", 7, None, True)]
+
+
+GIFTS = """
+name = "stock"
+database = "sqlite:///stock.db"
+
+[saga.take]
+request.lines = [{ sku = "string", n = "integer", gift = "integer = 1" }]
+try = { sql = "UPDATE stock SET free = free - (:n + :gift) WHERE sku = :sku", each = "lines" }
+cancel = { sql = "UPDATE stock SET free = free + :n + :gift WHERE sku = :sku", each = "lines" }
+"""
+
+
+@pytest.mark.parametrize(
+    ("strict", "taken"),
+    [
+        ("", [3, 3, 7, 0, 7]),
+        ("strict = true", [3, 3, 7, 0, 0]),
+        ("strict = false", [3, 3, 7, 3, 7]),
+    ],
+)
+def test_default_replaces_a_missing_field_unless_it_may_be_misspelt(
+    url: str, tmp_path: Path, strict: str, taken: list[int]
+) -> None:
+    (tmp_path / "stock.toml").write_text(GIFTS + strict)
+    stock = load(tmp_path / "stock.toml", creates_fence=True)
+    further: list[dict[str, object]] = [
+        {},
+        {"gift": None},
+        {"gift": 5},
+        {"Gift": 5},
+        {"gift": 5, "note": ""},
+    ]
+
+    def missing_after(operation: Operation, xid: int, fields: dict[str, object]) -> int:
+        payload = json.dumps({"lines": [{"sku": "tea", "n": 2, **fields}]}).encode()
+        answer_one(
+            stock, IncomingCall(str(xid), "b", "stock.take", Kind.SAGA, operation, payload=payload)
+        )
+        return 100 - int(sql.execute(url, "SELECT free FROM stock WHERE sku = 'tea'")[0][0])
+
+    for xid, fields in enumerate(further):
+        assert missing_after(Operation.TRY, xid, fields) == taken[xid]
+        assert missing_after(Operation.CANCEL, xid, fields) == 0
+    # An earlier file may have accepted an unknown field in the Try.
+    assert missing_after(Operation.TRY, 9, {}) == 3
+    assert missing_after(Operation.CANCEL, 9, {"note": ""}) == (3 if "true" in strict else 0)
+    SCHEMA.validate(tomllib.loads(GIFTS + strict))
 
 
 class Deployment:

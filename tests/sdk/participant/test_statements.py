@@ -194,6 +194,7 @@ Cents = Annotated[Decimal, Places(2)]
 def test_statement_needs_the_places_of_each_decimal_and_float(codec: str) -> None:
     engine = sa.create_engine("postgresql+psycopg://")
     shop, model = Participant("shop", fence=SqlAlchemyFence(engine)), MODELS[codec]
+    sql = "UPDATE stock SET price = :n"
 
     def declare(verb: str, amount: Any) -> list[Any]:
         forms = [
@@ -204,7 +205,7 @@ def test_statement_needs_the_places_of_each_decimal_and_float(codec: str) -> Non
             (model(lines=list[model(n=amount)]), {"each": "lines"}),  # type: ignore[misc]
         ]
         return [
-            partial(shop.message(f"{verb}{i}", request=request), statement(TAKE.sql, **options))
+            partial(shop.message(f"{verb}{i}", request=request), statement(sql, **options))
             for i, (request, options) in enumerate(forms)
         ]
 

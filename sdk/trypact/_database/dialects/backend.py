@@ -41,6 +41,12 @@ class Backend:
     infers_types = False
     # Whether the usual collations find the same row for a key in any case.
     ignores_case = False
+    # Whether the name of a table without quotes means that name in lower case.
+    folds_names = False
+    # The functions that ignore a null among their arguments, unlike those of other databases.
+    functions_skipping_null: tuple[str, ...] = ()
+    # Selects whether the connection and the database hold every character; "" if they always do.
+    holds_unicode = ""
     # Checks deferred constraints now, and keeps them deferred for other handlers.
     check_deferred = ""
     # Selects the schema in which a session finds the table `:name`.

@@ -25,7 +25,7 @@ _LIMIT = """SET @trypact_idle = @@wait_timeout, @trypact_lock = @@innodb_lock_wa
     innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {lock_s}) AS UNSIGNED)"""
 _RESTORE = """SET wait_timeout = @trypact_idle, innodb_lock_wait_timeout = @trypact_lock,
     @trypact_idle = NULL, @trypact_lock = NULL"""
-_GALERA = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait')"
+_SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait', 'sql_mode')"
 
 
 class MySql(Backend):
@@ -38,12 +38,20 @@ class MySql(Backend):
     show_isolation = (
         "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
     )
+    holds_unicode = (
+        "SELECT @@character_set_client = 'utf8mb4' AND @@character_set_connection = 'utf8mb4'"
+    )
     find_schema = text("SELECT DATABASE()")
     # NOW() is a local time, and one hour of it occurs twice when summer time ends.
     clock = text("SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))")
 
     def examine(self, send: Send, warn: Callable[[str], None]) -> int:
-        settings = dict(send(_GALERA).rows)
+        settings = dict(send(_SETTINGS).rows)
+        if "STRICT_" not in settings["sql_mode"]:
+            warn(
+                "the sql_mode is not strict, so the database cuts an amount that does not fit its "
+                "column, and a Cancel returns another amount; add STRICT_TRANS_TABLES to it"
+            )
         if settings.get("wsrep_on") == "ON" and not int(settings["wsrep_sync_wait"]) & 1:
             warn(
                 "this node of Galera can return outdated rows; set wsrep_sync_wait = 1 unless all "
@@ -83,15 +91,12 @@ class MySql(Backend):
         return not has_begun and bool(getattr(driver, "get_autocommit", bool)())
 
     def await_replication(self, send: Send) -> None:
-        if dict(send(_GALERA).rows).get("wsrep_on") == "ON":
+        if dict(send(_SETTINGS).rows).get("wsrep_on") == "ON":
             send("SET @trypact_sync_wait = @@wsrep_sync_wait, wsrep_sync_wait = 1")
             try:
                 send("SELECT 1")
             finally:
                 send("SET wsrep_sync_wait = @trypact_sync_wait")
-
-    def drops_offsets(self, *, has_types: bool) -> bool:
-        return True
 
     def read_columns(self, send: Send, table: str) -> dict[str, int | None]:
         # SHOW COLUMNS and the information schema would start the handler's snapshot.

@@ -41,6 +41,11 @@ ORDER BY attnum"""
 class PostgreSql(Backend):
     insert = staticmethod(insert)
     infers_types = aborts_at_error = True
+    folds_names = True
+    holds_unicode = (
+        "SELECT pg_client_encoding() = 'UTF8' AND getdatabaseencoding() IN ('UTF8', 'SQL_ASCII')"
+    )
+    functions_skipping_null = ("GREATEST", "LEAST", "CONCAT")
     show_isolation = "SHOW transaction_isolation"
     # The exception rolls the block back, and with it the change of the constraints' mode.
     check_deferred = (

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Table
 
-from trypact._database.adapters.guard import SqlDatabase
+from trypact._database.adapters.guard import SqlConnection, SqlDatabase
 from trypact._database.dialects import backend_of
 from trypact._database.time_limits import time_limits
 from trypact.call import IncomingCall
@@ -13,7 +13,7 @@ from trypact.fence.fence import Fence
 from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.sql.one_round_trip import fits_one_round_trip, run_in_one_round_trip
 from trypact.fence.sql.rows import FenceTable
-from trypact.fence.store import HandleT, Work
+from trypact.fence.store import HandleT, ResultT, Work
 
 logger = logging.getLogger("trypact.fence")
 
@@ -45,6 +45,15 @@ class SqlFence(Fence[HandleT]):
     def create_tables(self) -> None:
         """Create the fence's table, or add the columns that an earlier version lacks."""
         self.database.create_table(self.table)
+
+    def read(self, query: Callable[[SqlConnection], ResultT]) -> ResultT:
+        """Run a query in a local transaction that writes nothing. Raises FenceUnavailable."""
+
+        def attempt() -> ResultT:
+            with self._rows.transaction(time_limits(), read_only=True) as transaction:
+                return query(transaction)
+
+        return self._retry(attempt)
 
     def run(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         """Answer calls as `Fence.run` describes. Statements share no commit at a strict level."""

@@ -1,13 +1,17 @@
 """Finds the database and the handler of calls, and passes both to `Fence.run`."""
 
+import math
+import time
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from trypact.call import IncomingCall
 from trypact.enums import Operation
-from trypact.errors import Refuse
-from trypact.fence.rules import CallResult, Claim, HandlerResult
+from trypact.errors import ParticipantError, Refuse
+from trypact.fence.fence import Fence
+from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResult
 from trypact.fence.store import HandleT, LoneStatement, Work
 from trypact.instrumentation import HandlerObserver
 from trypact.participant.calls.databases import ID_AGE_MAX_S, Databases, without_database
@@ -24,6 +28,10 @@ _STATEMENTS = "statements"
 
 class Rehearsed(Exception):
     """Replaces the outcome of a rehearsal's handler, so that the fence rolls back."""
+
+
+class UnfitColumn(ParticipantError):
+    """The database would alter the values of a statement, or select the rows of another branch."""
 
 
 class Runner:
@@ -45,6 +53,8 @@ class Runner:
         self.batch_delay = batch_delay
         self.is_async = databases.first.is_async
         self.running = RunningHandlers(observer)
+        # For each busy worker: its database, and when its call times out.
+        self._busy: dict[object, tuple[str, float]] = {}
 
     def batch_key(self, call: IncomingCall) -> Hashable | None:
         """Return a value that is equal for calls that may share a local transaction; else None."""
@@ -56,7 +66,7 @@ class Runner:
             return None
         # These calls fail or have further checks, which concern no other call.
         is_identified = self.databases.is_identified(call.database, call.fence_id)
-        if call.rehearsal or call.is_replay or not is_identified:
+        if call.rehearsal or call.slow_commit or call.is_replay or not is_identified:
             return None
         if handler.statement:
             return _STATEMENTS if fence.groups_statements else None
@@ -68,12 +78,31 @@ class Runner:
         It blocks, and needs a greenlet if the fence is async. Raises HandlerNotFound,
         DatabaseChosen, OtherFence, and the errors of `Fence.run`.
         """
+        worker, timeout_s = object(), calls[0].timeout_ms / 1000 or math.inf
+        self._busy[worker] = calls[0].database, time.monotonic() + timeout_s
+        try:
+            return self._run(calls, is_batch)
+        finally:
+            del self._busy[worker]
+
+    def is_blocked(self, database: str) -> bool:
+        """Whether calls to a database occupy all workers, although their timeouts have passed."""
+        # Copied in one step, since other threads change the dictionary.
+        busy, now = self._busy.copy().values(), time.monotonic()
+        return sum(name == database and at < now for name, at in busy) >= self.workers
+
+    def _run(self, calls: Sequence[IncomingCall], is_batch: bool) -> list[CallResult]:
         first = calls[0]
         handler = self.actions.handler_of(first)
         if self.databases.are_named and not first.database:
             return [self._choose_database(first)]
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
+        if problem := self._column_problem(calls, fence):
+            if is_batch:
+                return [RUN_INDIVIDUALLY] * len(calls)
+            # The fence still answers a duplicate, and a Cancel that has nothing to undo.
+            return fence.run(calls, Work(partial(_fail, problem)))
         # The lone call of a batch handler has no neighbours to protect, and need not run twice.
         is_batch = is_batch and (len(calls) > 1 or handler.statement is not None)
 
@@ -100,6 +129,25 @@ class Runner:
             calls = [call._replace(no_cancel=True) for call in calls]
         return fence.run(calls, work)
 
+    def require_fitting_columns(self) -> None:
+        """Compare the statements with the only database; tenants are compared at their first call.
+
+        It blocks as `run` does. Raises UnfitColumn and FenceUnavailable.
+        """
+        if self.databases.are_named:
+            return
+        for handlers in self.actions.handlers.values():
+            for one in handlers.values():
+                if one.columns and (problem := one.columns.problem("", self.databases.first)):
+                    raise UnfitColumn(problem)
+
+    def _column_problem(self, calls: Sequence[IncomingCall], fence: Fence) -> str:
+        for call in calls:
+            columns = self.actions.handler_of(call).columns
+            if columns and (problem := columns.problem(call.database, fence)):
+                return problem
+        return ""
+
     def _choose_database(self, call: IncomingCall) -> CallResult:
         """Raise DatabaseChosen, or return the answer to a call that belongs in no database."""
         # The Cancel of a step without a compensation has no request type.
@@ -117,3 +165,7 @@ class Runner:
         call, fence = handler.decode(incoming), self.databases.fence(incoming.database)
         with self.running.context([call], incoming.timeout_ms):
             yield statement.lone(call, fence)
+
+
+def _fail(reason: str, claims: Sequence[Claim], handle: object) -> NoReturn:
+    raise Refuse(reason, failed=True)

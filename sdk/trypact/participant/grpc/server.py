@@ -77,16 +77,24 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc,name-defined]
-    """The health service, which reports the checks of a coordinator."""
+    """The health service, which reports the checks of a coordinator.
 
-    def __init__(self, on_ping: Callable[[], None]) -> None:
+    A check of SERVICE also reads the fence. A check without a name does not, because liveness
+    probes use it, and a restart cannot repair a database.
+    """
+
+    def __init__(self, on_ping: Callable[[], None], inspector: FenceInspector) -> None:
         super().__init__()
+        self._inspector = inspector
         self._on_ping = on_ping
 
     async def Check(self, request: HealthCheckRequest, context: RpcContext) -> HealthCheckResponse:  # noqa: N802
         if any(key == PING for key, _ in context.invocation_metadata() or ()):
             self._on_ping()
         response: HealthCheckResponse = await super().Check(request, context)
+        checks_fence = request.service == SERVICE and response.status == HealthCheckResponse.SERVING
+        if checks_fence and not await self._inspector.passes_ping():
+            return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
         return response
 
 
@@ -123,9 +131,9 @@ class ParticipantServer:
         self._add_services = services
         self._endpoint = ""
         self._certificate = _certificate(self._name)
-        self._health = _HealthServicer(self._on_ping)
         self._scheduler: Scheduler | None = None
         self._inspector = FenceInspector(runner)
+        self._health = _HealthServicer(self._on_ping, self._inspector)
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
         self._registration: Registration | None = None
@@ -157,7 +165,11 @@ class ParticipantServer:
         await self.stop()
 
     async def start(self) -> None:
-        """Listen, serve and register. Raises EndpointTaken."""
+        """Listen, serve and register.
+
+        Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
+        """
+        await self._inspector.require_fitting_columns()
         if self._coordinator is not None:
             await self._inspector.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
@@ -452,6 +464,7 @@ def _from_wire(
         coordinator_ahead_us=clock.ahead_us,
         initiator=call.initiator,
         rehearsal=call.rehearsal,
+        slow_commit=call.slow_commit,
         fence_id=call.fence_id,
         database=call.database,
         shared_results=dict(results) if (results := call.shared_results) else {},

@@ -34,12 +34,15 @@ from trypact.protocol.results import result_difference
 from trypact.replays import forbid_replay, handling
 
 if TYPE_CHECKING:
+    from trypact.participant.handlers.column_checks import ColumnChecks
     from trypact.participant.handlers.statements import Statement, TryChecks
 
 Handler = Callable[..., object]
 MarkedT = TypeVar("MarkedT", bound=Handler)
 
 _BATCH_MARK = "__trypact_batch_handler__"
+# A function of a request's type, which raises PayloadError for the payload of a Try or a message.
+NEW_PAYLOAD_CHECK = "__trypact_check_new_payload__"
 
 
 def batch_handler(handler: MarkedT) -> MarkedT:
@@ -93,6 +96,7 @@ class BoundHandler:
         takes_many: whether the function is a batch handler.
         strict: whether unknown fields of payloads are rejected.
         checks: of the request and the result, for a Try or Deliver in an action with statements.
+        columns: compares the action's statements with a database, if it has statements.
         no_cancel: whether the action has no compensation.
     """
 
@@ -104,21 +108,25 @@ class BoundHandler:
         takes_many: bool = False,
         strict: bool = False,
         checks: "TryChecks | None" = None,
+        columns: "ColumnChecks | None" = None,
         no_cancel: bool = False,
     ) -> None:
         self._request = request
         self._strict = strict
         self._checks = checks
+        self.columns = columns
         self.statement = function if is_statement(function) else None
         self.function: Callable[..., object] = self.statement.run if self.statement else function
         self.takes_many = takes_many
         self.no_cancel = no_cancel
 
-    def decode(self, incoming: IncomingCall, try_result: bytes = b"") -> Call[object]:
+    def decode(
+        self, incoming: IncomingCall, try_result: bytes = b"", handle: Any = None
+    ) -> Call[object]:
         """Return the handler's argument. Raises Refuse for an invalid payload."""
         call = self.argument(incoming, try_result)
         if self._checks is not None:
-            self._checks.check(call)
+            self._checks.check(call, None, handle)
         return call
 
     def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
@@ -127,6 +135,8 @@ class BoundHandler:
         places = call.operation in WITH_RESULT
         try:
             request = decode(call.payload, self._request, strict=self._strict, places=places)
+            if places and (check := getattr(self._request, NEW_PAYLOAD_CHECK, None)):
+                check(call.payload)
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
@@ -148,13 +158,15 @@ class BoundHandler:
             shared_results=call.shared_results,
         )
 
-    def encode(self, incoming: IncomingCall, call: Call[object], result: object) -> HandlerResult:
+    def encode(
+        self, incoming: IncomingCall, call: Call[object], result: object, handle: Any
+    ) -> HandlerResult:
         """Return the handler's result for the fence."""
         if isinstance(result, HandlerAnswer | Rerun):
             return result
         encoded = _encode(call, result, incoming)
         if self._checks is not None and isinstance(encoded, bytes):
-            self._checks.check_result(call, result, encoded)
+            self._checks.check_result(call, result, encoded, handle)
         if incoming.first_result is not None and isinstance(encoded, bytes):
             _require_same_result(incoming.first_result, decode_result(encoded).result)
         return encoded
@@ -179,7 +191,7 @@ def run_handler(
     calls: dict[int, Call[object]] = {}
     for n, (handler, claim) in enumerate(jobs):
         try:
-            calls[n] = handler.decode(claim.call, claim.try_result)
+            calls[n] = handler.decode(claim.call, claim.try_result, handle)
         except Refuse as refusal:
             results[n] = refusal
     if valid := list(calls.values()):
@@ -189,7 +201,7 @@ def run_handler(
             if not is_batch and isinstance(returned[0], HandlerAnswer):
                 raise returned[0]
             for n, result in zip(calls, returned, strict=True):
-                results[n] = jobs[n][0].encode(jobs[n][1].call, calls[n], result)
+                results[n] = jobs[n][0].encode(jobs[n][1].call, calls[n], result, handle)
     return [results[n] for n in range(len(jobs))]
 
 

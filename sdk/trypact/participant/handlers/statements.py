@@ -19,6 +19,7 @@ from typing import (
     Any,
     NamedTuple,
     TypeAlias,
+    cast,
     get_args,
     get_origin,
     get_type_hints,
@@ -28,14 +29,31 @@ from uuid import UUID
 from trypact._database.adapters.sql_text import without_quoted, without_strings
 from trypact._database.errors import constraint_name, driver_message, is_violation
 from trypact._database.queries import Result
+from trypact._database.running_handler import running_transaction
 from trypact._optional_imports import requires_extra
 from trypact.call import Call, Reserved, decode_result
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
+from trypact.participant.handlers.column_checks import (
+    Catalog,
+    CheckedStatement,
+    ColumnChecks,
+    column_problem,
+)
+from trypact.participant.handlers.column_values import ColumnValues, times_in
+from trypact.participant.handlers.null_operands import null_operands
+from trypact.participant.handlers.sql_expressions import ParsedStatement, parse_statement
 from trypact.payload import decode, encode
-from trypact.payload.places import Annotation, Places, alternatives, decimal_places, field_types
+from trypact.payload.places import (
+    Annotation,
+    Places,
+    allows_null,
+    alternatives,
+    decimal_places,
+    field_types,
+)
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
@@ -220,6 +238,28 @@ class Statement:
         # The parameters that select the row, and when the table's keys were last read for them.
         self._row_key: tuple[str, ...] = ()
         self._key_read_at = -math.inf
+        self._string = compiled.string
+        # By the name of a database, each with the time at which it was read.
+        self._column_values: dict[str, tuple[ColumnValues, float]] = {}
+        # The actions and databases in which a plain handler has called it with fitting columns.
+        self._fitting: set[tuple[str, str]] = set()
+
+    def parsed(self, backend: "Backend") -> ParsedStatement:
+        """Return its assignments and conditions."""
+        return _parsed(self._string, backend)[0]
+
+    def column_values(self, database: str, connection: "SqlConnection") -> ColumnValues:
+        """Return the rules for its values, with the columns as they are now."""
+        rules, read_at = self._column_values.get(database, (None, -math.inf))
+        if rules is None or time.monotonic() - read_at >= KEY_AGE_MAX_S:
+            parsed = self.parsed(connection.backend)
+            rules = ColumnValues(parsed, Catalog(connection, [parsed]))
+            self._column_values[database] = rules, time.monotonic()
+        return rules
+
+    def null_operands(self, backend: "Backend") -> frozenset[str]:
+        """Return the parameters whose null would become the result of a computation."""
+        return _parsed(self._string, backend)[1]
 
     @cached_property
     def is_simple(self) -> bool:
@@ -241,7 +281,10 @@ class Statement:
         if call.operation not in _AFTER_TRY:
             request: type = type(call.request)
             _require_typed(call.action, call.operation, self, request, transaction.backend)
-            TryChecks({call.operation: self}, transaction.dialect.name).check(call)
+            TryChecks({call.operation: self}, transaction.dialect.name).check(
+                call, None, connection
+            )
+        self._require_fitting_columns(call, transaction)
         # The caller may catch the refusal, and commit.
         transaction.send(_SAVEPOINT)
         try:
@@ -251,6 +294,17 @@ class Statement:
             raise
         transaction.send(f"RELEASE {_SAVEPOINT}")
         return result
+
+    def _require_fitting_columns(self, call: Call[object], connection: "SqlConnection") -> None:
+        """Raise no Refuse, because a handler that catches it would hide the remedy."""
+        if (call.action, call.database) in self._fitting:
+            return
+        parsed, places = _checked(self, type(call.request), connection.backend)
+        catalog = Catalog(connection, [parsed])
+        if problem := column_problem(parsed, places, catalog):
+            raise ParticipantError(f"{call.action} {call.operation}: {problem}")
+        if catalog.is_complete:
+            self._fitting.add((call.action, call.database))
 
     def run(
         self, call: Call[object], connection: "SqlHandle", *, is_handler: bool = True
@@ -281,6 +335,9 @@ class Statement:
         runs, backend = [], connection.backend
         for index, values in enumerate(self.values(call, backend)):
             key = [_sort_key(values[name], backend) for name in self._row_key]
+            for name in set(times_in(values)) - self.converted - set(_OF_CALL):
+                rules = self.column_values(call.database, connection)
+                values[name] = rules.bound(name, values[name], connection)
             runs.append(StatementRun((self.table, *key), index, values))
         return sorted(runs)
 
@@ -368,6 +425,13 @@ class Statement:
             )
         if type(value) is int:
             return value
+        if value is None and name in self.null_operands(backend):
+            source = "result of the Try" if name.startswith(_TRY_PREFIX) else "payload"
+            raise Refuse(
+                f"invalid {source}: {name} is null, and so would be what the {self.verb} computes "
+                f"from it; allowed: a value, or COALESCE(:{name}, 0) in the statement",
+                failed=True,
+            )
         if isinstance(value, Enum) and not self.sql.is_dml:
             # SQL text declares no types.
             value = value.value
@@ -427,19 +491,58 @@ class TryChecks:
     Confirm and Cancel are not checked, because they have to finish whatever a Try has accepted.
     """
 
-    def __init__(self, statements: Mapping[Operation, Statement], dialect: str) -> None:
+    def __init__(
+        self,
+        statements: Mapping[Operation, Statement],
+        dialect: str,
+        columns: ColumnChecks | None = None,
+    ) -> None:
+        self._columns = columns
+        self._try_returns = Operation.TRY in statements and statements[Operation.TRY].returns
         self._of_result = {name: 0 for one in statements.values() for name in one.try_fields}
         self._backend = _backend_of(dialect)
         self._statements = list(dict.fromkeys(statements.values()))
 
-    def check(self, call: Call[object], result: object = None) -> None:
-        """Raise Refuse for an invalid request, or an invalid value of the Try's result."""
+    def check(
+        self, call: Call[object], result: object = None, handle: "SqlHandle | None" = None
+    ) -> None:
+        """Raise Refuse for an invalid request, or an invalid value of the Try's result.
+
+        `handle` is the call's connection, unless the call runs in one round trip.
+        """
+        connection = cast("SqlConnection | None", running_transaction())
+        if connection is None and handle is not None:
+            connection = _transaction_of(handle)
         for one in self._statements:
             for index, values in enumerate(one.values(call, self._backend)):
                 for name, value in values.items():
-                    if problem := self._problem(one, name, value, call.request, result):
+                    problem = self._problem(one, name, value, call.request, result)
+                    problem = problem or self._column_problem(one, name, value, call, connection)
+                    if problem:
                         where = one.element(index, {})
                         raise Refuse(f"invalid payload{where}: {name} {problem}", failed=True)
+
+    def _column_problem(
+        self,
+        one: Statement,
+        name: str,
+        value: object,
+        call: Call[object],
+        connection: "SqlConnection | None",
+    ) -> str:
+        if name in one.converted:
+            return ""
+        is_returned = self._try_returns and name.startswith(_TRY_PREFIX)
+        if self._columns and (catalog := self._columns.catalog(call.database)):
+            rules = _column_values(one, catalog, self._backend)
+            problem = rules.problem(name, value, connection, is_returned=is_returned)
+            if not problem or connection is None:
+                return problem
+        elif connection is None:
+            return ""
+        # A migration may have widened the column since the start.
+        rules = one.column_values(call.database, connection)
+        return rules.problem(name, value, connection, is_returned=is_returned)
 
     def _problem(
         self, one: Statement, name: str, value: object, request: object, result: object
@@ -449,7 +552,7 @@ class TryChecks:
         is_native = name not in one.converted
         if isinstance(value, datetime) and value.utcoffset() and is_native:
             if self._backend.drops_offsets(has_types=one.sql.is_dml):
-                return "would lose its offset in this database; allowed: a time in UTC"
+                return "would lose its offset in SQLite; allowed: a time without an offset"
         elif isinstance(value, Decimal | float | str):
             is_result = name.startswith(_TRY_PREFIX)
             field = name.removeprefix(_TRY_PREFIX)
@@ -468,7 +571,9 @@ class TryChecks:
             return "is not a number that the database can hold exactly"
         return ""
 
-    def check_result(self, call: Call[object], result: object, encoded: bytes) -> None:
+    def check_result(
+        self, call: Call[object], result: object, encoded: bytes, handle: "SqlHandle"
+    ) -> None:
         """Raise ParticipantError for a result without one of the fields, and check their values."""
         if not self._of_result:
             return
@@ -482,7 +587,52 @@ class TryChecks:
                     f"the result of {call.action} try has no field {name}, which its Confirm or "
                     f"Cancel needs as :{_TRY_PREFIX}{name}"
                 )
-        self.check(later, result.result if isinstance(result, Reserved) else result)
+        returned = result.result if isinstance(result, Reserved) else result
+        self.check(later, returned, handle)
+        places: dict[str, int] = {}
+        for one in self._statements:
+            names = [name for name in one.parameters if name.startswith(_TRY_PREFIX)]
+            annotated = [name for name in names if name not in one.places]
+            places |= _places(one, annotated, type(returned), self._backend)
+        if (
+            places
+            and self._columns
+            and (why := self._columns.result_problem(call.database, places))
+        ):
+            raise Refuse(why, failed=True)
+
+
+@lru_cache(maxsize=1024)
+def _column_values(one: Statement, catalog: Catalog, backend: "Backend") -> ColumnValues:
+    return ColumnValues(one.parsed(backend), catalog)
+
+
+def column_checks(
+    action: str, statements: Mapping[Operation, Statement], request: Annotation, dialect: str
+) -> ColumnChecks:
+    """Return the checks that compare an action's statements with a database."""
+    backend = _backend_of(dialect)
+    checked = {operation: _checked(one, request, backend) for operation, one in statements.items()}
+    return ColumnChecks(action, checked)
+
+
+def _checked(one: Statement, request: Annotation, backend: "Backend") -> CheckedStatement:
+    names = [*one.without_result, *one.places]
+    return CheckedStatement(one.parsed(backend), _places(one, names, request, backend))
+
+
+def _places(
+    one: Statement, names: Iterable[str], source: Annotation, backend: "Backend"
+) -> dict[str, int]:
+    """Return the places of those parameters that reach the database with a fraction."""
+    declared = {name: _declared(one, name, source, backend)[0] for name in names}
+    return {name: n for name, n in declared.items() if n and name not in one.converted}
+
+
+@lru_cache(maxsize=1024)
+def _parsed(sql: str, backend: "Backend") -> tuple[ParsedStatement, frozenset[str]]:
+    parsed = parse_statement(sql, folds_names=backend.folds_names)
+    return parsed, null_operands(parsed, backend.functions_skipping_null)
 
 
 def require_runnable(
@@ -548,6 +698,12 @@ def _require_typed(
             )
         if problem := _declared(one, name, request, backend)[1]:
             raise TypeError(f"{subject} has the parameter :{name}, which {problem}")
+        if name in one.null_operands(backend) and allows_null(fields[name]):
+            raise TypeError(
+                f"{subject} computes with :{name}, which may be None, and the result would be "
+                f"NULL; allowed: COALESCE(:{name}, 0) in the statement, or a type without None and "
+                f"with a default, such as `{name}: int = 0`"
+            )
 
 
 @lru_cache(maxsize=1024)
@@ -665,7 +821,10 @@ def _protobuf_type(field: "FieldDescriptor") -> Annotation:
 
     scalar = float if field.cpp_type in (field.CPPTYPE_DOUBLE, field.CPPTYPE_FLOAT) else str | int
     single = GetMessageClass(field.message_type) if field.message_type else scalar
-    return GenericAlias(list, single) if field.is_repeated else single
+    if field.is_repeated:
+        return GenericAlias(list, single)
+    is_optional = field.has_presence and not (field.has_default_value or field.message_type)
+    return single | None if is_optional else single
 
 
 def _row_limits(rows: Rows | None) -> tuple[int, float]:
