@@ -29,13 +29,17 @@ func (c Conn) call(ctx context.Context, routine string, args ...any) (string, er
 		verb, marks = "CALL", []string{"?", "?", "?", "?"}
 	}
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
+	args, err := c.arguments(ctx, routine, args)
+	if err != nil {
+		return "", err
+	}
 	text, err := c.query(ctx, query, args...)
 	if isMissing(err) {
 		return "", fmt.Errorf("%w: %w", errRoutines, err)
 	} else if err != nil {
 		return "", fmt.Errorf("%s, a routine of the scripts in trypact.SQL: %w", routine, err)
 	}
-	return text, nil
+	return c.withReason(ctx, routine, text)
 }
 
 func (c Conn) exec(ctx context.Context, statement string) error {

@@ -1,5 +1,11 @@
 // Calls the routines of the fence in the application's local transactions.
 
+import {
+  argumentsOf,
+  UNICODE_ON_MYSQL,
+  UNICODE_ON_POSTGRESQL,
+  withReason,
+} from "./character-sets.js";
 import { LockWaits } from "./lock-waits.js";
 
 /**
@@ -246,14 +252,18 @@ export class Fence<C> {
    */
   async #inSavepoint<T>(transaction: C, query: Query, body: (session: Session<C>) => Promise<T>) {
     let lastRoutine = "";
+    const isUnicode = async () =>
+      `${onlyValue(await query([this.#isMySql ? UNICODE_ON_MYSQL : UNICODE_ON_POSTGRESQL]))}` ===
+      "yes";
     const call = async (routine: string, ...values: string[]) => {
       lastRoutine = routine;
       const head = `${this.#isMySql ? "CALL" : "SELECT"} ${routine}(`;
       const parts = [head, ...values.slice(1).map(() => ", "), ")"];
-      const rows = await query(parts, ...values).catch((cause) => {
+      const sent = await argumentsOf(routine, values, isUnicode);
+      const rows = await query(parts, ...sent).catch((cause) => {
         throw hasCode(cause, MISSING_CODES) ? new OutdatedRoutines(undefined, { cause }) : cause;
       });
-      return onlyValue(rows);
+      return withReason(routine, onlyValue(rows), isUnicode);
     };
     try {
       const hasSavepoint = this.isPool && this.#isMySql === false;

@@ -129,7 +129,14 @@ class SqlRows(Generic[HandleT]):
                 self._written[key] = row
                 changed.append(complete_row(key, row, now_us))
         if changed:
-            self._transaction.send(*self._sql.store(changed))
+            self._transaction.send(*self._sql.store(list(map(self._storable, changed))))
+
+    def _storable(self, row: FenceRow) -> FenceRow:
+        """Escape a reason if the connection lacks some characters, as MySQL's utf8 does."""
+        query = self._transaction.backend.holds_unicode
+        if row.reason.isascii() or not query or self._transaction.send(query).rows[0][0]:
+            return row
+        return row._replace(reason=row.reason.encode("ascii", "backslashreplace").decode())
 
     @property
     def has_written(self) -> bool:

@@ -43,17 +43,20 @@ final class Routines {
     String marks = String.join(", ", Collections.nCopies(values.length, "?"));
     String sql =
         (isPostgres(connection) ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
+    String[] arguments = CharacterSets.arguments(connection, name, values);
+    String answer;
     try (PreparedStatement statement = connection.prepareStatement(sql)) {
       for (int i = 0; i < values.length; i++) {
-        statement.setString(i + 1, values[i]);
+        statement.setString(i + 1, arguments[i]);
       }
       try (ResultSet rows = statement.executeQuery()) {
         rows.next();
-        return rows.getString(1);
+        answer = rows.getString(1);
       }
     } catch (SQLException error) {
       throw Failures.isMissing(error) ? new Outdated(error) : error;
     }
+    return CharacterSets.withReason(connection, name, answer);
   }
 
   /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */
