@@ -7,9 +7,8 @@ The hooks of the libraries do not suffice to release a lock: Django's `on_commit
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import partial
 from inspect import isawaitable
 
 from trypact.call import require_finished
@@ -35,7 +34,8 @@ def after_transaction(callback: Callable[[], object]) -> None:
     Use it to release a lock or to evict a cache, because the commit follows the handler's return.
     The callbacks run in the handler's thread, the last one first, before the call is answered or
     the handler runs again. Their exceptions are only logged, and a crash loses them. The callback
-    of an async handler may return an awaitable.
+    of an async handler may return an awaitable. The handler's context, such as its session or
+    Flask's application context, may have ended.
 
     Raises ParticipantError outside of the local transaction of a handler or a completer.
 
@@ -53,8 +53,7 @@ def after_transaction(callback: Callable[[], object]) -> None:
             "after_transaction was called outside of a handler's local transaction; allowed: in "
             "a handler or a completer, except for the handlers of an ExternalFence"
         )
-    # The callback sees the handler's context variables, such as Flask's application or a tenant.
-    callbacks.waiting.append(partial(copy_context().run, callback))
+    callbacks.waiting.append(callback)
 
 
 @contextmanager
