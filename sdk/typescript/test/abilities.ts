@@ -15,14 +15,21 @@ import {
   type Key,
 } from "../src/index.js";
 import { Expiring, Participant, PENDING, Refuse, RetryLater } from "../src/index.js";
+import { stringify } from "../src/json.js";
 
 const [coordinator, release] = process.argv.slice(2);
 const client = new Client({ url: coordinator });
 const isPostgres = process.env.DATABASE_URL!.startsWith("postgresql");
 
+const { DATE, TIMESTAMP, TIMESTAMPTZ } = pg.types.builtins;
+for (const type of [DATE, TIMESTAMP, TIMESTAMPTZ]) pg.types.setTypeParser(type, (text) => text);
+
 function open(url: string, max: number): any {
   if (isPostgres) return new pg.Pool({ connectionString: url, max });
-  return mysql.createPool({ uri: url, connectionLimit: max });
+  const exact = { dateStrings: true, supportBigNumbers: true };
+  const pool = mysql.createPool({ uri: url, connectionLimit: max, ...exact });
+  pool.pool.on("connection", (connection) => connection.query("SET time_zone = '+00:00'"));
+  return pool;
 }
 
 async function insert(db: any, table: string, ...row: unknown[]) {
@@ -60,18 +67,46 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   return then === "pend" ? PENDING : then === "false" ? false : result;
 }
 
-function values(json: any) {
-  const { id, rate, instant, due, uuid, tip = null } = json;
-  if (typeof id !== "bigint") integer(id);
-  if (typeof rate !== "number") throw new Error("rate is no number");
-  return { amount: ExactDecimal.field(json, "amount"), id, rate, instant, due, uuid, tip };
+function only(type: string) {
+  return ({ value }: any) => {
+    if (typeof value !== type) throw new TypeError(`the value is no ${type}`);
+    return value;
+  };
 }
 
-async function store(db: any, { xid, operation, payload, tryResult }: Call<unknown>) {
-  if (operation !== "try")
-    return insert(db, "seen", xid, ...Object.values(await tryResult(values)));
-  const echoed = await client.execute("relay", [{ action: "python.echo", payload }]);
-  return values(echoed.branches[0]!.result);
+/** For each type of values.toml, the function that reads the field `value`. */
+const READERS: Record<string, (json: any) => unknown> = {
+  decimal: (json) => ExactDecimal.field(json, "value"),
+  integer: ({ value }) => (typeof value === "bigint" ? value : integer(value)),
+  optional: ({ value = null }) => value,
+  float: only("number"),
+  boolean: only("boolean"),
+  ...Object.fromEntries(["string", "uuid", "date", "local"].map((type) => [type, only("string")])),
+  instant: ({ value }) => {
+    // A Date has only milliseconds, and MariaDB accepts no offset.
+    const seconds = new Date(value).toISOString().slice(0, 19);
+    return isPostgres ? value : seconds + (/\.\d+/.exec(value)?.[0] ?? "") + "Z";
+  },
+};
+
+type Field = { value: unknown; table: string };
+
+async function store(db: any, call: Call<Field>, read: (json: any) => unknown) {
+  const { xid, operation, payload } = call;
+  if (operation !== "try") {
+    return insert(db, payload.table, xid, operation, (await call.tryResult<Field>()).value);
+  }
+  const echoed = await client.execute("relay", [{ action: "python.echo", kind: "saga", payload }]);
+  const value = read(echoed.branches[0]!.result);
+  const isUtc = !isPostgres && read === READERS.instant;
+  await insert(db, payload.table, xid, operation, isUtc ? `${value}`.replace("Z", "") : value);
+  const selected = await db.query(`SELECT value FROM ${payload.table} WHERE xid = '${xid}'`);
+  return (selected.rows ?? selected[0])[0];
+}
+
+async function storeResult(db: any, { xid, operation, payload, tryResult }: Call<Field>) {
+  if (operation === "try") return payload.value;
+  await insert(db, payload.table, xid, operation, stringify(await tryResult()));
 }
 
 async function read(db: any, call: Call<string[]>) {
@@ -109,7 +144,11 @@ function serve<P>(
 }
 
 const library = new Participant(open(process.env.DATABASE_URL!, 4), { client });
-serve(library, "library.store", store, values);
+for (const [type, read] of Object.entries(READERS)) {
+  const parse = (json: any): Field => ({ value: read(json), table: json.table });
+  serve(library, `library.store_${type}`, (db, call) => store(db, call, read), parse);
+}
+serve(library, "library.store_result", storeResult);
 serve(library, "library.read", read);
 serve(library, "library.initiate", initiate);
 const verbs = ["work", "hurried", "locking"];
@@ -131,10 +170,13 @@ const bank = new Participant(databases, {
 });
 serve(bank, "bank.debit", work, order);
 
-async function control(path: string, { name, url, tenant, xid, operation, refuse }: any) {
+async function control(path: string, { name, url, tenant, xid, operation, refuse, undo }: any) {
   if (path === "/add") databases.set(name, open(url, 2));
   else if (path === "/move") moved.set(tenant, name);
-  else await library.complete({ xid, branch_id: "work", operation }, refuse && new Refuse(refuse));
+  else {
+    const key = { xid, branch_id: "work", operation };
+    await library.complete(key, refuse && new Refuse(refuse), undo && (async () => {}));
+  }
   return null;
 }
 

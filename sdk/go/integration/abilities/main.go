@@ -80,30 +80,54 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 	return result, err
 }
 
-type values struct {
-	Amount  json.Number `json:"amount"`
-	ID      int64       `json:"id"`
-	Rate    float64     `json:"rate"`
-	Instant time.Time   `json:"instant"`
-	Due     string      `json:"due"`
-	UUID    string      `json:"uuid"`
-	Tip     *int64      `json:"tip"`
+type field[T any] struct {
+	Value T      `json:"value"`
+	Table string `json:"table"`
 }
 
-func store(tx *sql.Tx, call trypact.Call[values]) (any, error) {
-	var v values
+// echo sends a payload through the client.
+func echo[P any](payload P) (echoed P, err error) {
+	branches := []trypact.Branch{{Action: "python.echo", Kind: "saga", Payload: payload}}
+	request := trypact.Request{Name: "relay", Branches: branches}
+	outcome, err := client.Execute(context.Background(), request)
+	if err == nil {
+		err = outcome.Result("echo", &echoed)
+	}
+	return echoed, err
+}
+
+func store[T any](tx *sql.Tx, call trypact.Call[field[T]]) (any, error) {
+	var f field[T]
+	var err error
 	if call.Operation == "try" {
-		branches := []trypact.Branch{{Action: "python.echo", Payload: call.Payload}}
-		request := trypact.Request{Name: "relay", Branches: branches}
-		echoed, err := client.Execute(context.Background(), request)
-		if err != nil {
-			return nil, err
-		}
-		return &v, echoed.Result("echo", &v)
-	} else if err := call.TryResult(&v); err != nil {
+		f, err = echo(call.Payload)
+	} else {
+		err = call.TryResult(&f)
+	}
+	if err == nil {
+		err = insert(tx, f.Table, call.Xid, call.Operation, f.Value)
+	}
+	if err != nil {
 		return nil, err
 	}
-	return nil, insert(tx, "seen", call.Xid, v.Amount, v.ID, v.Rate, v.Instant, v.Due, v.UUID, v.Tip)
+	column := "value"
+	if _, isText := any(f.Value).(string); isText {
+		column = "CONCAT(value, '')" // the driver would add a time and a zone to a date
+	}
+	row := tx.QueryRow("SELECT " + column + " FROM " + f.Table + " WHERE xid = '" + call.Xid + "'")
+	return &f, row.Scan(&f.Value)
+}
+
+func storeResult(tx *sql.Tx, call trypact.Call[field[any]]) (any, error) {
+	result := call.Payload.Value
+	if call.Operation == "try" {
+		return result, nil
+	}
+	var read any
+	if err := call.TryResult(&read); err != nil {
+		return nil, err
+	}
+	return nil, insert(tx, call.Payload.Table, call.Xid, call.Operation, string(must(json.Marshal(read))))
 }
 
 type booking struct {
@@ -193,6 +217,7 @@ func open(address string, connections int) *sql.DB {
 	driver := "pgx"
 	if u := must(url.Parse(address)); u.Scheme != "postgresql" {
 		dialect, driver, address = trypact.MySQL, "mysql", fmt.Sprintf("%s@tcp(%s)%s", u.User, u.Host, u.Path)
+		address += "?parseTime=true&time_zone=%27%2B00%3A00%27" // as in the README
 	}
 	db := must(sql.Open(driver, address))
 	db.SetMaxOpenConns(connections)
@@ -210,7 +235,17 @@ func serveLibrary(secret string) {
 	db := open(os.Getenv("DATABASE_URL"), 4)
 	library := must(trypact.NewParticipant(db, dialect, secret))
 	library.Client = client
-	serve(library, "library.store", store)
+	serve(library, "library.store_decimal", store[json.Number])
+	serve(library, "library.store_integer", store[int64])
+	serve(library, "library.store_optional", store[*int64])
+	serve(library, "library.store_float", store[float64])
+	serve(library, "library.store_boolean", store[bool])
+	serve(library, "library.store_string", store[string])
+	serve(library, "library.store_uuid", store[string])
+	serve(library, "library.store_date", store[string])
+	serve(library, "library.store_instant", store[time.Time])
+	serve(library, "library.store_local", store[string])
+	serve(library, "library.store_result", storeResult)
 	serve(library, "library.read", read)
 	serve(library, "library.initiate", initiate)
 	verbs := []string{"work", "hurried", "locking"}
@@ -231,12 +266,21 @@ func serveLibrary(secret string) {
 		if reason := r.FormValue("refuse"); reason != "" {
 			result = trypact.Refuse(reason)
 		}
-		fmt.Fprint(w, map[error]string{
+		var effect func(*sql.Tx) error
+		if r.FormValue("undo") != "" {
+			effect = func(*sql.Tx) error { return nil }
+		}
+		err := library.Complete(r.Context(), key, result, effect)
+		name, isKnown := map[error]string{
 			nil:                         "null",
 			trypact.ErrTooEarly:         `"CompletionTooEarly"`,
 			trypact.ErrAlreadyCompleted: `"AlreadyCompleted"`,
 			trypact.ErrCancelled:        `"Cancelled"`,
-		}[library.Complete(r.Context(), key, result, nil)])
+		}[err]
+		if !isKnown {
+			name = fmt.Sprintf("%q", err)
+		}
+		fmt.Fprint(w, name)
 	})
 }
 

@@ -10,8 +10,8 @@ Each service has the same handlers for all kinds of these actions:
 * `library.added`, `library.renamed` and `library.result` do the same in release 1. In release 2,
   the first adds `tip` (default 0) and `fee` (default 1) to `cents`. The others read `amount`
   instead of `cents`, from the payload and from the Try's result.
-* `library.store` returns its payload from its Try, and its Confirm inserts that result into `seen`.
-  A library first sends the payload through its client to `python.echo`.
+* `library.store_TYPE` is described in ../values.py. A library first sends the payload through its
+  client to `python.echo`.
 * `library.read` inserts the results of the steps that its payload lists into `received`. A message
   after a Cancel skips the missing ones. Its call timeout is 2 s.
 * `library.initiate` runs `python.echo` and `library.read` with the library's client, as the
@@ -37,7 +37,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from tests.sdk.languages import builds, wallet
-from tests.sdk.languages.values import Fronts, create_table
+from tests.sdk.languages.values import PROCESS_ZONE, TYPES, Fronts
 from tests.support.language_services import SECRET, Service, connect, execute, install_fence
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, free_port, start_coordinator
@@ -51,7 +51,7 @@ _TABLES = (
     "CREATE TABLE counter (id INT PRIMARY KEY, n INT)",
     "INSERT INTO counter VALUES (1, 0), (2, 0)",
 )
-_VERBS = ("work", "hurried", "locking", "added", "renamed", "result", "store", "read", "initiate")
+_VERBS = ("work", "hurried", "locking", "added", "renamed", "result", "read", "initiate")
 _SETTINGS = """
 [participants.library]
 url = "{url}/library"
@@ -73,11 +73,15 @@ class Participants:
         self.column, self._kind, self._server = column, kind, server
         self.folder = folder
         self.url = self.create_database(*_TABLES)
-        create_table(self.url)
+        if kind == "postgres":
+            # The servers of MySQL are not in UTC either.
+            name = self.url.rpartition("/")[2]
+            execute(self.url, f"ALTER DATABASE {name} SET timezone = 'Asia/Shanghai'")
         # The URL of each database of `bank`.
         self.tenants: dict[str, str] = {}
         self._ports = [free_port() for _ in range(4)]
         actions = [f"{verb}:tcc,saga,message,notice" for verb in _VERBS]
+        actions += [f"store_{type_}:tcc" for type_ in TYPES]
         settings = _SETTINGS.format(url=f"http://127.0.0.1:{self._ports[0]}", actions=actions)
         (config := folder / "trypact.toml").write_text("" if column == GRPC else settings)
         http = free_address()
@@ -162,4 +166,5 @@ class Participants:
             command = [*builds.go_abilities_command(), self.fronts.http]
         else:
             command = [*builds.typescript_abilities_command(), self.fronts.http]
+        command = ["env", f"TZ={PROCESS_ZONE}", *command]
         return Service([*command, str(release)], self.url, port=self._ports[0])

@@ -18,7 +18,7 @@ from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_
 
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
 from tests.sdk.languages.abilities.table import read_table
-from tests.sdk.languages.values import Values, cases_with_strings, check_values
+from tests.sdk.languages.values import cases_for_handlers, check_values
 from tests.support import cli
 from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute, install_fence
 from tests.support.servers.process import free_port
@@ -81,9 +81,7 @@ async def python(library: Participants) -> AsyncIterator[None]:
     fence.create_tables()
     participant = trypact.Participant("python", fence=fence)
     step = {"try_": echo, "cancel": lambda self, call, connection: None}
-    reservation: Any = type("Reservation", (), step | {"confirm": step["cancel"]})
     participant.saga("echo", request=bytes)(type("Step", (), step))
-    participant.tcc("echo", request=Values)(reservation)
     async with participant.serve(coordinator=library.fronts.grpc) as served:
         await served.wait_registered()
         yield
@@ -265,17 +263,48 @@ async def test_pending_operation_is_completed_once(
         await running
     assert library.effects("declined") == CANCELLED
 
+    pivot = saga(WORK, work(on="try", then="pend"), id="work", pivot=True)
+    running = asyncio.create_task(run(client, pivot, xid="pivot"))
+    await until(lambda: "try 5" in library.effects("pivot"))
+    assert "no Cancel follows a pivot" in await complete("pivot", refuse="DECLINED")
+    assert await complete("pivot", refuse="DECLINED", undo="nothing") == "None"
+    with pytest.raises(trypact.TransactionCancelled, match="DECLINED"):
+        await running
+
 
 # ---------------------------------------------------------------- payloads and results
 
 
-@ability("numbers are exact or refused", on_mysql=True)
+@ability("values arrive exactly or are refused", on_mysql=True)
 @pytest.mark.usefixtures("python")
 async def test_participant_keeps_or_refuses_each_value(library: Participants) -> None:
-    strings = {"Go": ["due", "uuid"], "TypeScript": ["instant", "due", "uuid"]}
-    cases = cases_with_strings(*strings.get(library.column, []))
+    unchecked = {"Go": ["date", "uuid"], "TypeScript": ["instant", "date", "uuid"]}
+    cases = cases_for_handlers(library.url, unchecked.get(library.column, ()))
 
-    await check_values(library.fronts, "library.store", library.url, cases)
+    await check_values(library.fronts, "library", library.url, cases)
+
+
+@pytest.mark.parametrize(
+    "library",
+    [pytest.param((name, "mariadb"), id=f"{name}-mariadb", marks=TOOLS[name]) for name in TOOLS],
+    indirect=True,
+)
+async def test_call_ends_when_its_connection_lacks_a_character(
+    library: Participants, client: trypact.Client
+) -> None:
+    note = "ü谢😀"
+    # The connection stays so, and the result repeats the note of the metadata.
+    branch = tcc(WORK, work(sql="SET NAMES utf8mb3", note=note), id="work")
+    refusing = tcc(WORK, work(then="refuse", note=note), id="refusing", after=["work"])
+    try:
+        outcome = await client.execute("scenario", [branch], metadata={"note": note})
+        with pytest.raises(trypact.TransactionCancelled, match="DECLINED"):
+            await run(client, branch, refusing, xid=(xid := new_xid()), metadata={"note": note})
+    finally:
+        library.deploy(release=1)
+
+    assert outcome.result("work")["context"][0] == note
+    assert library.effects(xid) == CANCELLED
 
 
 @ability("an invalid payload fails its Try, and does not block its Cancel")

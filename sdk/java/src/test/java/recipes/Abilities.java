@@ -2,11 +2,15 @@ package recipes;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.zaxxer.hikari.HikariDataSource;
 import java.math.BigDecimal;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
+import java.time.LocalDateTime;
+import java.time.OffsetDateTime;
+import java.time.temporal.Temporal;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.HexFormat;
@@ -44,21 +48,53 @@ public final class Abilities {
     public long amount;
   }
 
-  public record Values(
-      BigDecimal amount,
-      long id,
-      double rate,
-      Instant instant,
-      LocalDate due,
-      UUID uuid,
-      Long tip) {
-    public Values {
-      Objects.requireNonNull(amount);
-      Objects.requireNonNull(instant);
-      Objects.requireNonNull(due);
-      Objects.requireNonNull(uuid);
+  public record DecimalField(BigDecimal value, String table) {
+    public DecimalField {
+      Objects.requireNonNull(value);
     }
   }
+
+  public record IntegerField(long value, String table) {}
+
+  public record OptionalField(Long value, String table) {}
+
+  public record FloatField(double value, String table) {}
+
+  public record BooleanField(boolean value, String table) {}
+
+  public record StringField(String value, String table) {
+    public StringField {
+      Objects.requireNonNull(value);
+    }
+  }
+
+  public record UuidField(UUID value, String table) {
+    public UuidField {
+      Objects.requireNonNull(value);
+    }
+  }
+
+  public record DateField(LocalDate value, String table) {
+    public DateField {
+      Objects.requireNonNull(value);
+    }
+  }
+
+  public record InstantField(OffsetDateTime value, String table) {
+    public InstantField {
+      Objects.requireNonNull(value);
+    }
+  }
+
+  public record LocalField(LocalDateTime value, String table) {
+    public LocalField {
+      Objects.requireNonNull(value);
+    }
+  }
+
+  public record ResultField(JsonNode value, String table) {}
+
+  public record Read(Object value, Object table) {}
 
   public record Booking(BigDecimal amount, long id, String text) {}
 
@@ -90,23 +126,43 @@ public final class Abilities {
     return done;
   }
 
-  private static Call.Accepted store(Call<Values> call) throws Exception {
+  /** Stores the value of one of the records above, and returns it as the driver reads it. */
+  private static <P> Call.Accepted store(Call<P> call, Class<P> type) throws Exception {
+    P field = call.payload();
     if (call.key().operation().equals("try")) {
-      var echoed = client.transaction("relay").execute(Branch.tcc("python.echo", call.payload()));
-      return call.result(echoed.result("echo", Values.class));
+      var echoed = client.transaction("relay").execute(Branch.saga("python.echo", field));
+      field = echoed.result("echo", type);
+    } else {
+      field = call.tryResult(type);
     }
-    Values v = call.tryResult(Values.class);
-    return insert(
-        call,
-        "seen",
-        call.xid(),
-        v.amount,
-        v.id,
-        v.rate,
-        "" + v.instant,
-        v.due,
-        "" + v.uuid,
-        v.tip);
+    Object value = type.getMethod("value").invoke(field);
+    Object table = type.getMethod("table").invoke(field);
+    Object parameter = value instanceof UUID ? value.toString() : value;
+    insert(call, "" + table, call.xid(), call.key().operation(), parameter);
+    // MariaDB's driver would shift a local time that the zone of the process skips.
+    boolean isLocal = value instanceof LocalDateTime;
+    String column = isLocal ? "REPLACE(CONCAT(value, ''), ' ', 'T')" : "value";
+    String sql = "SELECT " + column + " FROM " + table + " WHERE xid = '" + call.xid() + "'";
+    try (var select = call.connection().prepareStatement(sql);
+        var rows = select.executeQuery()) {
+      rows.next();
+      // The default would be a java.sql.Timestamp.
+      boolean isTyped = value instanceof Temporal && !isLocal;
+      Object read = isTyped ? rows.getObject(1, value.getClass()) : rows.getObject(1);
+      return call.result(new Read(read, table));
+    }
+  }
+
+  private static Call.Accepted storeResult(Call<ResultField> call) throws Exception {
+    if (call.key().operation().equals("try")) {
+      return call.result(call.payload().value);
+    }
+    String json = "" + call.tryResult(JsonNode.class);
+    return insert(call, call.payload().table, call.xid(), call.key().operation(), json);
+  }
+
+  private static <P> void serveStore(Participant library, String name, Class<P> type) {
+    serve(library, "store_" + name, type, call -> store(call, type));
   }
 
   private static Call.Accepted read(Call<String[]> call) throws Exception {
@@ -163,8 +219,21 @@ public final class Abilities {
     pool.setJdbcUrl(System.getProperty("database"));
     pool.setMaximumPoolSize(4);
     pool.addDataSourceProperty("stringtype", "unspecified");
+    pool.addDataSourceProperty("connectionTimeZone", "UTC");
+    pool.addDataSourceProperty("forceConnectionTimeZoneToSession", "true");
+    pool.addDataSourceProperty("preserveInstants", "true");
     var library = new Participant(Transactions.jdbc(pool));
-    serve(library, "store", Values.class, Abilities::store);
+    serveStore(library, "decimal", DecimalField.class);
+    serveStore(library, "integer", IntegerField.class);
+    serveStore(library, "optional", OptionalField.class);
+    serveStore(library, "float", FloatField.class);
+    serveStore(library, "boolean", BooleanField.class);
+    serveStore(library, "string", StringField.class);
+    serveStore(library, "uuid", UuidField.class);
+    serveStore(library, "date", DateField.class);
+    serveStore(library, "instant", InstantField.class);
+    serveStore(library, "local", LocalField.class);
+    serve(library, "store_result", ResultField.class, Abilities::storeResult);
     serve(library, "read", String[].class, Abilities::read);
     serve(library, "initiate", Booking.class, Abilities::initiate);
     var verbs = new ArrayList<>(List.of("work", "hurried", "locking"));
@@ -186,8 +255,10 @@ public final class Abilities {
         "complete",
         query -> {
           var key = new Key(query.get("xid"), "work", query.get("operation"), null);
-          if (query.containsKey("refuse")) {
+          if (query.containsKey("undo")) {
             library.refuse(client, key, query.get("refuse"), connection -> true);
+          } else if (query.containsKey("refuse")) {
+            library.refuse(client, key, query.get("refuse"));
           } else {
             library.complete(client, key, null, connection -> true);
           }
