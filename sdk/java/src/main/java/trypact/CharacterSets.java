@@ -41,10 +41,12 @@ final class CharacterSets {
         continue;
       }
       // Only a reason can have a NUL, which PostgreSQL rejects.
-      String text = (i == 0 && !isFinish ? withoutPayload(values[i]) : values[i]).replace('\0', '?');
+      String text =
+          (i == 0 && !isFinish ? withoutPayload(values[i]) : values[i]).replace('\0', '?');
       boolean fits = text.chars().allMatch(unit -> unit < 0x80) || isUnicode(connection);
       // `trypact_finish` decodes a reason, which must stay escaped.
-      sent[i] = fits ? text : escaped(text, isFinish && text.startsWith(REFUSAL) ? DOUBLED : ESCAPE);
+      sent[i] =
+          fits ? text : escaped(text, isFinish && text.startsWith(REFUSAL) ? DOUBLED : ESCAPE);
     }
     return sent;
   }
