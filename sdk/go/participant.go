@@ -142,9 +142,12 @@ func (p *Participant[Tx]) answer(
 	}
 	var answer string
 	var hasRun bool // Transactions may repeat its work, as after a deadlock
-	err = fence.lockWaits.limit(call, body, func(wait string) error {
+	attempt := func(wait string, isLast bool) error {
 		limited := strings.Replace(body, "{", `{"lock_wait":"`+wait+`",`, 1)
+		defer func() { call.callbacks.run(p.Logger) }()
 		return fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+			call.callbacks.run(p.Logger) // of an earlier run, whose locks this one needs
+			call.callbacks = &callbacks{}
 			if call.Operation == "inspect" { // so that a ping reports outdated routines
 				if _, err := conn.call(ctx, "trypact_require", routinesVersion); err != nil {
 					return err
@@ -157,9 +160,17 @@ func (p *Participant[Tx]) answer(
 				return request.Err()
 			}
 			hasRun = true
-			answer, err = p.run(ctx, tx, conn, handler, call, body)
+			run := handlerRun{body: body, wait: wait, isLast: isLast, started: time.Now()}
+			answer, err = p.run(ctx, tx, conn, handler, call, run)
 			return err
 		})
+	}
+	err = fence.lockWaits.limit(call, body, func(wait string) error {
+		for runs := 1; ; runs++ {
+			if err := attempt(wait, runs == doubtfulRunsMax); err != errDoubtfulRefusal {
+				return err
+			}
+		}
 	})
 	if hasRun && err == nil && !fence.isBuiltIn {
 		return fence.checkCommit(ctx, call, "trypact_enter", body)
@@ -180,28 +191,28 @@ func (p *Participant[Tx]) answer(
 // run calls a handler after trypact_enter, and returns the answer.
 func (p *Participant[Tx]) run(
 	ctx context.Context, tx Tx, conn Conn,
-	handler TryHandler[Tx, json.RawMessage], call Envelope, body string,
+	handler TryHandler[Tx, json.RawMessage], call Envelope, run handlerRun,
 ) (string, error) {
-	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", body) }
+	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", run.body) }
 	result, err := handler(scope{isHandler: true, traceParent: call.TraceParent}.bind(ctx), tx, call)
 	if call.Operation == "try" {
 		err = p.orRefusal(err)
 	}
-	return store(ctx, conn, body, result, err)
+	if misplaced, isError := result.(error); isError && err == nil {
+		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
+	}
+	return store(ctx, conn, run.body, result, run.check(ctx, conn, err))
 }
 
 // store writes what a handler has returned to the fence, and returns the answer.
 func store(ctx context.Context, conn Conn, body string, result any, err error) (string, error) {
-	if misplaced, isError := result.(error); isError && err == nil {
-		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
-	}
 	if errors.Is(err, ErrPending) {
 		return conn.call(ctx, "trypact_pending", body)
 	} else if err != nil {
 		return "", err
 	}
 	result, expiresAt := splitExpiry(result)
-	encoded, err := json.Marshal(result)
+	encoded, err := encode(result)
 	if err != nil {
 		return "", err
 	} else if isFalse(encoded) { // only the handler of a Try has a result
@@ -277,9 +288,25 @@ var notPending = map[string]error{
 	"too_early": ErrTooEarly, "already_completed": ErrAlreadyCompleted, "cancelled": ErrCancelled,
 }
 
+var errNotUndone = errors.New("trypact: the Try stays pending, because its refusal would keep " +
+	"its writes: no Cancel follows a pivot or a step after it; allowed: an effect that undoes " +
+	"these writes, or that does nothing if there are none")
+
+const oldCoordinator = "trypact: the branch may keep its reservation: the coordinator is older " +
+	"than this service, and before 0.3 it sends no Cancel to a declined Try; upgrade it"
+
+// cancelsDeclined reports whether the reply to a report promises the Cancel of a declined Try.
+func cancelsDeclined(reply []byte) bool {
+	var fields struct {
+		CancelsDeclined bool `json:"cancels_declined"`
+	}
+	return json.Unmarshal(reply, &fields) == nil && fields.CancelsDeclined
+}
+
 // Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
 // nil, in the same local transaction. The Cancel of a refused Try undoes its writes, so effect runs
-// with a refusal only if no Cancel follows: for a pivot, and for any operation but Try.
+// with a refusal only if no Cancel follows: for a pivot, and for any operation but Try. The Try of
+// a pivot therefore cannot be refused with a nil effect, and stays pending after that error.
 //
 // It fails with [ErrTooEarly], [ErrAlreadyCompleted] or [ErrCancelled] if the operation is not
 // pending. A failed report is only logged, because the coordinator's next call gets the answer too.
@@ -291,7 +318,10 @@ func (p *Participant[Tx]) Complete(
 		return fmt.Errorf("trypact: the key must have the Database of its call: %w", err)
 	}
 	result, expiresAt := splitExpiry(result)
-	if encoded, _ := json.Marshal(result); isFalse(encoded) {
+	_, isError := result.(error)
+	if encoded, err := encode(result); err != nil && !isError {
+		return err
+	} else if isFalse(encoded) {
 		return errFalseResult
 	}
 	answer := map[string]any{"ok": result}
@@ -313,14 +343,25 @@ func (p *Participant[Tx]) Complete(
 		return err
 	}
 	args := []any{key.Xid, key.BranchID, key.Operation, string(encoded)}
+	isDeclined := isError && key.Operation == "try"
 	err = fence.transact(ctx, call, func(tx Tx, conn Conn) error {
 		outcome, err := conn.call(ctx, "trypact_finish", args...)
 		if notPending[outcome] != nil {
 			return notPending[outcome]
-		} else if outcome != "completed" || effect == nil {
+		}
+		if outcome == "completed" && effect == nil && isDeclined {
+			return errNotUndone
+		}
+		if outcome != "completed" || effect == nil {
 			return err
 		}
-		return conn.unbroken(ctx, func() error { return effect(tx) })
+		return conn.unbroken(ctx, func() error {
+			started := time.Now()
+			if err := effect(tx); err != nil || !conn.hasIgnoredTimeout(ctx, time.Since(started)) {
+				return err
+			}
+			return errIgnoredTimeout
+		})
 	})
 	if err == nil && !fence.isBuiltIn {
 		_, err = fence.checkCommit(ctx, call, "trypact_finish", args...)
@@ -332,8 +373,11 @@ func (p *Participant[Tx]) Complete(
 	defer cancel()
 	answer["operation"] = key.Operation
 	path := branchPath(key.BranchID) + "/report"
-	if _, err := p.Client.send(ctx, "POST", key.Xid, path, answer, "accepted"); err != nil {
+	reply, err := p.Client.send(ctx, "POST", key.Xid, path, answer, "accepted")
+	if err != nil {
 		p.Logger.Warn("trypact: a report has failed", "xid", key.Xid, "error", err)
+	} else if isDeclined && !cancelsDeclined(reply) {
+		p.Logger.Warn(oldCoordinator, "xid", key.Xid, "branch_id", key.BranchID)
 	}
 	return nil
 }

@@ -1,10 +1,13 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 
+import { Callbacks } from "./callbacks.js";
 import { Client } from "./client.js";
 import { type Database, Databases } from "./databases.js";
 import { failureOf, isLockTimeout, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
 import { ROUTINES_VERSION, type Session } from "./fence.js";
-import { parse, stringify } from "./json.js";
+import { DOUBTFUL_RUNS_MAX, DoubtfulRefusal } from "./interruptions.js";
+import { Interruptions, postgresLockWaitMs } from "./interruptions.js";
+import { parse, stringify, stringifyResult } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import { scope } from "./run.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
@@ -46,6 +49,12 @@ export interface Call<P> extends Key {
   resultOf<R = unknown>(branchId: string, parse?: (result: any) => R): R;
   /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
   hasResultOf(branchId: string): boolean;
+  /**
+   * Calls a function after the handler's local transaction commits or rolls back. Use it instead of
+   * `finally` to release a lock or to evict a cache, because the commit follows the handler's end.
+   * The functions are awaited before the call is answered, the last one first. An error is logged.
+   */
+  afterTransaction(callback: () => unknown): void;
 }
 
 /**
@@ -108,6 +117,14 @@ export class CancelledBeforeCompletion extends NotPending {
   override message = "trypact: the branch was cancelled before its completion";
 }
 
+const NOT_UNDONE =
+  "trypact: the Try stays pending, because its refusal would keep its writes: no Cancel follows " +
+  "a pivot or a step after it; allowed: an effect that undoes these writes, or that does nothing " +
+  "if there are none";
+const OLD_COORDINATOR =
+  "the coordinator is older than this service, and before 0.3 it sends no Cancel to a declined " +
+  "Try; upgrade it";
+
 /** The errors for the results of `trypact_finish` that have written nothing. */
 const NOT_PENDING = new Map<string | null, new () => Error>([
   ["too_early", CompletionTooEarly],
@@ -120,7 +137,7 @@ export interface ParticipantOptions {
    * With a Map of databases, returns the name for a new branch, or throws a Refuse. The coordinator
    * stores the name, so that all operations of the branch reach the same database.
    */
-  database?: (call: Omit<Call<any>, "tryResult">) => Name | PromiseLike<Name>;
+  database?: (call: Omit<Call<any>, "tryResult" | "afterTransaction">) => Name | PromiseLike<Name>;
   /** The signing secret; by default TRYPACT_SIGNING_SECRET. Without it, calls are rejected. */
   secret?: string;
   /** Reports completed operations. */
@@ -199,7 +216,8 @@ export class Participant<C> {
   /**
    * Ends a pending operation with a result or a Refuse, and runs `effect` in the same local
    * transaction. The Cancel of a refused Try undoes its writes, so `effect` runs with a Refuse only
-   * if no Cancel follows: for a pivot, and for any operation but Try.
+   * if no Cancel follows: for a pivot, and for any operation but Try. The Try of a pivot therefore
+   * cannot be refused without `effect`, and stays pending after that error.
    *
    * Throws CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
    * not pending. A failed report is only logged, because the next call gets the answer too.
@@ -217,20 +235,33 @@ export class Participant<C> {
     else if (result instanceof Expiring) {
       answer = { ok: result.result ?? null, expires_at: result.at.toISOString() };
     }
+    const isDeclined = result instanceof Refuse && operation === "try";
     const finish = (session: Session<C>) =>
-      session.call("trypact_finish", xid, branch_id, operation, stringify(answer));
+      session.call("trypact_finish", xid, branch_id, operation, stringifyResult(answer));
     await fence.transact(key, async (session) => {
       const outcome = await finish(session);
       const Failure = NOT_PENDING.get(outcome);
       if (Failure) throw new Failure();
+      if (!effect && outcome === "completed" && isDeclined) throw new TypeError(NOT_UNDONE);
       if (effect && outcome === "completed") {
-        rejectFalse(await lend(session.transaction, effect), STAYS_PENDING);
+        const interruptions = new Interruptions(session);
+        rejectFalse(await lend(session.transaction, effect, interruptions.note), STAYS_PENDING);
+        await interruptions.check();
       }
     });
     if (!fence.isPool) await fence.checkCommit(key, finish);
-    await this.#client
-      .report(key, answer, { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) })
-      .catch((error) => this.#log(`trypact: a report for ${xid} has failed`, error));
+    try {
+      const signal = AbortSignal.timeout(REPORT_TIMEOUT_MS);
+      const { cancelsDeclined } = await this.#client.report(key, answer, { signal });
+      if (isDeclined && !cancelsDeclined) {
+        this.#log(
+          `trypact: branch ${branch_id} of ${xid} may keep its reservation`,
+          OLD_COORDINATOR,
+        );
+      }
+    } catch (error) {
+      this.#log(`trypact: a report for ${xid} has failed`, error);
+    }
   }
 
   #serve<P, O extends string>(name: string, kind: string, action: Action<C, P, O>, all: O[]): void {
@@ -318,13 +349,23 @@ export class Participant<C> {
 
   async #answer(route: Route<C>, call: Call<unknown>, body: string, closed: AbortSignal) {
     const fence = this.#databases.fence(call.database || undefined);
+    let callbacks: Callbacks;
     let handling: Promise<unknown> | undefined;
-    const run = async (session: Session<C>) => {
+    const run = async (session: Session<C>, wait: string, isLastRun: boolean) => {
       const tryResult = async (convert = (result: any) => result) =>
         convert(parse(`${await session.call("trypact_try_result", body)}`));
-      const handle = async (db: C) => route.handle(db, await parsed(route, { ...call, tryResult }));
+      const argument = { ...call, tryResult, afterTransaction: callbacks.add };
+      const handle = async (db: C) => route.handle(db, await parsed(route, argument));
       const handler = { isHandler: true, traceparent: call.traceparent };
-      handling = lend(session.transaction, (db) => scope.run(handler, handle, db));
+      const interruptions = new Interruptions(session);
+      const business = (db: C) => scope.run(handler, handle, db);
+      handling = lend(session.transaction, business, interruptions.note);
+      const ending = await handling.catch((error) => error);
+      if (!(ending instanceof RetryLater || isLockTimeout(ending))) await interruptions.check();
+      if (ending instanceof Refuse && !fence.isPool) {
+        const { timeout_ms } = call as { timeout_ms?: number };
+        await interruptions.checkRefusalOfOrm(postgresLockWaitMs(wait, timeout_ms), isLastRun);
+      }
       const result = await handling;
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
@@ -332,22 +373,31 @@ export class Participant<C> {
       if (result === PENDING) return session.call("trypact_pending", body);
       if (result instanceof Expiring) {
         const at = result.at.toISOString();
-        return session.call("trypact_ok_until", body, stringify(result.result), at);
+        return session.call("trypact_ok_until", body, stringifyResult(result.result), at);
       }
-      return session.call("trypact_ok", body, stringify(call.operation === "try" ? result : null));
+      return session.call(
+        "trypact_ok",
+        body,
+        stringifyResult(call.operation === "try" ? result : null),
+      );
     };
     const enter = (session: Session<C>) => session.call("trypact_enter", body);
-    const transact = (wait: string) => {
+    const transact = async (wait: string, runs = 1): Promise<string | null> => {
       const limited = body.replace("{", `{"lock_wait":"${wait}",`);
       const work = async (session: Session<C>) => {
         // So that a ping reports outdated routines.
         if (`${call.operation}` === "inspect")
           await session.call("trypact_require", ROUTINES_VERSION);
-        return (await session.call("trypact_enter", limited)) ?? run(session);
+        const answer = await session.call("trypact_enter", limited);
+        return answer ?? run(session, wait, runs === DOUBTFUL_RUNS_MAX);
       };
-      return fence.transact(call, work, closed).catch((error) => {
+      callbacks = new Callbacks(this.#log);
+      try {
+        return await fence.transact(call, work, closed).finally(callbacks.run);
+      } catch (error) {
+        if (error instanceof DoubtfulRefusal) return transact(wait, runs + 1);
         throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
-      });
+      }
     };
     try {
       const answer = await fence.lockWaits.limit(call, body, transact);

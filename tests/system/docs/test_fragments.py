@@ -864,6 +864,30 @@ async def test_statements_page_cancel_gives_back_the_computed_amount(postgres_ur
     engine.dispose()
 
 
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+async def test_statements_page_claim_keeps_the_case_of_an_xid(
+    server: str, request: pytest.FixtureRequest
+) -> None:
+    table, action = sections("docs/how-to/statements.md")["A claim: coupon or seat"]
+    url = sa.make_url(request.getfixturevalue(f"{server}_url")).set(drivername="mysql+pymysql")
+    engine = sa.create_engine(url, isolation_level="READ COMMITTED", poolclass=sa.NullPool)
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+    await run(action.text, {"shop": shop, "statement": trypact.statement, "dataclass": dataclass})
+    with engine.begin() as connection:
+        connection.exec_driver_sql(table.text)
+        connection.exec_driver_sql("INSERT INTO coupon VALUES ('hi', NULL, 'free')")
+
+    async with Environment([shop]) as env:
+        await env.execute("order", [trypact.tcc("shop.use", {"code": "hi"})], xid="order-gY7")
+        await env.run_until_idle()
+
+    with engine.connect() as connection:
+        found = connection.exec_driver_sql("SELECT state, xid = 'order-Gy7' FROM coupon").all()
+    assert found == [("used", False)]
+
+
 async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: str) -> None:
     recipes = [
         ("docs/how-to/statements.md", "A counter: stock or balance"),

@@ -34,6 +34,13 @@ public final class Participant {
 
   static final int BODY_BYTES_MAX = 2 << 20;
   static final System.Logger LOG = System.getLogger("trypact");
+  private static final String NOT_UNDONE =
+      "the Try stays pending, because its refusal would keep its writes: no Cancel follows a pivot"
+          + " or a step after it; allowed: refuse(client, key, reason, undo), with an undo that"
+          + " does nothing if there are no writes";
+  private static final String OLD_COORDINATOR =
+      "branch %s of transaction %s may keep its reservation: the coordinator is older than this"
+          + " service, and before 0.3 it sends no Cancel to a declined Try; upgrade it";
   private static final String JSON = "application/json";
   private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";
   // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
@@ -206,7 +213,17 @@ public final class Participant {
   }
 
   /**
-   * Completes a pending operation as refused, with the exceptions of {@link #complete}.
+   * Completes a pending operation as refused, with the exceptions of {@link #complete}. The Cancel
+   * of a refused Try undoes its writes.
+   *
+   * @throws IllegalStateException for the Try of a pivot, which gets no Cancel and stays pending
+   */
+  public void refuse(Client client, Key key, String reason) throws Exception {
+    refuse(client, key, reason, null);
+  }
+
+  /**
+   * Completes a pending operation as refused, even if no Cancel follows.
    *
    * @param undo undoes the handler's writes. It runs only if no Cancel does that: for a pivot, and
    *     for any operation but Try.
@@ -221,13 +238,16 @@ public final class Participant {
     String[] arguments = {key.xid(), key.branchId(), key.operation(), answer.toString()};
     Fence fence = fenceOf(key.database());
     fence.checkRollback(call);
+    boolean isDeclined = answer.has("refused") && key.operation().equals("try");
     String outcome =
         fence.transact(
             call,
             db -> {
               String found = Routines.call(db, "finish", arguments);
-              if (found.equals("completed")) {
+              if (found.equals("completed") && effect != null) {
                 runEffect(fence, db, effect);
+              } else if (found.equals("completed") && isDeclined) {
+                throw new IllegalStateException(NOT_UNDONE);
               }
               return found;
             });
@@ -241,7 +261,11 @@ public final class Participant {
       fence.checkCommit(call, "finish", arguments);
     }
     try {
-      client.report(key.xid(), key.branchId(), answer.put("operation", key.operation()));
+      answer.put("operation", key.operation());
+      JsonNode reply = client.report(key.xid(), key.branchId(), answer);
+      if (isDeclined && !reply.path("cancels_declined").asBoolean()) {
+        LOG.log(WARNING, OLD_COORDINATOR.formatted(key.branchId(), key.xid()));
+      }
     } catch (TrypactException | OutcomeUnknown error) {
       LOG.log(WARNING, "the report failed, so the result waits for the next call", error);
     }
@@ -253,10 +277,12 @@ public final class Participant {
    */
   private void runEffect(Fence fence, Connection db, Effect effect) throws Exception {
     var mark = Routines.mark(db);
-    if (!effect.run(Routines.withoutCommit(db))) {
+    var interruptions = new Interruptions(db);
+    if (!effect.run(Routines.withoutCommit(interruptions.watched()))) {
       throw new IllegalStateException(
           "the effect returned false, so the operation stays pending; complete it again later");
     }
+    interruptions.checkSuccess();
     fence.transactions.flush();
     Routines.requireUnbroken(db, mark);
   }
@@ -325,6 +351,7 @@ public final class Participant {
     private final String body;
     private final JsonNode fields;
     private boolean hasEntered;
+    private Callbacks callbacks = new Callbacks();
 
     Run(String body, JsonNode fields) {
       this.body = body;
@@ -340,12 +367,28 @@ public final class Participant {
       Fence fence = fenceOf(call.database());
       try {
         fence.checkRollback(call);
-        LockWaits.Limited work = wait -> fence.transact(call, db -> fenced(fence, route, db, wait));
+        LockWaits.Limited work = wait -> transact(fence, call, route, wait);
         String answer = fence.lockWaits.limit(call, body, fields.path("attempt").asInt(), work);
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
         return fence.transact(call, db -> Routines.call(db, routine, body, refusal.getMessage()));
+      }
+    }
+
+    /** Runs the call in a local transaction, and then the callbacks of its handler. */
+    private String transact(Fence fence, Envelope call, Route<?> route, String wait)
+        throws Exception {
+      try {
+        return fence.transact(
+            call,
+            db -> {
+              callbacks.run(); // Transactions may repeat its work, which needs the same locks.
+              callbacks = new Callbacks();
+              return fenced(fence, route, db, wait);
+            });
+      } finally {
+        callbacks.run();
       }
     }
 
@@ -375,6 +418,16 @@ public final class Participant {
       }
     }
 
+    /** Returns the refusal that `refuseOn` gives a Try for an exception, or that exception. */
+    private Exception orRefusal(Exception error) {
+      for (var reason : reasons.entrySet()) {
+        if (reason.getKey().isInstance(error) && fields.path("operation").asText().equals("try")) {
+          return (Refusal) new Refusal(reason.getValue()).initCause(error);
+        }
+      }
+      return error;
+    }
+
     private <P> String fenced(Fence fence, Route<P> route, Connection db, String wait)
         throws Exception {
       if (isInspection(fields)) {
@@ -387,19 +440,21 @@ public final class Participant {
       }
       hasEntered = true;
       P payload = decode(body, route.type);
-      var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
+      var interruptions = new Interruptions(db);
+      Connection lent = Routines.withoutCommit(interruptions.watched());
+      var call = new Call<>(body, fields, payload, lent, payloads);
+      call.callbacks = callbacks;
       String traceParent = fields.path("traceparent").textValue();
       try (var bound = new ThreadScope(null, true, traceParent).bind()) {
         Objects.requireNonNull(route.handler.run(call), "a handler returned null, not call.ok()");
+        interruptions.checkSuccess();
         fence.transactions.flush();
       } catch (Exception error) {
-        for (var reason : reasons.entrySet()) {
-          if (reason.getKey().isInstance(error)
-              && fields.path("operation").asText().equals("try")) {
-            throw (Refusal) new Refusal(reason.getValue()).initCause(error);
-          }
+        Exception ending = orRefusal(error);
+        if (ending instanceof Refusal) {
+          interruptions.checkRefusal();
         }
-        throw error;
+        throw ending;
       }
       String result = payloads.write(call.result);
       rejectFalse(
