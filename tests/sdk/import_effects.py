@@ -78,7 +78,7 @@ def print_changes(names: list[str]) -> None:
         # Some names exist only in `sys.modules`.
         with suppress(ImportError):
             importlib.import_module(name)
-    os.register_at_fork = lambda **hooks: print("a hook for fork", hooks)  # type: ignore[assignment]
+    os.register_at_fork = lambda **hooks: print("a hook for fork", hooks)
     names = other_modules()
     before = state(names)
     import_sdk()
