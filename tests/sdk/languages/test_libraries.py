@@ -126,7 +126,7 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
                 GO_EXAMPLE / "main.go",
                 GO_LIBRARY / "example_test.go",
                 GO_LIBRARY / "integration" / "databases_test.go",
-                GO_RECIPES / "main.go",
+                *GO_RECIPES.glob("*.go"),
             ],
         ),
         (
