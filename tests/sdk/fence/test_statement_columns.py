@@ -274,7 +274,7 @@ def test_try_fails_until_the_column_of_an_id_compares_exactly(inventory: Invento
 
 
 UPSERT = postgresql.insert(ACCOUNT).values(id=1, cents=sa.bindparam("tip"))
-NULLED = [
+NULLED: list[Any] = [
     *updates("cents = cents + :tip", "cents = :tip * 2", "cents = cents - (:n + (:tip))"),
     *updates("cents = cents + ABS(:tip)", "cents = cents / :tip", "cents = cents % :tip"),
     *updates("cents = cents + CAST(:tip AS INTEGER)", "cents = MAX(cents, :tip)"),
@@ -290,7 +290,7 @@ NULLED = [
         index_elements=["id"], set_={"cents": ACCOUNT.c.cents + UPSERT.excluded.cents}
     ),
 ]
-NULL_SAFE = [
+NULL_SAFE: list[Any] = [
     *updates("cents = :tip", "cents = COALESCE(:tip, cents)", "cents = cents + IFNULL(:tip, 0)"),
     *updates("cents = COALESCE(cents + :tip, cents)", "fee = :tip, cents = cents + :n"),
     *updates("cents = CASE WHEN :tip IS NULL THEN cents ELSE cents + :tip END"),

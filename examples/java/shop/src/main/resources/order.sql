@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS orders (
-  -- Only MySQL reads this comment. Its default collation would ignore the case of an xid.
-  xid VARCHAR(128) /*! COLLATE utf8mb4_bin */ PRIMARY KEY,
+  -- The default collation would ignore the case of an xid.
+  xid VARCHAR(128) COLLATE utf8mb4_bin PRIMARY KEY,
   user VARCHAR(64) NOT NULL,
   item VARCHAR(64) NOT NULL,
   count INT NOT NULL,
