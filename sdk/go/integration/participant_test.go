@@ -269,7 +269,7 @@ func TestTextThatJSONWouldAlterFailsItsCall(t *testing.T) {
 		return nil
 	})
 	half := signed(b.body("bank.note", "message", "deliver", `"a\ud83d"`), time.Now())
-	b.expect(half, `200 {"failed": true, "refused": "invalid payload: a string has half of a`)
+	b.expect(half, `200 {"refused": "invalid payload: a string has half of a`)
 }
 
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
