@@ -22,8 +22,8 @@ LANGUAGES = [
     pytest.param("Java", marks=pytest.mark.maven),
     pytest.param("TypeScript", marks=pytest.mark.node),
 ]
-# The deadline of the Python SDK.
-RECOVERY_MAX_S = 60
+# TypeScript leaves a connection when the coordinator disconnects, 60 s after the call's timeout.
+RECOVERY_MAX_S = 100
 # The drivers do not test a connection that was used within the last second.
 IDLE_S = 2
 
