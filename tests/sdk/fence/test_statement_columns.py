@@ -70,10 +70,10 @@ def declare(inventory: Inventory, request: Any, try_: Any = NOTHING, cancel: Any
     return verb
 
 
-def reason_of_try(inventory: Inventory, cancel: Any, **options: Any) -> str:
+def reason_of_try(inventory: Inventory, cancel: Any, xid: str = "Order", **options: Any) -> str:
     """Return why the Try of an action with this Cancel fails, or ""."""
     verb = declare(inventory, Payment, cancel=statement(cancel, **options))
-    (answer,) = inventory.answers(call("try", verb, PAYMENT, verb))
+    (answer,) = inventory.answers(call("try", f"{xid}-{verb}", PAYMENT, verb))
     assert answer == Ok() or answer.failed
     return "" if answer == Ok() else str(answer.reason)
 
@@ -258,7 +258,7 @@ NOT_BY_ID = [
 
 
 @on(["mariadb", "mysql"])
-def test_try_fails_until_the_column_of_an_id_compares_exactly(inventory: Inventory) -> None:
+def test_try_with_a_capital_in_its_id_fails_until_the_column_compares_exactly(inventory: Inventory) -> None:
     inventory.sql(
         "CREATE TABLE line (xid VARCHAR(128), branch TEXT, token CHAR(128) UNIQUE, n INT,"
         " exact VARCHAR(128) COLLATE utf8mb4_bin)"
@@ -267,6 +267,7 @@ def test_try_fails_until_the_column_of_an_id_compares_exactly(inventory: Invento
     reasons = [reason_of_try(inventory, sql) for sql in BY_ID]
 
     assert [sql for sql, reason in zip(BY_ID, reasons, strict=True) if not reason] == []
+    assert [sql for sql in BY_ID if reason_of_try(inventory, sql, xid="order")] == []
     assert [sql for sql in NOT_BY_ID if reason_of_try(inventory, sql)] == []
     for alter in {reason.partition(", after ")[2] for reason in reasons}:
         inventory.sql(alter)

@@ -144,7 +144,7 @@ class Runner:
     def _column_problem(self, calls: Sequence[IncomingCall], fence: Fence) -> str:
         for call in calls:
             columns = self.actions.handler_of(call).columns
-            if columns and (problem := columns.problem(call.database, fence)):
+            if columns and (problem := columns.call_problem(call, fence)):
                 return problem
         return ""
 

@@ -4,6 +4,7 @@ A database rounds an amount, cuts a value and matches an xid in another case wit
 Cancel then returns another amount than its Try has taken, or changes the rows of another order.
 """
 
+import logging
 import math
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
@@ -16,6 +17,7 @@ from trypact._database.columns import (
     is_session_in_utc,
     read_table,
 )
+from trypact.call import Call, IncomingCall
 from trypact.enums import Operation
 from trypact.fence.fence import Fence
 from trypact.participant.handlers.sql_expressions import (
@@ -32,6 +34,8 @@ from trypact.participant.handlers.sql_expressions import (
 if TYPE_CHECKING:
     from trypact._database.adapters.guard import SqlConnection
     from trypact.fence.sql.fence import SqlFence
+
+logger = logging.getLogger("trypact.participant")
 
 _IDS = ("xid", "branch_id")
 _LAX_MODE = (
@@ -83,6 +87,7 @@ class ColumnChecks:
         self._statements = statements
         # By the name of a database, unless the statements do not fit it.
         self._catalogs: dict[str, Catalog] = {}
+        self._inexact_ids: dict[str, dict[str, str]] = {}
         self._passed: dict[str, Fence] = {}
 
     def problem(self, database: str, fence: Fence) -> str:
@@ -97,9 +102,22 @@ class ColumnChecks:
         if problem := self._first_problem(catalog, {}):
             return problem
         self._catalogs[database] = catalog
+        inexact = {name: why for one in parsed for name, why in inexact_ids(one, catalog).items()}
+        if inexact != self._inexact_ids.get(database, {}):
+            for why in inexact.values():
+                logger.warning("%s fails for an id with a capital letter: %s", self._action, why)
+        self._inexact_ids[database] = inexact
         if catalog.is_complete:
             self._passed[database] = fence
         return ""
+
+    def call_problem(self, call: IncomingCall, fence: Fence) -> str:
+        """Return why a call must not run, or "". Raises FenceUnavailable."""
+        if id_problem(call, self._inexact_ids.get(call.database, {})):
+            # A migration may have repaired the column since the last check.
+            self._passed.pop(call.database, None)
+        problem = self.problem(call.database, fence)
+        return problem or id_problem(call, self._inexact_ids[call.database])
 
     def catalog(self, database: str) -> Catalog | None:
         """Return what a database has shown when the action passed its check there."""
@@ -118,17 +136,38 @@ class ColumnChecks:
 
 
 def column_problem(statement: ParsedStatement, places: Mapping[str, int], catalog: Catalog) -> str:
-    """Return why a database would alter a statement's values or select other rows, or ""."""
+    """Return why a database would alter a statement's values, or ""."""
     if catalog.is_lax:
         return _LAX_MODE
-    for name, (table, column) in _columns_of_ids(statement, catalog):
-        if column.ignores_case:
-            return (
-                f"the column {table.name}.{column.name} ignores case, so :{name} would also find "
-                "the rows of another id; allowed: a column that compares exactly"
-            ) + (column.exact_case_sql and f", after {column.exact_case_sql}")
     problems = (_Amounts(places, catalog).problem(one) for one in statement.assignments)
     return next(filter(None, problems), "")
+
+
+def inexact_ids(statement: ParsedStatement, catalog: Catalog) -> dict[str, str]:
+    """Return the reason and the remedy for each id that is compared with a column without case."""
+    return {
+        name: (
+            f"the column {table.name}.{column.name} ignores case, so :{name} would also find the "
+            "rows of another id; allowed: ids in lower case, or a column that compares exactly"
+        )
+        + (column.exact_case_sql and f", after {column.exact_case_sql}")
+        for name, (table, column) in _columns_of_ids(statement, catalog)
+        if column.ignores_case
+    }
+
+
+def id_problem(call: Call[object] | IncomingCall, inexact: Mapping[str, str]) -> str:
+    """Return why a new branch must not run, given the result of `inexact_ids`; or "".
+
+    Two ids in lower case differ in any collation, so a column that ignores case is safe for them.
+    """
+    if call.operation in (Operation.CONFIRM, Operation.CANCEL):
+        return ""
+    for name, problem in inexact.items():
+        value: str = getattr(call, name)
+        if value != value.lower():
+            return f"{call.action} {call.operation}: {problem}"
+    return ""
 
 
 def _columns_of_ids(

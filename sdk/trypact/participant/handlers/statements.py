@@ -41,6 +41,8 @@ from trypact.participant.handlers.column_checks import (
     CheckedStatement,
     ColumnChecks,
     column_problem,
+    id_problem,
+    inexact_ids,
 )
 from trypact.participant.handlers.column_values import ColumnValues, times_in
 from trypact.participant.handlers.null_operands import null_operands
@@ -241,8 +243,9 @@ class Statement:
         self._string = compiled.string
         # By the name of a database, each with the time at which it was read.
         self._column_values: dict[str, tuple[ColumnValues, float]] = {}
-        # The actions and databases in which a plain handler has called it with fitting columns.
-        self._fitting: set[tuple[str, str]] = set()
+        # By each action and database in which a plain handler has called it with fitting columns:
+        # the result of `inexact_ids`.
+        self._fitting: dict[tuple[str, str], dict[str, str]] = {}
 
     def parsed(self, backend: "Backend") -> ParsedStatement:
         """Return its assignments and conditions."""
@@ -297,14 +300,18 @@ class Statement:
 
     def _require_fitting_columns(self, call: Call[object], connection: "SqlConnection") -> None:
         """Raise no Refuse, because a handler that catches it would hide the remedy."""
-        if (call.action, call.database) in self._fitting:
+        key = (call.action, call.database)
+        if key in self._fitting and not id_problem(call, self._fitting[key]):
             return
         parsed, places = _checked(self, type(call.request), connection.backend)
         catalog = Catalog(connection, [parsed])
         if problem := column_problem(parsed, places, catalog):
             raise ParticipantError(f"{call.action} {call.operation}: {problem}")
+        inexact = inexact_ids(parsed, catalog)
+        if problem := id_problem(call, inexact):
+            raise ParticipantError(problem)
         if catalog.is_complete:
-            self._fitting.add((call.action, call.database))
+            self._fitting[key] = inexact
 
     def run(
         self, call: Call[object], connection: "SqlHandle", *, is_handler: bool = True
