@@ -235,7 +235,8 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
 
 def complete_row(key: Key, row: Row, now_us: int, not_after_us: int = 0) -> FenceRow:
     """Return all columns of a row that is written now."""
-    return FenceRow(*key, *encode_row(row), now_us, now_us, not_after_us)
+    xid, branch_id = key
+    return FenceRow(xid, branch_id, *encode_row(row), now_us, now_us, not_after_us)
 
 
 # ---------------------------------------------------------------- calls

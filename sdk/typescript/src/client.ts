@@ -176,10 +176,16 @@ export class Client {
   }
 
   /** Reports the answer of a pending operation. `Participant.complete` calls this method. */
-  async report(key: Key, answer: object, { signal }: RequestOptions = {}): Promise<void> {
+  async report(
+    key: Key,
+    answer: object,
+    { signal }: RequestOptions = {},
+  ): Promise<{ cancelsDeclined: boolean }> {
     const path: Path = [key.xid, "branches", key.branch_id, "report"];
     const body = { ...answer, operation: key.operation };
-    await this.#send("POST", path, body, { signal, field: "accepted" });
+    const options = { signal, field: "accepted" };
+    const reply = await this.#send<{ cancels_declined?: boolean }>("POST", path, body, options);
+    return { cancelsDeclined: reply.cancels_declined === true };
   }
 
   #sender(xid: string): Send {

@@ -122,6 +122,45 @@ def connections(engine: Engine, async_engine: AsyncEngine, connect: Any) -> None
     post.message("send")(lambda call, effect: assert_type(effect, fence.Effect))
 
 
+def handler_arguments(engine: Engine, connect: Any) -> None:
+    shop = trypact.Participant("shop", fence=fence.SqlAlchemyFence(engine))
+    bank = trypact.Participant("bank", fence=fence.PsycopgFence(connect))
+
+    class OwnSession(Session): ...
+
+    class Step:
+        def try_(self, call: Call[Reserve], connection: Connection) -> None: ...
+
+        cancel = trypact.statement("DELETE FROM hold")
+
+    class Reserves(Step):
+        def confirm(self, call: Call[Reserve], connection: Connection) -> None: ...
+
+    class WithSessions:
+        def try_(self, call: Call[Reserve], session: OwnSession) -> None: ...
+        def confirm(self, call: Call[Reserve], session: OwnSession) -> None: ...
+        def cancel(self, call: Call[Reserve], session: OwnSession) -> None: ...
+
+    def remind(call: Call[Reserve], session: Session) -> None: ...
+
+    shop.tcc("reserve", handler=Reserves)
+    shop.tcc("reserve", handler=Reserves())
+    shop.tcc("reserve", handler=WithSessions)
+    shop.saga("reserve", handler=Step)
+    shop.saga("check", compensation=False, handler=remind)
+    shop.message("remind", handler=remind)
+    shop.notice("clear", handler=trypact.statement("DELETE FROM hold"))
+    shop.subscribe("order.paid", verb="paid", handler=lambda call, connection: None)
+    shop.tcc("reserve", handler=42)  # rejected
+    shop.tcc("reserve", handler=Step)  # rejected
+    shop.saga("reserve", handler=remind)  # rejected
+    shop.saga("check", compensation=False, handler=42)  # rejected
+    shop.message("remind", handler=Reserves())  # rejected
+    shop.notice("remind", handler=lambda call: None)  # rejected
+    shop.subscribe("order.paid", handler=42)  # rejected
+    bank.tcc("reserve", handler=Reserves)  # rejected
+
+
 def reporters(
     shop: trypact.Participant, client: trypact.Client, waiting: trypact.SyncClient
 ) -> None:

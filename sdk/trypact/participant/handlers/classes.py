@@ -3,7 +3,7 @@
 import difflib
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, overload
 
 from trypact.enums import Kind, Operation
 from trypact.participant.handlers.bound import is_statement
@@ -50,6 +50,21 @@ class TccHandlers(SagaHandlers[HandleT_contra], Protocol[HandleT_contra]):
     def confirm(self, call: Any, connection: HandleT_contra, /) -> object:
         """Use the reservation."""
         ...
+
+
+class TryHandler(Protocol[HandleT_contra]):
+    """The only operation of a saga action without a compensation."""
+
+    def try_(self, call: Any, connection: HandleT_contra, /) -> object:
+        """Do the work, and return the branch's result."""
+        ...
+
+
+# The values of `handler=`: a class or its instance, or a function.
+TccTarget: TypeAlias = TccHandlers[HandleT] | type[TccHandlers[HandleT]]
+SagaTarget: TypeAlias = SagaHandlers[HandleT] | type[SagaHandlers[HandleT]]
+FunctionTarget: TypeAlias = Callable[[Any, HandleT], object]
+TryTarget: TypeAlias = TryHandler[HandleT] | type[TryHandler[HandleT]] | FunctionTarget[HandleT]
 
 
 # With these decorators, a type checker accepts handlers that take the fence's connection, and with

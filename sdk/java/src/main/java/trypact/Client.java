@@ -187,8 +187,9 @@ public final class Client {
     }
   }
 
-  void report(String xid, String branchId, JsonNode answer) {
-    brief().repeat("POST", xid, "/branches/" + escape(branchId) + "/report", answer, "accepted");
+  JsonNode report(String xid, String branchId, JsonNode answer) {
+    String path = "/branches/" + escape(branchId) + "/report";
+    return brief().repeat("POST", xid, path, answer, "accepted");
   }
 
   /** Returns a client for a request that only saves time, and should not delay its caller. */
