@@ -55,7 +55,8 @@ _REFUSALS = (AnswerKind.REFUSED, AnswerKind.FAILED)
 def answered(draft: Draft, event: Answered) -> None:
     """Apply the answer to a call. Ignores answers to an operation that is no longer outstanding."""
     index, branch = draft.find(event.branch_id)
-    operation, answer = event.operation, event.answer
+    operation = event.operation
+    answer = event.answer
     if OUTSTANDING_OPERATION.get(branch.state) is not operation:
         return
     # Results are final, so they count from every attempt. Other answers count only from the latest.
@@ -263,7 +264,8 @@ def _schedule_retry(
         try_may_run_until: see `Branch.try_may_run_until`.
         failed: whether the call counts as a failure.
     """
-    policy, key = draft.policy, draft.jitter_key(branch)
+    policy = draft.policy
+    key = draft.jitter_key(branch)
     cancellable = operation is Operation.TRY and branch.role in CANCELLABLE
     # After the decision, the next call is Cancel, which has no back-off yet.
     superseded = cancellable and draft.tx.decided
@@ -322,7 +324,8 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
     from a bug, which a retry does not fix.
     """
     spec = branch.spec
-    calls_max, calls = spec.attempts_max, branch.failures
+    calls_max = spec.attempts_max
+    calls = branch.failures
     if branch.role is Role.NOTICE:
         calls = branch.attempt
         if not spec.retry_for_ms:

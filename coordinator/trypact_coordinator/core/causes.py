@@ -40,7 +40,8 @@ def branch_cause_id(tx: Transaction, branch: Branch) -> str | None:
         return None
     if branch.is_contradicted:
         return _digest(dispute(tx))
-    answer, failure = int(branch.last_answer or 0), int(branch.failure or 0)
+    answer = int(branch.last_answer or 0)
+    failure = int(branch.failure or 0)
     return _digest(branch.reason, branch.spec.action, operation_name(tx, branch), answer, failure)
 
 

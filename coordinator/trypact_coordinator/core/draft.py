@@ -231,7 +231,8 @@ class Draft:
         The deadline stays after a Try was OK, because its reservation may have ended: the clock
         also steps when its machine was paused.
         """
-        tx, step = self.tx, self.policy.clock_step
+        tx = self.tx
+        step = self.policy.clock_step
         is_unchanged = tx.deadline_at == deadline(tx.created_at, tx.spec.timeout_ms)
         is_new = not tx.decided and not any(branch.tried for branch in self.branches)
         if is_unchanged and is_new and tx.created_at <= step.before < tx.deadline_at:
@@ -287,7 +288,8 @@ class Draft:
 
     def _send_due_calls(self) -> int:
         """Send every call that is allowed now. Return the instant of the next timer, or NEVER."""
-        decision, now = self.tx.decision, self.now
+        decision = self.tx.decision
+        now = self.now
         wake_at = NEVER
         compensated_first = compensation_order(self.current()) if decision is CANCEL else {}
         states: dict[str, BranchState] | None = None
@@ -433,7 +435,8 @@ def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
     """Replace the middle of a timeline that exceeds its limit by one entry."""
     if len(timeline) <= TIMELINE_ENTRIES_MAX:
         return timeline
-    head, tail = TIMELINE_ENTRIES_MAX // 2, TIMELINE_ENTRIES_MAX // 4
+    head = TIMELINE_ENTRIES_MAX // 2
+    tail = TIMELINE_ENTRIES_MAX // 4
     omitted = sum(
         entry.number if entry.kind is EntryKind.OMITTED else 1 for entry in timeline[head:-tail]
     )

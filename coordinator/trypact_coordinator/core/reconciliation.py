@@ -44,7 +44,8 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 
-_F, _B = FenceStatus, BranchState
+_F = FenceStatus
+_B = BranchState
 _CONFIRM_BEGUN = frozenset({_F.CONFIRM_PENDING, _F.CONFIRMED})
 _CANCEL_BEGUN = frozenset({_F.CANCEL_PENDING, _F.CANCELLED})
 # The Try has succeeded, and is not undone.
@@ -233,7 +234,8 @@ def is_half_done(rows: Iterable[tuple[Kind, FenceStatus | None]]) -> bool:
 
 def inspected(draft: Draft, event: Inspected) -> None:
     """Follow a lost decision, or make the transaction stuck if the fences contradict it."""
-    tx, fences = draft.tx, dict(event.fences)
+    tx = draft.tx
+    fences = dict(event.fences)
     for branch_id, database in event.databases:
         index, branch = draft.find(branch_id)
         # The journal has lost the name, and the participant might now choose another one.
@@ -335,7 +337,8 @@ def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
 
 def _verdict(draft: Draft) -> Decision | Doubt:
     """Return the only decision that agrees with the fences, or why there is none."""
-    tx, branches = draft.tx, draft.branches
+    tx = draft.tx
+    branches = draft.branches
     shown = {decision_shown(branch, branch.fence) for branch in branches if branch.fence}
     lacks_try = any(b.role in CANCELLABLE and b.fence in _NOT_TRIED_YET for b in branches)
     if Decision.CONFIRM in shown:

@@ -158,7 +158,8 @@ def entry_actor(tx: Transaction, entry: Entry) -> str:
 
 def entry_detail(tx: Transaction, entry: Entry) -> str:
     """Return the details of a timeline entry; "" if it has none."""
-    actor, why = entry_actor(tx, entry), tx.cancellation
+    actor = entry_actor(tx, entry)
+    why = tx.cancellation
     match entry.kind:
         case EntryKind.ANSWERED if entry.answer is AnswerKind.RETRY:
             return entry.detail or f"after {entry.number} ms"

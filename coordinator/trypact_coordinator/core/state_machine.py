@@ -61,7 +61,8 @@ TRANSACTION: dict[tuple[State, Trigger], State] = {
     (State.CANCELLING, Trigger.ALL_SETTLED): State.CANCELLED,
 }
 
-_B, _T = BranchState, BranchTrigger
+_B = BranchState
+_T = BranchTrigger
 
 BRANCH: dict[tuple[BranchState, BranchTrigger], BranchState] = {
     # Before the decision.

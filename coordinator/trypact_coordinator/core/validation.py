@@ -224,7 +224,8 @@ def _check_sole_pivot(other: BranchSpec | None, *, interactive: bool) -> None:
 
 def _check_around_pivot(pivot: BranchSpec, specs: Sequence[BranchSpec]) -> None:
     """Check that every tcc and saga branch is ordered before or after the pivot."""
-    preceding, following = ancestors(pivot.id, specs), descendants(pivot.id, specs)
+    preceding = ancestors(pivot.id, specs)
+    following = descendants(pivot.id, specs)
     for index, spec in enumerate(specs):
         if spec.is_delivery or spec is pivot or spec.id in preceding:
             continue
@@ -290,7 +291,8 @@ def check_lifetime(field: str, duration_ms: int) -> None:
 
 def check_signing_secret(secret: str) -> None:
     """Check that all libraries of Standard Webhooks accept a secret; the error omits it."""
-    least, most = limits.SIGNING_KEY_BYTES_MIN, limits.SIGNING_KEY_BYTES_MAX
+    least = limits.SIGNING_KEY_BYTES_MIN
+    most = limits.SIGNING_KEY_BYTES_MAX
     with suppress(ValueError):
         if secret.startswith(SECRET_PREFIX) and least <= len(key_of(secret)) <= most:
             return
@@ -307,9 +309,11 @@ def check_http_payload(spec: BranchSpec) -> None:
     The payload is part of each call, so the participant could not read the Cancel either.
     """
     if not is_json(spec.payload):
-        fault, allowed = "is not JSON", "one JSON value in UTF-8, or no payload"
+        fault = "is not JSON"
+        allowed = "one JSON value in UTF-8, or no payload"
     elif _is_too_deep(spec.payload):
-        fault, allowed = "is nested too deeply", f"at most {limits.PAYLOAD_DEPTH_MAX} levels"
+        fault = "is nested too deeply"
+        allowed = f"at most {limits.PAYLOAD_DEPTH_MAX} levels"
     else:
         return
     why = f"of branch {spec.id!r} {fault}, and {spec.action} is called over HTTP"

@@ -128,7 +128,9 @@ class Fence(Generic[HandleT]):
         ):
             claims = transaction.claim(calls, self.now())
             # The clock is read again, because the claim may have waited for locks.
-            now, answered, new = self.now(), {}, {}
+            now = self.now()
+            answered = {}
+            new = {}
             for key, claim in zip(keys, claims, strict=True):
                 if outcome := rules.resolve(claim, now):
                     answered[key] = outcome
@@ -192,7 +194,8 @@ class Fence(Generic[HandleT]):
             try:
                 return attempt()
             except Exception as error:
-                error_class, failures = self.store.classify_error(error), failures + 1
+                error_class = self.store.classify_error(error)
+                failures = failures + 1
                 if error_class is ErrorClass.NONE:
                     raise
                 if is_lock_wait(error):
@@ -248,13 +251,15 @@ class Fence(Generic[HandleT]):
         """
         operation = Operation(operation)
         if refused is None:
-            subject, is_try = f"the {operation} of branch {branch_id!r}", operation is Operation.TRY
+            subject = f"the {operation} of branch {branch_id!r}"
+            is_try = operation is Operation.TRY
             answer: Ok | Refused = Ok(encode_checked(ok, subject, is_try=is_try))
         elif ok is None:
             answer = Refused(shorten(refused))
         else:
             raise InvalidRequest("ok, refused: both are given; allowed: one of them")
-        transaction, key = self.store.join(handle), (xid, branch_id)
+        transaction = self.store.join(handle)
+        key = (xid, branch_id)
         pending = self._claim_pending(transaction, key, operation)
         row = rules.completed_row(pending, operation, answer)
         transaction.store({key: row}, self.now())

@@ -107,7 +107,8 @@ CHECKED = (*REMOVABLE, RESERVED)
 
 def selected_rows(query: InspectQuery, rows: Sequence[InspectedRow]) -> list[InspectedRow]:
     """Return the rows that a query selects, each once."""
-    keys, prefix = set(query.branches), f"{query.participant}."
+    keys = set(query.branches)
+    prefix = f"{query.participant}."
     own = {(row.xid, row.branch_id): row for row in rows if row.action.startswith(prefix)}
     if keys:
         return [row for key, row in own.items() if key in keys]

@@ -304,7 +304,8 @@ class _Rows(Generic[SessionT]):
 
     def find_rows(self, query: InspectQuery) -> FoundRows:
         if query.branches:
-            found, cursor = self._find({"$in": list(map(_id_of, query.branches))}), ""
+            found = self._find({"$in": list(map(_id_of, query.branches))})
+            cursor = ""
         else:
             found, cursor = self._page(query.cursor, _PAGE_ROWS)
         names = ("xid", "branch_id", "action", "kind", "status", "updated_at")
@@ -443,7 +444,8 @@ class _Transaction(Generic[SessionT]):
         return given
 
     def _claim(self, call: IncomingCall, now_us: int) -> Row | None:
-        key, new = rules.key_of(call), rules.new_row(call)
+        key = rules.key_of(call)
+        new = rules.new_row(call)
         inserted = rules.complete_row(key, new, now_us, call.not_after_us)._asdict()
         change = {"$setOnInsert": inserted, "$inc": {"claims": 1}}
         claim = partial(self._rows.find_one_and_update, upsert=True, session=self._session)

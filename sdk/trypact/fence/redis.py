@@ -202,7 +202,8 @@ class _Server:
 
     def page(self, after: str, limit: int) -> tuple[list[_Stored], str]:
         """Return about `limit` stored rows after a cursor, and the next cursor; "" at both ends."""
-        start, limit = f"[{after}{_RANGE_END}" if after else "-", min(limit, _PAGE_ROWS)
+        start = f"[{after}{_RANGE_END}" if after else "-"
+        limit = min(limit, _PAGE_ROWS)
         names: list[Any] = self._client.zrangebylex(self._prefix, start, "+", 0, limit)
         last = ""
         if len(names) == limit:
@@ -335,7 +336,8 @@ class _Pipeline(Pipeline):
         """Run or queue a command; raise ParticipantError for a key in another slot."""
         for key in self.place.keys_of(args, self._primary):
             if self._first_key is None:
-                self._first_key, self._primary = key, self.place.primary(key)
+                self._first_key = key
+                self._primary = self.place.primary(key)
                 self.connection_pool = self._primary.connection_pool
             elif self.place.slot(key) != self.place.slot(self._first_key):
                 self._reject(
@@ -418,7 +420,8 @@ class _Database:
         self._read_commands: set[str] = set()
 
     def check_durability(self) -> None:
-        primaries, errors = self._place.primaries(), []
+        primaries = self._place.primaries()
+        errors = []
         for primary in primaries:
             try:
                 persistence = primary.info("persistence")
@@ -595,7 +598,8 @@ class _Transaction:
         return bool(self.handle.command_stack)
 
     def commit(self) -> None:
-        pipeline, subject = self.handle, self._subject
+        pipeline = self.handle
+        subject = self._subject
         self._require_intact()
         if not pipeline.explicit_transaction:
             pipeline.multi()
@@ -609,7 +613,8 @@ class _Transaction:
 
     def _claim(self, call: IncomingCall, now_us: int) -> Row | None:
         """Watch and read a row, so that EXEC fails if another transaction has written it."""
-        pipeline, key = self.handle, rules.key_of(call)
+        pipeline = self.handle
+        key = rules.key_of(call)
         if key not in pipeline.rows:
             if pipeline.explicit_transaction:
                 raise ParticipantError("the fence row must be read before multi() is called")

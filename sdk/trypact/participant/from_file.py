@@ -154,7 +154,8 @@ def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> No
         case dict() if rule:
             known = rule.get("properties", {})
             for name in [*value, *rule.get("required", ())]:
-                inner, path = known.get(name) or rule["additionalProperties"], join_path(key, name)
+                inner = known.get(name) or rule["additionalProperties"]
+                path = join_path(key, name)
                 if not inner:
                     raise ValueError(f"{path}: is unknown; allowed: {', '.join(known)}")
                 _check_keys(value.get(name), inner, path)
@@ -204,7 +205,8 @@ def _engine(text: str, folder: Path, *, is_in_file: bool) -> Engine:
 def _add_action(
     participant: Participant[Connection], kind: str, verb: str, action: Table, database: Connection
 ) -> None:
-    handlers, request = {}, action.get("request", {})
+    handlers = {}
+    request = action.get("request", {})
     with _at(f"{kind}.{verb}.request"):
         model = _type(request) if request or action.get("strict") else None
     if model and "strict" not in action:

@@ -258,7 +258,9 @@ NOT_BY_ID = [
 
 
 @on(["mariadb", "mysql"])
-def test_try_with_a_capital_in_its_id_fails_until_the_column_compares_exactly(inventory: Inventory) -> None:
+def test_try_with_a_capital_in_its_id_fails_until_the_column_compares_exactly(
+    inventory: Inventory,
+) -> None:
     inventory.sql(
         "CREATE TABLE line (xid VARCHAR(128), branch TEXT, token CHAR(128) UNIQUE, n INT,"
         " exact VARCHAR(128) COLLATE utf8mb4_bin)"

@@ -217,9 +217,11 @@ class PostgresUpserts(Upserts):
     ) -> Sequence[_Returned]:
         lock_ms, idle_ms = (limits.lock_ms, limits.idle_ms) if limits else (None, None)
         if len(rows) == 1:
-            statement, values = self._claim_one, rows[0]._asdict()
+            statement = self._claim_one
+            values = rows[0]._asdict()
         else:
-            statement, values = self._claim_many, {"rows": _encode_json(rows)}
+            statement = self._claim_many
+            values = {"rows": _encode_json(rows)}
         bound = statement.bind({**values, "lock_ms": lock_ms, "idle_ms": idle_ms})
         return transaction.send(*bound).rows
 

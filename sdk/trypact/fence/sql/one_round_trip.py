@@ -89,7 +89,8 @@ def _combine(
     table: str, sql: str, operation: Operation, parameters: int, named: bool
 ) -> tuple[str, list[str]]:
     """Return the SQL text for a user's statement, and the names of the fence's parameters."""
-    inserts, done = operation in rules.WITH_RESULT, rules.DONE_STATUS[operation]
+    inserts = operation in rules.WITH_RESULT
+    done = rules.DONE_STATUS[operation]
     names = _PARAMETERS[: None if inserts else 5]
     marks = {
         name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_TYPES[name]})"

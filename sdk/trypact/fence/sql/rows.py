@@ -102,7 +102,8 @@ class FenceTable(Generic[HandleT]):
 
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
         xids = list(dict.fromkeys([row.xid for row in rows]))
-        kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
+        kinds = list(map(str, removable.kinds))
+        statuses = list(map(str, removable.statuses))
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
         # Another participant in the same table and transaction may have a longer retention.
         values["actions"] = sorted({row.action for row in rows})
@@ -128,7 +129,8 @@ class FenceTable(Generic[HandleT]):
         return FoundRows(rows, cleaned_until, cursor)
 
     def identity(self, new: str) -> str:
-        key, limits = key_values(MARKER_XID, ""), time_limits()
+        key = key_values(MARKER_XID, "")
+        limits = time_limits()
         with self.transaction(limits, read_only=True, read_committed=True) as transaction:
             rows = transaction.execute(self.sql.select_id, key).rows
         if not (rows and rows[0][0]):

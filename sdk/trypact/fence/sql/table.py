@@ -138,7 +138,8 @@ class Statements:
 
 def _mark_cleanup(table: Table, dialect: str) -> Insert:
     """Return the statement that advances the marker row to the cutoff `before_us`."""
-    cutoff, stored = bindparam("before_us", type_=BigInteger), table.c.updated_at
+    cutoff = bindparam("before_us", type_=BigInteger)
+    stored = table.c.updated_at
     upsert = backend_of(dialect).upsert(table, case((stored < cutoff, cutoff), else_=stored))
     return upsert.values({**_MARKER._asdict(), "updated_at": cutoff})
 

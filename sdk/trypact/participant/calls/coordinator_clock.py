@@ -22,7 +22,8 @@ class CoordinatorClock:
         """
         # The coordinator answered between the two instants. The previous value changes only as far
         # as it contradicts them, so that a slow heartbeat does not make the difference inaccurate.
-        least, most = coordinator_us - now_us(), coordinator_us - sent_at_us
+        least = coordinator_us - now_us()
+        most = coordinator_us - sent_at_us
         self.ahead_us = max(least, min(self.ahead_us, most))
 
     def to_local(self, coordinator_us: int) -> int:

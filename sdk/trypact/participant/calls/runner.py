@@ -78,7 +78,8 @@ class Runner:
         It blocks, and needs a greenlet if the fence is async. Raises HandlerNotFound,
         DatabaseChosen, OtherFence, and the errors of `Fence.run`.
         """
-        worker, timeout_s = object(), calls[0].timeout_ms / 1000 or math.inf
+        worker = object()
+        timeout_s = calls[0].timeout_ms / 1000 or math.inf
         self._busy[worker] = calls[0].database, time.monotonic() + timeout_s
         try:
             return self._run(calls, is_batch)
@@ -88,7 +89,8 @@ class Runner:
     def is_blocked(self, database: str) -> bool:
         """Whether calls to a database occupy all workers, although their timeouts have passed."""
         # Copied in one step, since other threads change the dictionary.
-        busy, now = self._busy.copy().values(), time.monotonic()
+        busy = self._busy.copy().values()
+        now = time.monotonic()
         return sum(name == database and at < now for name, at in busy) >= self.workers
 
     def _run(self, calls: Sequence[IncomingCall], is_batch: bool) -> list[CallResult]:
@@ -162,7 +164,8 @@ class Runner:
     def _lone_statement(
         self, handler: BoundHandler, statement: "Statement", incoming: IncomingCall
     ) -> Iterator[LoneStatement]:
-        call, fence = handler.decode(incoming), self.databases.fence(incoming.database)
+        call = handler.decode(incoming)
+        fence = self.databases.fence(incoming.database)
         with self.running.context([call], incoming.timeout_ms):
             yield statement.lone(call, fence)
 

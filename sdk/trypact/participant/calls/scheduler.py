@@ -207,8 +207,10 @@ class Scheduler:
 
     def _add(self, queued: _QueuedCall) -> None:
         """Queue a call, or have it wait for an earlier call of its branch."""
-        call, lock_waits = queued.call, self._databases[queued.call.database].lock_waits
-        key, now = key_of(call), self._loop.time()
+        call = queued.call
+        lock_waits = self._databases[queued.call.database].lock_waits
+        key = key_of(call)
+        now = self._loop.time()
         is_waiter = lock_waits.is_waiter(call, now)
         if key in self._branches:
             self._branches[key].append(queued)
@@ -238,7 +240,8 @@ class Scheduler:
         _notify(queued, Overloaded())
 
     def _queue_for(self, queued: _QueuedCall, batch_key: Hashable | None) -> _Queue:
-        call, database = queued.call, queued.call.database
+        call = queued.call
+        database = queued.call.database
         key = (database, (call.action, call.operation) if batch_key is None else batch_key)
         if key not in self._queues:
             self._queues[key] = _Queue(self._databases[database], has_batches=batch_key is not None)
@@ -348,7 +351,8 @@ class Scheduler:
 
     def _next_individual(self, queue: _Queue) -> _QueuedCall | None:
         with self._removal:
-            calls, now = queue.calls, self._loop.time()
+            calls = queue.calls
+            now = self._loop.time()
             queue.progressed_at = now
             if self._closed or not calls or calls[0].start_before <= now:
                 return None
@@ -412,7 +416,8 @@ class Scheduler:
             if result is RUN_INDIVIDUALLY:
                 self._queue_for(queued, None).calls.append(queued)
                 continue
-            database, answer = self._databases[queued.call.database], result
+            database = self._databases[queued.call.database]
+            answer = result
             if not isinstance(result, BaseException) or isinstance(result, DatabaseChosen):
                 database.progressed_at = now
                 self._stalled.discard(database)

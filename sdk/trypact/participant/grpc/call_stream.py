@@ -57,7 +57,9 @@ class _Answers:
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        ready, self._ready, self._timer = self._ready, [], None
+        ready = self._ready
+        self._ready = []
+        self._timer = None
         self._send(ready)
 
 

@@ -149,7 +149,8 @@ class Registration:
                     continue
                 if registering or self._last_error:
                     self._log_registered()
-                failures, self._last_error = 0, ""
+                failures = 0
+                self._last_error = ""
                 # Slightly early, and at random, so that instances do not synchronise.
                 await self._sleep(interval_s * random.uniform(0.8, 1.0))  # noqa: S311
             except Exception as error:  # any error; the next attempt may succeed
@@ -186,7 +187,8 @@ class Registration:
         rejection, because a name or a load balancer may then lead to another coordinator.
         """
         self._routes.leave(self._route, 0.0, reconnect=False)
-        route, previous = self._routes.current(0.0), self._channel
+        route = self._routes.current(0.0)
+        previous = self._channel
         if route is self._route and isinstance(error, ConnectionFailed):
             return
         self._route = route
@@ -288,9 +290,11 @@ class Registration:
         )
 
     def _log_error(self, error: Exception) -> None:
-        kind, message = type(error).__name__, str(error)
+        kind = type(error).__name__
+        message = str(error)
         if isinstance(error, grpc.aio.AioRpcError):
-            kind, message = error.code().name, error.details() or ""
+            kind = error.code().name
+            message = error.details() or ""
         # Each denial names another missing scope.
         cause = message if kind == grpc.StatusCode.PERMISSION_DENIED.name else kind
         # The channel logs the faults of its connection.

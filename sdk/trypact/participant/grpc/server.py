@@ -427,7 +427,8 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             missing = "xid, branch_id, kind or action is missing"
             reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
         else:
-            clock, log = self._clock, self._outage_log
+            clock = self._clock
+            log = self._outage_log
             self._scheduler.submit(
                 incoming, lambda done: reply(to_wire(done, incoming, clock, log))
             )

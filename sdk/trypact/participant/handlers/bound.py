@@ -216,10 +216,8 @@ def _call(
         return run_statements([one.statement for one in handlers if one.statement], calls, handle)
     if not first.takes_many:
         return [first.function(calls[0], handle)]
-    results, subject = (
-        first.function(calls, handle),
-        f"the batch handler of {calls[0].action} {calls[0].operation}",
-    )
+    results = first.function(calls, handle)
+    subject = f"the batch handler of {calls[0].action} {calls[0].operation}"
     require_finished(results, subject)
     if results is None or results is False:
         return [results] * len(calls)

@@ -216,7 +216,8 @@ class _Amounts:
             return ""
         table, column = found
         value = _value_of(assignment.value)
-        places, subject = self._of(value), f"the column {table.name}.{column.name} is {column.type}"
+        places = self._of(value)
+        subject = f"the column {table.name}.{column.name} is {column.type}"
         adds_up = found in map(self._catalog.column, value.parts())
         fractions = [name for name in value.parameters() if self._places.get(name)]
         if column.is_float and adds_up and fractions and places > 0:
@@ -241,7 +242,8 @@ class _Amounts:
 
     def _of(self, expression: Expression) -> float:
         """Return the places of a value; they are negative for a number such as 100."""
-        text, arguments = expression.text, expression.arguments
+        text = expression.text
+        arguments = expression.arguments
         match expression.form:
             case Form.PARAMETER:
                 return self._places.get(text, 0)

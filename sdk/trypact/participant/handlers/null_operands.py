@@ -42,7 +42,8 @@ def _nulls(expression: Expression, skipping: tuple[str, ...]) -> _Nulls:
     """Return the parameters that can make an expression null, except through `skipping`."""
     if expression.form is Form.PARAMETER:
         return {(expression.text, False)}
-    text, arguments = expression.text, expression.arguments
+    text = expression.text
+    arguments = expression.arguments
     each = [_nulls(argument, skipping) for argument in arguments]
     nulls = set().union(*each)
     if text in _REPLACE_NULL:

@@ -79,7 +79,8 @@ class RunningHandlers:
         """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""
         if isinstance(self._observer, LockWaitObserver):
             self._observer.lock_wait(call.action, call.operation)
-        name, now = _name(call), time.perf_counter()
+        name = _name(call)
+        now = time.perf_counter()
         logged_at, waits = self._lock_waits.get(name, (-math.inf, 0))
         if now - logged_at < LOCK_WAIT_LOG_INTERVAL_S:
             self._lock_waits[name] = logged_at, waits + 1

@@ -72,7 +72,8 @@ def _annotated_handle(
             ) from None
     if getattr(annotated, "__name__", "").endswith("Connection"):
         return True, None
-    session_types, asynchronous = _session_types(), is_async_def(function)
+    session_types = _session_types()
+    asynchronous = is_async_def(function)
     if not inspect.isclass(annotated) or not issubclass(annotated, tuple(session_types.values())):
         return False, None
     if not issubclass(annotated, session_types[asynchronous]):
@@ -99,7 +100,8 @@ def _session_types() -> dict[bool, type]:
 
 def _open_session(session_type: type | None, connection: object) -> object:
     """Return the handler's session, or None. Raises TypeError if it lacks the annotated type."""
-    sessions, session = running_sessions(), None
+    sessions = running_sessions()
+    session = None
     if sessions and (session_type or sessions.factory):
         session = sessions.open(session_type) if session_type else sessions.open()
     if session_type and not isinstance(session, session_type):

@@ -31,12 +31,14 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
                 "a fence in a SQL database"
             )
         return
-    name, argument = handler_name(handler), "calls" if is_batch_handler(handler) else "call"
+    name = handler_name(handler)
+    argument = "calls" if is_batch_handler(handler) else "call"
     form = "an `async def`" if async_fence else "a plain function"
     allowed = f"allowed: {form} of ({argument}, connection)"
     if not callable(handler) or isinstance(handler, type):
         raise TypeError(f"{action}: {name} is not a function; {allowed}")
-    fence_name, forms = type(fence).__name__, _forms(handler)
+    fence_name = type(fence).__name__
+    forms = _forms(handler)
     if any(map(inspect.isasyncgenfunction, forms)) or (is_async_def(handler) and not async_fence):
         raise TypeError(
             f"{action}: {name} is async, but {fence_name} runs handlers on threads; {allowed}, or "
@@ -108,7 +110,8 @@ def _annotated(action: str, handler: Callable[..., object], *, required: bool) -
         ) from None
     if annotation is None:
         return None
-    whole, given = annotation, list if is_batch_handler(handler) else Call
+    whole = annotation
+    given = list if is_batch_handler(handler) else Call
     fits = _may_be(annotation, given)
     if is_batch_handler(handler):
         (annotation, *_) = get_args(annotation) or (Any,)

@@ -80,7 +80,8 @@ def _execute(
     together: bool,
 ) -> dict[int, list[Result | None]]:
     """Run all statements behind the savepoint; return their results, with None for an error."""
-    dialect, schemas = transaction.dialect, transaction.schemas
+    dialect = transaction.dialect
+    schemas = transaction.schemas
     runs = [(n, run) for n, job in jobs.items() for run in job.runs]
     # The sort is stable, so each row sees the calls in the same order.
     runs.sort(key=lambda each: each[1].lock_order)

@@ -317,7 +317,8 @@ class Statement:
         self, call: Call[object], connection: "SqlHandle", *, is_handler: bool = True
     ) -> Returned:
         """Run the statement for a checked call. After a Refuse, the caller has to roll back."""
-        transaction, is_try = _transaction_of(connection), call.operation is Operation.TRY
+        transaction = _transaction_of(connection)
+        is_try = call.operation is Operation.TRY
         runs = self.runs(call, transaction)
         result = self.finish(call, runs, (transaction.execute(self.sql, r.values) for r in runs))
         if is_try and is_handler and transaction.backend.check_deferred:
@@ -339,7 +340,8 @@ class Statement:
         self.require_translated(call.action, connection.schemas)
         if (self.each or is_shared) and time.monotonic() - self._key_read_at >= KEY_AGE_MAX_S:
             self._read_key(connection)
-        runs, backend = [], connection.backend
+        runs = []
+        backend = connection.backend
         for index, values in enumerate(self.values(call, backend)):
             key = [_sort_key(values[name], backend) for name in self._row_key]
             for name in set(times_in(values)) - self.converted - set(_OF_CALL):
@@ -673,7 +675,8 @@ def _require_typed(
     action: str, operation: Operation, one: Statement, request: Annotation, backend: "Backend"
 ) -> None:
     """Raise TypeError unless the request's type checks each parameter that it provides."""
-    subject, fields = f"{action}: its {operation}", _parameter_types(one, request)
+    subject = f"{action}: its {operation}"
+    fields = _parameter_types(one, request)
     if one.try_fields and operation not in _AFTER_TRY:
         raise TypeError(
             f"{subject} has the parameter :{_TRY_PREFIX}{one.try_fields[0]}; allowed: the prefix "
@@ -789,7 +792,8 @@ def _parameter_types(one: Statement, request: Annotation) -> dict[str, Annotatio
     fields = _attributes(request)
     lists = alternatives(fields.pop(one.each or "", object))
     if one.each and all(get_origin(each) in _COLLECTIONS for each, _ in lists):
-        element, places = get_args(lists[0][0])[0], lists[0][1]
+        element = get_args(lists[0][0])[0]
+        places = lists[0][1]
         if places is not None:
             element = Annotated[element, Places(places)]
         fields |= {one.each: element} | _attributes(element)

@@ -157,7 +157,8 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
     def field(name: str, wanted: type[ValueT], default: ValueT | None = None) -> ValueT:
         return _field(members, name, wanted, default)
 
-    payload, not_after = members.get("payload", "null"), field("not_after", str, "")
+    payload = members.get("payload", "null")
+    not_after = field("not_after", str, "")
     first_result = field("replay", dict, {}).get("result")
     return IncomingCall(
         field("xid", str),
