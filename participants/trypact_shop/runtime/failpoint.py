@@ -7,14 +7,18 @@ first Confirm of that action arrives, before its handler runs. With `:committed`
 
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
 
 from trypact.call import IncomingCall
 from trypact.fence import Fence
 from trypact.fence.rules import CallResult
+from trypact.fence.sql.fence import SqlFence
 from trypact.fence.store import Work
 
 from trypact_shop.contracts.errors import Invalid
+
+ResultT = TypeVar("ResultT")
 
 VARIABLE = "TRYPACT_SHOP_FAILPOINT"
 _OPERATIONS = ("try", "confirm", "cancel", "deliver")
@@ -53,6 +57,10 @@ class Failpoint(Fence):
         if here:
             os.kill(os.getpid(), signal.SIGKILL)
         return results
+
+    def read(self, query: Callable[[Any], ResultT]) -> ResultT:
+        """Pass on the query with which a participant compares its statements with their columns."""
+        return cast("SqlFence[Any]", self._fence).read(query)
 
 
 def armed_by_environment(fence: Fence) -> Fence:

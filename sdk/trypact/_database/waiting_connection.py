@@ -10,18 +10,24 @@ import socket
 import sys
 import threading
 from types import FrameType
-from typing import TYPE_CHECKING, TypeAlias
+from typing import Protocol, TypeAlias
 
 from sqlalchemy.engine import AdaptedConnection
 
 from trypact._database.loaded_types import is_loaded_type
 from trypact._private_names import frame_of
 
-if TYPE_CHECKING:
-    from greenlet import greenlet
+
+class Greenlet(Protocol):
+    """The attributes of a greenlet that are used here. The package is optional."""
+
+    parent: "Greenlet | None"
+    # None unless it is suspended.
+    gr_frame: FrameType | None
+
 
 # The id of a thread, or the greenlet of a task.
-Worker: TypeAlias = "int | greenlet"
+Worker: TypeAlias = int | Greenlet
 
 _CONNECTION_TYPES = (
     ("psycopg", "Connection"),
@@ -33,7 +39,7 @@ _CONNECTION_TYPES = (
 def current_worker() -> Worker:
     """Return the running greenlet if it can be suspended, and otherwise the thread."""
     module = sys.modules.get("greenlet")
-    current: greenlet | None = module.getcurrent() if module else None
+    current: Greenlet | None = module.getcurrent() if module else None
     return threading.get_ident() if current is None or current.parent is None else current
 
 

@@ -324,7 +324,7 @@ async def test_report_completes_a_pending_try(harness: Harness, http: httpx.Asyn
     report = await http.post("ok/branches/reserve/report", json=done)
     await http.post("refused/branches/reserve/report", json={"operation": "try", "refused": "no"})
 
-    assert report.json() == {"decision": "confirm", "accepted": True}
+    assert report.json() == {"decision": "confirm", "accepted": True, "cancels_declined": True}
     assert '"result":{"a":2,"b":1}' in (await http.put("ok", json=ORDER)).text
     assert problem(await http.put("refused", json=ORDER)) == (409, "BRANCH_REFUSED")
     assert not (await http.post("ok/branches/reserve/report", json=done)).json()["accepted"]
