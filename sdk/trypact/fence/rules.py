@@ -222,7 +222,7 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     """Return the row that these columns store. A reason left by an earlier status is ignored."""
     row = Row(action, kind, Status(status), result)
     if row.status is Status.REFUSED:
-        return row._replace(result=b"", refusal=Refused(reason, result == _FAILED_RESULT))
+        return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
     if row.status is Status.TRY_PENDING:

@@ -1,6 +1,7 @@
 """Builds the participant of a TOML file from the same objects as Python code does."""
 
 import json
+import logging
 import os
 import re
 import tomllib
@@ -9,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
+from difflib import SequenceMatcher
 from functools import partial
 from pathlib import Path
 from types import GenericAlias, SimpleNamespace
@@ -28,13 +30,15 @@ from trypact._database.time_limits import time_limits
 from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
-from trypact.participant.handlers.column_checks import Catalog, column_problem
+from trypact.participant.handlers.column_checks import Catalog, column_problem, inexact_ids
 from trypact.participant.handlers.statements import Statement, statement
 from trypact.participant.participant import Participant
 from trypact.payload.encoding import JSON_SYNTAX, decode, encode
 from trypact.payload.models import join_path
 from trypact.payload.places import NULL_IS_DEFAULT, Annotation, Places
 from trypact.protocol.urls import url_problem
+
+logger = logging.getLogger("trypact.participant")
 
 # A table of the file, or a part of its schema.
 Table = dict[str, Any]
@@ -263,8 +267,11 @@ def _check_values(one: Statement, fields: Table, connection: Connection) -> None
             )
     parsed = one.parsed(transaction.backend)
     places = {name: field.places for name, field in scalars.items()}
-    if problem := column_problem(parsed, places, Catalog(transaction, [parsed])):
+    catalog = Catalog(transaction, [parsed])
+    if problem := column_problem(parsed, places, catalog):
         raise ValueError(problem)
+    for why in inexact_ids(parsed, catalog).values():
+        logger.warning("a Try or a message fails for an id with a capital letter: %s", why)
 
 
 def _check_in_database(one: Statement, fields: Table, connection: Connection) -> None:
@@ -333,6 +340,12 @@ def _defaults(fields: Table) -> dict[str, object]:
     return defaults
 
 
+def _is_similar(one: str, other: str) -> bool:
+    """Whether two names differ only in their style, by a slip, or by a further word."""
+    one, other = (re.sub(r"[\W_]", "", name).lower() for name in (one, other))
+    return one in other or other in one or SequenceMatcher(None, one, other).ratio() >= 0.65
+
+
 def _reject_misspelt(request: Table, payload: bytes) -> None:
     """Raise PayloadError for an unknown field that may be an optional one, which is missing."""
     given = JSON_SYNTAX.decode(payload.decode("utf-8", "surrogatepass"))
@@ -341,12 +354,14 @@ def _reject_misspelt(request: Table, payload: bytes) -> None:
         if isinstance(declared, list) and isinstance(declared[0], dict):
             objects += [(join_path(name, n), declared[0], one) for n, one in enumerate(given[name])]
     for path, fields, value in objects:
-        unknown = [name for name in value if name not in fields]
         missing = [name for name in fields if name not in value]
-        if unknown and missing:
+        for unknown in (name for name in value if name not in fields):
+            similar = [name for name in missing if _is_similar(name, unknown)]
+            if not similar:
+                continue
             raise PayloadError(
-                join_path(path, unknown[0]),
-                f"is unknown, and may be the missing {missing[0]}; allowed: {', '.join(fields)}, "
+                join_path(path, unknown),
+                f"is unknown, and may be the missing {similar[0]}; allowed: {', '.join(fields)}, "
                 "or any field with strict = false in the action",
             )
 

@@ -140,7 +140,7 @@ def test_done_and_pending_status_belong_to_their_operation() -> None:
         (Status.TRIED, b"7", "", {"result": b"7"}),
         (Status.TRIED, b"7", "runs again", {"result": b"7", "runs_again": True}),
         (Status.REFUSED, b"", "runs again", {"refusal": Refused("runs again")}),
-        (Status.REFUSED, b"failed", "why", {"refusal": Refused("why", failed=True)}),
+        (Status.REFUSED, b"failed", "why", {"result": b"failed", "refusal": Refused("why", True)}),
         (Status.TRY_PENDING, b"", "", {}),
         (Status.TRY_PENDING, b"", "no cancel", {"no_cancel": True}),
         (Status.TRY_PENDING, b"", "refused: ", {"declined": Refused("")}),

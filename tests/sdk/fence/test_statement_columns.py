@@ -73,7 +73,8 @@ def declare(inventory: Inventory, request: Any, try_: Any = NOTHING, cancel: Any
 def reason_of_try(inventory: Inventory, cancel: Any, xid: str = "Order", **options: Any) -> str:
     """Return why the Try of an action with this Cancel fails, or ""."""
     verb = declare(inventory, Payment, cancel=statement(cancel, **options))
-    (answer,) = inventory.answers(call("try", f"{xid}-{verb}", PAYMENT, verb))
+    first = call("try", f"{xid}-{verb}", PAYMENT, verb)._replace(branch_id=xid)
+    (answer,) = inventory.answers(first)
     assert answer == Ok() or answer.failed
     return "" if answer == Ok() else str(answer.reason)
 
@@ -90,6 +91,7 @@ ROUNDED = [
     *updates("free = free + :price * 0.03", "free = free + :price / 2", "rough = rough + :price"),
     *updates("free = free + ROUND(:rate, 3)", "free = CASE WHEN :n > 0 THEN free + :rate END"),
     *updates("free = free + (SELECT :rate FROM stock WHERE sku = 'a')"),
+    *updates("free = ROUND(free - :rate, 2)", "free = free + :price * rough"),
     "UPDATE account AS a SET free = a.free + CAST(:rate AS DECIMAL(12, 4))",
     "INSERT INTO account (id, free) VALUES (2, :price), (3, :rate)",
     "INSERT INTO account VALUES (2, :rate, 0, 0, 0)",
@@ -103,6 +105,8 @@ EXACT = [
     *updates("free = free + ROUND(fee * :rate, 2)", "cents = cents - FLOOR(:price / 3)"),
     *updates("free = CASE WHEN :rate > 1 THEN free + :price ELSE free END", "free = :price / :n"),
     *updates("free = free + CAST(:rate AS DECIMAL(12, 2))", "fee = fee + :price * :price"),
+    *updates("cents = cents + :price * -100", "free = ROUND(free + :price, 2)"),
+    *updates("free = ROUND(free * :rate, 2)"),
     "UPDATE account SET cents = cents + :n WHERE free > :rate",
     "INSERT INTO account VALUES (2, :price, :n, :rate, :weight)",
 ]
@@ -284,7 +288,8 @@ NULLED: list[Any] = [
     *updates("note = note || :tip", "cents = cents + COALESCE(NULLIF(:tip, 0), :tip)"),
     *updates("cents = cents + CASE WHEN :n > 0 THEN :tip ELSE 0 END"),
     *updates("cents = CASE WHEN :tip > 9 THEN cents + 9 ELSE cents + :tip END"),
-    *updates("cents = cents + (SELECT :tip FROM stock)"),
+    *updates("cents = cents + (SELECT :tip FROM stock)", "cents = cents | :tip"),
+    *updates("cents = CASE WHEN :n > 0 OR :tip > 0 THEN cents + :tip ELSE cents END"),
     "UPDATE account SET cents = 0 WHERE cents >= :n + :tip",
     "INSERT INTO account (cents) VALUES (:n + :tip)",
     "INSERT INTO account VALUES (1, :tip) ON CONFLICT DO UPDATE SET cents = cents + excluded.cents",

@@ -366,9 +366,9 @@ cancel = { sql = "UPDATE stock SET free = free + :n + :gift WHERE sku = :sku", e
 @pytest.mark.parametrize(
     ("strict", "taken"),
     [
-        ("", [3, 3, 7, 0, 7]),
-        ("strict = true", [3, 3, 7, 0, 0]),
-        ("strict = false", [3, 3, 7, 3, 7]),
+        ("", [3, 3, 7, 0, 7, 3]),
+        ("strict = true", [3, 3, 7, 0, 0, 0]),
+        ("strict = false", [3, 3, 7, 3, 7, 3]),
     ],
 )
 def test_default_replaces_a_missing_field_unless_it_may_be_misspelt(
@@ -382,6 +382,7 @@ def test_default_replaces_a_missing_field_unless_it_may_be_misspelt(
         {"gift": 5},
         {"Gift": 5},
         {"gift": 5, "note": ""},
+        {"note": ""},
     ]
 
     def missing_after(operation: Operation, xid: int, fields: dict[str, object]) -> int:

@@ -216,6 +216,9 @@ class _Amounts:
             return ""
         table, column = found
         value = _value_of(assignment.value)
+        if value.text in _ROUNDING and value.arguments and self._adds_to(found, value.arguments[0]):
+            # A rounded sum differs with the sign of its term, just as if the column had rounded it.
+            value = value.arguments[0]
         places = self._of(value)
         subject = f"the column {table.name}.{column.name} is {column.type}"
         adds_up = found in map(self._catalog.column, value.parts())
@@ -240,6 +243,19 @@ class _Amounts:
             f"Cancel; allowed: ROUND(..., {column.scale}) around the product or the quotient"
         )
 
+    def _adds_to(self, column: tuple[TableName, Column], value: Expression) -> bool:
+        """Whether a value is a sum or a difference that has this column as a term."""
+        return value.text in ("+", "-") and any(
+            self._catalog.column(term) == column or self._adds_to(column, term)
+            for term in value.arguments
+        )
+
+    def _of_factor(self, factor: Expression) -> float:
+        """Do the same as `_of`. A column without a scale, such as a rate, can have any places."""
+        found = self._catalog.column(factor)
+        is_number = found and (found[1].is_float or found[1].type == "numeric")
+        return math.inf if is_number else self._of(factor)
+
     def _of(self, expression: Expression) -> float:
         """Return the places of a value; they are negative for a number such as 100."""
         text = expression.text
@@ -254,8 +270,10 @@ class _Amounts:
                 return (found[1].scale or 0) if found else 0
         if text in CONDITIONS or text in _WHOLE or text == "VALUES" or not arguments:
             return 0
+        if text == "-" and arguments[0] == Expression(Form.OTHER):  # a sign
+            return self._of(arguments[1])
         if text == "*":
-            return self._of(arguments[0]) + self._of(arguments[1])
+            return self._of_factor(arguments[0]) + self._of_factor(arguments[1])
         if text == "/":
             return self._of_quotient(*arguments)
         if text in _ROUNDING:

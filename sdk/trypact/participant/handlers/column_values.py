@@ -70,6 +70,14 @@ class ColumnValues:
             self._uses.setdefault(text, []).append(use)
         elif form is Form.PARAMETER:
             self._unplaced.add(text)
+        elif between := _between_before(expression):
+            # The parser takes the upper bound for a further condition.
+            self._add(arguments[0], None)
+            self._add(arguments[1], self._compared(between.arguments[0]))
+        elif form is Form.CALL and text == "CASE":
+            for condition, result in zip(arguments[::2], arguments[1::2], strict=True):
+                self._add(condition, None)
+                self._add(result, use)
         elif form is Form.OPERATOR and text in CONDITIONS:
             for left, right in pairs_of(*arguments) if text != "IS" else ():
                 self._add(left, self._compared(right))
@@ -204,13 +212,23 @@ class ColumnValues:
         return ""
 
 
+def _between_before(condition: Expression) -> Expression | None:
+    """Return the BETWEEN whose upper bound is the right side of this AND."""
+    if (condition.form, condition.text) != (Form.OPERATOR, "AND"):
+        return None
+    left = condition.arguments[0]
+    last = left.arguments[1] if (left.form, left.text) == (Form.OPERATOR, "AND") else left
+    return last if (last.form, last.text) == (Form.OPERATOR, "BETWEEN") else None
+
+
 def _is_temporal(column: Column) -> bool:
     return re.match(r"(date|datetime|timestamp)\b(?!.*\[)", column.type) is not None
 
 
 def _allowed_precision(time: datetime, column: Column) -> str:
     if column.type == "date":
-        return "a date without a time"
+        is_midnight = not (time.tzinfo or time.hour or time.minute or time.second)
+        return "" if is_midnight and not time.microsecond else "a date without a time"
     if not _is_temporal(column):
         return ""
     size = _SIZE.search(column.type)

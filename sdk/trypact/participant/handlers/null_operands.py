@@ -69,10 +69,19 @@ def _of_branches(conditions: tuple[Expression, ...], results: list[_Nulls]) -> _
     nulls: _Nulls = set()
     caught: set[str] = set()
     for condition, result in zip(conditions, results, strict=False):
-        guarded = caught | set(condition.parameters())
+        guarded = caught | _failing_if_null(condition)
         nulls |= {(name, is_operand) for name, is_operand in result if name not in guarded}
         caught |= _tested_for_null(condition)
     return nulls
+
+
+def _failing_if_null(condition: Expression) -> set[str]:
+    """Return the parameters without whose value a condition does not select its branch."""
+    if (condition.form, condition.text) == (Form.OPERATOR, "OR"):
+        return set.intersection(*map(_failing_if_null, condition.arguments))
+    if (condition.form, condition.text) == (Form.OPERATOR, "AND"):
+        return set.union(*map(_failing_if_null, condition.arguments))
+    return set(condition.parameters())
 
 
 def _tested_for_null(condition: Expression) -> set[str]:

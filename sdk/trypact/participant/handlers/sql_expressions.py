@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 from trypact._database.adapters.sql_text import without_strings
 
 _TOKEN = re.compile(
-    r"""(?x) :: | :\w+ | \d+(?:\.\d*)? (?!\w) | \.\d+ | <=> | <> | != | <= | >= | \|\|
+    r"""(?x) :: | :\w+ | \d+(?:\.\d*)? (?!\w) | \.\d+ | <=> | <> | != | <= | >= | \|\| | &&
     | ->>? | \#>>? | (?: [\w$]+ | "[^"]*" | `[^`]*` )
       (?: \. (?: [\w$]+ | "[^"]*" | `[^`]*` ) )* | \S"""
 )
@@ -37,7 +37,7 @@ _OPERATORS = (
     frozenset({"OR"}),
     frozenset({"AND"}),
     EQUALITIES | {"<", ">", "<=", ">=", "BETWEEN", "ILIKE"},
-    frozenset({"+", "-", "||"}),
+    frozenset({"+", "-", "||", "|", "&"}),
     frozenset({"*", "/", "%", "DIV"}),
 )
 CONDITIONS = _OPERATORS[0] | _OPERATORS[1] | _OPERATORS[2]

@@ -251,10 +251,12 @@ class Statement:
         """Return its assignments and conditions."""
         return _parsed(self._string, backend)[0]
 
-    def column_values(self, database: str, connection: "SqlConnection") -> ColumnValues:
-        """Return the rules for its values, with the columns as they are now."""
+    def column_values(
+        self, database: str, connection: "SqlConnection", age_max_s: float = KEY_AGE_MAX_S
+    ) -> ColumnValues:
+        """Return the rules for its values, with the columns as they were at most that long ago."""
         rules, read_at = self._column_values.get(database, (None, -math.inf))
-        if rules is None or time.monotonic() - read_at >= KEY_AGE_MAX_S:
+        if rules is None or time.monotonic() - read_at >= age_max_s:
             parsed = self.parsed(connection.backend)
             rules = ColumnValues(parsed, Catalog(connection, [parsed]))
             self._column_values[database] = rules, time.monotonic()
@@ -549,9 +551,12 @@ class TryChecks:
                 return problem
         elif connection is None:
             return ""
-        # A migration may have widened the column since the start.
-        rules = one.column_values(call.database, connection)
-        return rules.problem(name, value, connection, is_returned=is_returned)
+        # A migration may have widened the column, so only its current type can cause a refusal.
+        for age_max_s in (KEY_AGE_MAX_S, 0):
+            rules = one.column_values(call.database, connection, age_max_s)
+            if not (problem := rules.problem(name, value, connection, is_returned=is_returned)):
+                break
+        return problem
 
     def _problem(
         self, one: Statement, name: str, value: object, request: object, result: object
