@@ -223,7 +223,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         kill((tmp_path / "pid").read_text())
 
     assert ran.code == 0, ran.out + ran.err
-    assert ran.out.endswith("kiosk.sell: 23 passed\n"), ran.out
+    assert ran.out.endswith("kiosk.sell: 26 passed, 1 skipped\n"), ran.out
 
 
 async def test_conformance_command_names_remedy_for_a_registered_participant(
