@@ -186,5 +186,6 @@ createServer(async (request, response) => {
   if (pathname === "/library") return library.listener(request, response);
   if (pathname === "/trypact") return bank.listener(request, response);
   const answer = control(pathname, Object.fromEntries(searchParams));
-  response.end(JSON.stringify(await answer.catch((error) => error.constructor.name)));
+  const describe = (error: Error) => `${error.constructor.name}: ${error.message}`;
+  response.end(JSON.stringify(await answer.catch(describe)));
 }).listen(port, "127.0.0.1", () => console.log("listening on", port));
