@@ -292,7 +292,7 @@ def test_order_list_is_paged_by_age(buyer: Buyer, oldest_first: bool) -> None:
 
 
 @pytest.mark.parametrize("name", ["inventory", "coupon", "balance", "order"])
-@pytest.mark.soak_with("sqlite")
+@pytest.mark.soak_with("sqlite", "coupon", "balance")
 def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, name: str) -> None:
     verbs = {"inventory": "reserve", "coupon": "use", "balance": "freeze", "order": "create"}
     cluster, child = buyer.cluster, buyer.cluster.participants[name]

@@ -19,6 +19,7 @@ from tests.coordinator.sim.simulation import run_seed
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
 @pytest.mark.long
+@pytest.mark.soak_with("11")
 def test_coordinators_keep_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, ClusterSimulation)

@@ -57,6 +57,7 @@ async def crashed_canary(site: Site) -> str:
 
 @on_one_and_three
 @pytest.mark.parametrize("deploy", [rolling_deploy, rollback, stop_and_start, crashed_canary])
+@pytest.mark.soak_with("-3")
 def test_deploy_loses_no_transaction_and_no_message(
     deploy: Callable[[Site], Awaitable[str]], coordinators: int
 ) -> None:
@@ -98,6 +99,7 @@ def test_deploy_loses_no_transaction_and_no_message(
 @on_one_and_three
 @pytest.mark.parametrize("second", [Site.stop, Site.crash])
 @pytest.mark.parametrize("first", [Site.stop, Site.crash])
+@pytest.mark.soak_with("-3")
 def test_subscriptions_of_the_last_live_instances_outlast_a_restart(
     first: Callable[[Site, str], Awaitable[None]],
     second: Callable[[Site, str], Awaitable[None]],

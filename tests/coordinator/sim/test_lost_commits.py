@@ -15,6 +15,7 @@ from tests.coordinator.sim.simulation import Simulation, run_seed
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
 @pytest.mark.parametrize("simulation", [LostCommits, RestoredParticipant])
 @pytest.mark.long
+@pytest.mark.soak_with("-11")
 def test_lost_commits_are_repaired_or_stuck(simulation: type[Simulation], first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, simulation)

@@ -230,6 +230,7 @@ def test_calls_that_hang_on_one_row_do_not_slow_the_others() -> None:
 @pytest.mark.parametrize("outage", [is_down, hangs])
 @pytest.mark.parametrize("tenants", [2, 200])
 @pytest.mark.long
+@pytest.mark.soak_with("200-hangs")
 def test_outage_of_half_of_the_tenants_does_not_stop_the_others(
     outage: Callable[[], Awaitable[Answer]], tenants: int
 ) -> None:

@@ -23,6 +23,7 @@ QUICK_SEEDS = 40
         for n in range(1, SEEDS, CHUNK)
     ],
 )
+@pytest.mark.soak_with("121", "141", "161", "181")
 def test_coordinator_keeps_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed)

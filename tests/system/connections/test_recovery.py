@@ -28,6 +28,7 @@ def group(name: str, cells: list[Cell], *markers: str) -> object:
         *(group(row.name, [c for c in CELLS if c.row is row], "soak") for row in all_rows()),
     ],
 )
+@pytest.mark.soak_with("on MySQL")
 def test_connection_recovers_and_logs_the_cause(cells: list[Cell]) -> None:
     failures = run_cells(cells)
 
