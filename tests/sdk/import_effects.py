@@ -15,7 +15,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
-from types import ModuleType
 
 import django
 from django.apps import apps
@@ -23,9 +22,6 @@ from django.conf import settings
 from django.dispatch import Signal
 from django.utils import translation
 from sqlalchemy.event import registry
-
-# The SDK replaces this module, which would reconfigure logging; see docs/reference/sdk.md.
-ROCKETMQ_LOGGING = "rocketmq.v5.log.log_config"
 
 
 def import_sdk() -> None:
@@ -72,8 +68,6 @@ def state(names: list[str]) -> dict[str, object]:
 
 
 def print_changes(names: list[str]) -> None:
-    sys.modules[ROCKETMQ_LOGGING] = ModuleType(ROCKETMQ_LOGGING)
-    vars(sys.modules[ROCKETMQ_LOGGING])["logger"] = logging.getLogger("rocketmq")
     for name in names:
         # Some names exist only in `sys.modules`.
         with suppress(ImportError):

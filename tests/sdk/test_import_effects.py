@@ -20,5 +20,7 @@ def run_program(*arguments: str) -> str:
 def test_importing_every_module_of_the_sdk_changes_no_other_library() -> None:
     libraries = run_program().split()
     assert {"pymongo", "sqlalchemy.orm", "django.db", "psycopg", "redis", "grpc"} <= set(libraries)
+    # This client reconfigures logging when it is imported, unless one of its modules is replaced.
+    assert [name for name in libraries if name.startswith("rocketmq")] == []
 
     assert run_program(*libraries).splitlines() == []

@@ -255,10 +255,11 @@ def test_clients_reject_invalid_arguments() -> None:
 
 
 @pytest.mark.processes
-def test_import_writes_no_files_and_keeps_the_log_handlers(tmp_path: Path) -> None:
+def test_connection_writes_no_files_and_keeps_the_log_handlers(tmp_path: Path) -> None:
     script = (
         "import logging; logging.basicConfig(filename='log', filemode='w');"
-        "from trypact.outbox import RocketMqPublisher; logging.warning('after the import')"
+        "from trypact.outbox import RocketMqConnection; RocketMqConnection('127.0.0.1:1');"
+        "import rocketmq; logging.warning('after the import')"
     )
     environment = {"HOME": str(tmp_path)}
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True)

@@ -25,7 +25,6 @@ from trypact._validation import require_number
 from trypact.errors import InvalidRequest
 from trypact.ids import new_xid
 from trypact.outbox.brokers import _rocketmq_client as apache
-from trypact.outbox.brokers._rocketmq_client import definitions, service
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, headers_of
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 from trypact.outbox.subscription import Delivery, IdFunction, Record, Subscription, as_bytes
@@ -70,17 +69,16 @@ _PEER = Peer(
         Fault.UNKNOWN_AUTHORITY: "set `ca` to the authority that signed its certificate",
     },
 )
-_Code = definitions.Code
 # The message or its topic causes these errors. After any other, RocketMQ may have stored it.
 _REJECTED = {
-    _Code.ILLEGAL_MESSAGE_GROUP,
-    _Code.ILLEGAL_MESSAGE_KEY,
-    _Code.ILLEGAL_MESSAGE_PROPERTY_KEY,
-    _Code.ILLEGAL_MESSAGE_TAG,
-    _Code.ILLEGAL_TOPIC,
-    _Code.MESSAGE_BODY_TOO_LARGE,
-    _Code.MESSAGE_PROPERTIES_TOO_LARGE,
-    _Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
+    "ILLEGAL_MESSAGE_GROUP",
+    "ILLEGAL_MESSAGE_KEY",
+    "ILLEGAL_MESSAGE_PROPERTY_KEY",
+    "ILLEGAL_MESSAGE_TAG",
+    "ILLEGAL_TOPIC",
+    "MESSAGE_BODY_TOO_LARGE",
+    "MESSAGE_PROPERTIES_TOO_LARGE",
+    "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE",
 }
 
 
@@ -99,18 +97,19 @@ def rocketmq_topic(topic: str, prefix: str = "") -> str:
 
 
 class _CallFailed(ConnectionError):
-    """A call has failed. `code` is RocketMQ's status; None without a response."""
+    """A call has failed. `code` is the name of RocketMQ's status; None without a response."""
 
-    def __init__(self, reason: str, code: int | None = None, *, is_logged: bool = False) -> None:
+    def __init__(self, reason: str, code: str | None = None, *, is_logged: bool = False) -> None:
         super().__init__(reason)
         self.code = code
         self.is_logged = is_logged
 
 
 def _check(status: Any) -> None:
-    if status.code not in (_Code.OK, _Code.MESSAGE_NOT_FOUND):
-        name = _Code.Name(status.code) if status.code in _Code.values() else status.code
-        raise _CallFailed(f"{name}: {status.message}", status.code)
+    codes = apache.definitions.Code
+    code = codes.Name(status.code) if status.code in codes.values() else str(status.code)
+    if code not in ("OK", "MESSAGE_NOT_FOUND"):
+        raise _CallFailed(f"{code}: {status.message}", code)
 
 
 class RocketMqConnection:
@@ -178,29 +177,32 @@ class _Client:
 
     def resource(self, name: str) -> Any:
         """Return a topic or a group."""
-        return definitions.Resource(name=name, resource_namespace=self._configuration.namespace)
+        return apache.definitions.Resource(
+            name=name, resource_namespace=self._configuration.namespace
+        )
 
     async def queues(self, topic: str, permission: int, seconds: float) -> list[Any]:
         """Return the queues of a topic on the primary brokers. Raises _CallFailed."""
         endpoints = self._configuration.rpc_endpoints.endpoints
-        request = service.QueryRouteRequest(topic=self.resource(topic), endpoints=endpoints)
+        request = apache.service.QueryRouteRequest(topic=self.resource(topic), endpoints=endpoints)
         try:
             route = await self.call(endpoints, "QueryRoute", request, seconds)
         except _CallFailed as error:
-            if error.code != _Code.TOPIC_NOT_FOUND:
+            if error.code != "TOPIC_NOT_FOUND":
                 raise
             reason = f"RocketMQ has no topic {topic!r}, or its brokers are down; create it as FIFO"
             raise _CallFailed(reason, error.code) from None
-        allowed = (permission, definitions.READ_WRITE)
+        allowed = (permission, apache.definitions.READ_WRITE)
         queues = [q for q in route.message_queues if q.permission in allowed and not q.broker.id]
         if not queues:
-            needed = definitions.Permission.Name(permission)
+            needed = apache.definitions.Permission.Name(permission)
             raise _CallFailed(f"no primary broker has a queue of {topic!r} that permits {needed}")
         return sorted(queues, key=lambda queue: (queue.broker.name, queue.id))
 
     async def call(self, endpoints: Any, method: str, request: Any, seconds: float) -> Any:
         """Return the response of a unary method. Raises _CallFailed."""
-        channel, response_type = self._channel(endpoints), getattr(service, f"{method}Response")
+        channel = self._channel(endpoints)
+        response_type = getattr(apache.service, f"{method}Response")
         send = channel.unary_unary(
             _SERVICE + method, type(request).SerializeToString, response_type.FromString
         )
@@ -283,12 +285,12 @@ class RocketMqPublisher:
             return [NOT_FOR_BROKERS] * len(messages)
         try:
             name = rocketmq_topic(topic, self._prefix)
-            queues = await self._client.queues(name, definitions.WRITE, self._timeout)
+            queues = await self._client.queues(name, apache.definitions.WRITE, self._timeout)
         except InvalidRequest as error:
             return [Failed(str(error))] * len(messages)
         except _CallFailed as error:
             # A topic also disappears while its brokers are down, which is no fault of a message.
-            is_missing = error.code == _Code.TOPIC_NOT_FOUND and topic not in self._found_topics
+            is_missing = error.code == "TOPIC_NOT_FOUND" and topic not in self._found_topics
             return [Failed(str(error)) if is_missing else _result(error)] * len(messages)
         self._found_topics.add(topic)
         return await asyncio.gather(*(self._send(message, queues) for message in messages))
@@ -297,15 +299,15 @@ class RocketMqPublisher:
         group = _message_group(message)
         queue = queues[zlib.crc32(group.encode()) % len(queues)]
         outgoing = _outgoing(message, queue.topic)
-        if definitions.NORMAL not in queue.accept_message_types:
-            outgoing.system_properties.message_type = definitions.FIFO
+        if apache.definitions.NORMAL not in queue.accept_message_types:
+            outgoing.system_properties.message_type = apache.definitions.FIFO
             outgoing.system_properties.message_group = group
         elif message.key:
             return Failed(
                 f"the topic {queue.topic.name!r} has the type NORMAL, so a key would lose its"
                 " order; allowed: the type FIFO, or messages without a key"
             )
-        request = service.SendMessageRequest(messages=[outgoing])
+        request = apache.service.SendMessageRequest(messages=[outgoing])
         try:
             response = await self._client.call(
                 queue.broker.endpoints, "SendMessage", request, self._timeout
@@ -329,11 +331,11 @@ def _message_group(message: Message) -> str:
 def _outgoing(message: Message, topic: Any) -> Any:
     properties = headers_of(message) | ({} if message.payload else {_IS_EMPTY: "1"})
     body = message.payload or b"\0"
-    outgoing = definitions.Message(topic=topic, body=body, user_properties=properties)
+    outgoing = apache.definitions.Message(topic=topic, body=body, user_properties=properties)
     system = outgoing.system_properties
     system.message_id = apache.MessageIdCodec().next_message_id()
-    system.message_type = definitions.NORMAL
-    system.body_encoding = definitions.IDENTITY
+    system.message_type = apache.definitions.NORMAL
+    system.body_encoding = apache.definitions.IDENTITY
     system.born_timestamp.GetCurrentTime()
     # For RocketMQ's search and filters, whose tags cannot contain "|".
     system.keys.append(message.id)
@@ -366,7 +368,9 @@ class _Reader:
         async with asyncio.TaskGroup() as group:
             while True:
                 try:
-                    queues = await self._client.queues(self._topic, definitions.READ, _CALL_S)
+                    queues = await self._client.queues(
+                        self._topic, apache.definitions.READ, _CALL_S
+                    )
                 except Exception as error:
                     await self._back_off(error)
                     continue
@@ -399,8 +403,8 @@ class _Reader:
     @contextlib.asynccontextmanager
     async def _session(self, queue: Any) -> AsyncIterator[Callable[[], Awaitable[None]]]:
         """Register with a proxy, which forgets its consumers when it restarts."""
-        endpoints, kind = queue.broker.endpoints, definitions.SIMPLE_CONSUMER
-        command = service.TelemetryCommand()
+        endpoints, kind = queue.broker.endpoints, apache.definitions.SIMPLE_CONSUMER
+        command = apache.service.TelemetryCommand()
         command.settings.client_type = kind
         command.settings.access_point.CopyFrom(endpoints)
         command.settings.request_timeout.FromSeconds(round(_CALL_S))
@@ -412,14 +416,14 @@ class _Reader:
             nonlocal heartbeat_at
             if time.monotonic() >= heartbeat_at:
                 heartbeat_at = time.monotonic() + _HEARTBEAT_S
-                request = service.HeartbeatRequest(group=self._group, client_type=kind)
+                request = apache.service.HeartbeatRequest(group=self._group, client_type=kind)
                 await self._client.call(endpoints, "Heartbeat", request, _CALL_S)
 
         async with self._client.stream(endpoints, "Telemetry", command, None) as stream:
             async with asyncio.timeout(_CALL_S):
-                reply = service.TelemetryCommand.FromString(await stream.read() or b"")
+                reply = apache.service.TelemetryCommand.FromString(await stream.read() or b"")
             _check(reply.status)
-            is_fifo = definitions.FIFO in queue.accept_message_types
+            is_fifo = apache.definitions.FIFO in queue.accept_message_types
             if is_fifo and not reply.settings.subscription.fifo:
                 raise _CallFailed(
                     f"the group {self._group.name!r} is missing or not ordered, so a key would lose"
@@ -428,7 +432,7 @@ class _Reader:
             yield heartbeat
 
     async def _receive(self, queue: Any, attempt: str) -> list[Any]:
-        request = service.ReceiveMessageRequest(
+        request = apache.service.ReceiveMessageRequest(
             group=self._group,
             message_queue=queue,
             filter_expression=_all_tags(),
@@ -443,7 +447,7 @@ class _Reader:
         ) as stream:
             await stream.done_writing()
             while isinstance(data := await stream.read(), bytes):
-                response = service.ReceiveMessageResponse.FromString(data)
+                response = apache.service.ReceiveMessageResponse.FromString(data)
                 if response.HasField("status"):
                     _check(response.status)
                 elif response.HasField("message"):
@@ -463,13 +467,13 @@ class _Reader:
 
     async def _ack(self, queue: Any, received: Any) -> None:
         system = received.system_properties
-        request = service.AckMessageRequest(group=self._group, topic=queue.topic)
+        request = apache.service.AckMessageRequest(group=self._group, topic=queue.topic)
         request.entries.add(message_id=system.message_id, receipt_handle=system.receipt_handle)
         await self._client.call(queue.broker.endpoints, "AckMessage", request, _CALL_S)
 
 
 def _all_tags() -> Any:
-    return definitions.FilterExpression(type=definitions.TAG, expression="*")
+    return apache.definitions.FilterExpression(type=apache.definitions.TAG, expression="*")
 
 
 class RocketMqSubscription(Subscription):
