@@ -1,18 +1,29 @@
 """With each fence, the callbacks of `after_transaction` follow the commit or the rollback."""
 
+import asyncio
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
+from sqlalchemy import Connection, NullPool, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncConnection
+from trypact import PENDING, Participant, batch_handler
 from trypact.call import IncomingCall
 from trypact.enums import Kind, Operation
-from trypact.errors import ParticipantError, Refuse
+from trypact.errors import AlreadyCompleted, ParticipantError, Refuse
 from trypact.fence import after_transaction
+from trypact.inbox import Consumer, Inbox
+from trypact.testing import Environment
 
 from tests.sdk.fence.stock import INDIVIDUALLY, Shop
-from tests.support.calls import run_call
+from tests.support.calls import answer_many, answer_one, run_call
+from tests.support.databases import NUMBERS, execute, update
+from tests.support.inbox import Delivery
 
 STORES = ("sqlite", "psycopg", "asyncpg", "django postgresql", "mongodb", "redis")
+SERIALIZATION_FAILURE = "DO $$ BEGIN RAISE serialization_failure; END $$"
 
 
 @pytest.mark.parametrize(
@@ -41,3 +52,124 @@ def test_callbacks_run_in_reverse_after_the_transaction(shop: Shop) -> None:
 def test_after_transaction_fails_outside_of_a_handler() -> None:
     with pytest.raises(ParticipantError, match="outside of a handler"):
         after_transaction(print)
+
+
+class Sale:
+    """Business code whose first attempt fails. It records its attempts and their callbacks."""
+
+    def __init__(self, shop: Shop, failure: str) -> None:
+        self.store: Any = shop.store
+        self.is_async = self.store.engine is None
+        self.fence = self.store.asynchronous if self.is_async else self.store.fence
+        self.events: list[str] = []
+        self._failure = failure
+
+    def handler(self, result: Callable[..., object] = lambda *_: None) -> Callable[..., Any]:
+        """Return the code as the fence needs it; `result` receives the call or the calls."""
+
+        def sell(subject: Any, connection: Connection) -> object:
+            after_transaction(self._observe)
+            self._attempt(connection)
+            return result(subject)
+
+        async def sell_async(subject: Any, connection: AsyncConnection) -> object:
+            after_transaction(self._observe_async)
+            await connection.run_sync(self._attempt)
+            return result(subject)
+
+        return sell_async if self.is_async else sell
+
+    def _attempt(self, connection: Connection) -> None:
+        self.events.append("attempt")
+        execute(connection, update(sellable=-1))
+        if len(self.events) == 1 and self._failure == "conflict":
+            execute(connection, SERIALIZATION_FAILURE)
+        if len(self.events) == 1:
+            raise KeyError("the first attempt fails")
+
+    def _observe(self) -> None:
+        """Read the row on a new connection, which fails while a transaction has its lock."""
+        url = self.store.observer.url
+        with create_engine(url, poolclass=NullPool).connect() as connection:
+            if url.get_backend_name() == "sqlite":
+                execute(connection, "PRAGMA busy_timeout = 0")
+                execute(connection, "BEGIN IMMEDIATE")
+            else:
+                execute(connection, f"{NUMBERS} FOR UPDATE NOWAIT")
+            self.events.append(f"callback reads {connection.scalar(text(NUMBERS))}")
+
+    async def _observe_async(self) -> None:
+        await asyncio.to_thread(self._observe)
+
+
+def delivery_of(xid: str) -> IncomingCall:
+    return IncomingCall(xid, "b", "stock.sell", Kind.MESSAGE, Operation.DELIVER)
+
+
+def in_handler(sale: Sale) -> Callable[[], object]:
+    participant = Participant("stock", fence=sale.fence)
+    participant.message("sell")(sale.handler())
+    return lambda: answer_one(participant, delivery_of("x"))
+
+
+def in_batch_handler(sale: Sale) -> Callable[[], object]:
+    participant = Participant("stock", fence=sale.fence)
+    participant.message("sell")(batch_handler(sale.handler(lambda calls: [None] * len(calls))))
+    return lambda: answer_many(participant, [delivery_of("x"), delivery_of("y")])
+
+
+def in_completer(sale: Sale) -> Callable[[], object]:
+    run_call(sale.store.fence, delivery_of("x"), lambda *_: PENDING)
+    participant = Participant("stock", fence=sale.fence)
+    handler = sale.handler()
+
+    async def complete() -> None:
+        async with Environment([]) as client:
+            completer = participant.completer(client)
+            with suppress(AlreadyCompleted):
+                await completer.run("x", "b", "deliver", partial(handler, None))
+
+    return lambda: asyncio.run(complete())
+
+
+def in_consumer(sale: Sale) -> Callable[[], object]:
+    inbox = Inbox("stock")
+    with sale.store.observer.begin() as connection:
+        inbox.create_tables(connection)
+    consumer = Consumer(sale.store.engine or sale.store.async_engine, inbox, sale.handler())
+    return lambda: asyncio.run(consumer.handle(Delivery()))
+
+
+SYNC_PLACES = (in_handler, in_batch_handler, in_completer, in_consumer)
+# An async fence has no batch handlers.
+ASYNC_PLACES = (in_handler, in_completer, in_consumer)
+
+
+@pytest.mark.parametrize(
+    ("shop", "failure", "place"),
+    [
+        pytest.param((store, INDIVIDUALLY), failure, place, id=f"{store}, {place.__name__}")
+        for store, failure, places in [
+            ("sqlite", "exception", SYNC_PLACES),
+            ("aiosqlite", "exception", ASYNC_PLACES),
+            # After a conflict, the fence itself repeats a handler or a completer.
+            ("postgresql", "conflict", SYNC_PLACES),
+            ("asyncpg", "conflict", ASYNC_PLACES),
+        ]
+        for place in places
+    ],
+    indirect=["shop"],
+)
+def test_callback_runs_once_for_each_attempt_when_its_end_is_visible(
+    shop: Shop, failure: str, place: Callable[[Sale], Callable[[], object]]
+) -> None:
+    sale = Sale(shop, failure)
+    send = place(sale)
+
+    with suppress(KeyError):
+        send()
+    send()
+    # A duplicate runs neither the handler nor a callback.
+    send()
+
+    assert sale.events == ["attempt", "callback reads 10", "attempt", "callback reads 9"]
