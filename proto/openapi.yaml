@@ -257,6 +257,86 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/participants/{participant}/instances/{process_id}:
+    parameters:
+      - name: participant
+        in: path
+        required: true
+        schema: {type: string, pattern: "^[a-z][a-z0-9_]*$"}
+        example: limits
+      - name: process_id
+        in: path
+        required: true
+        description: Unique for each process, and sorts by the time of its start.
+        schema: {type: string, pattern: "^[!-~]+$", minLength: 1, maxLength: 128}
+        example: 1767225600000-9f3c51aa
+    put:
+      operationId: registerInstance
+      summary: Register a process of a participant, or send its heartbeat
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [url, actions]
+              properties:
+                url: {type: string, description: At which the coordinator calls this process.}
+                actions:
+                  type: array
+                  minItems: 1
+                  items:
+                    type: object
+                    additionalProperties: false
+                    required: [verb, kinds]
+                    properties:
+                      verb: {type: string}
+                      kinds: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Kind"}}
+                      topics: {type: array, items: {type: string}}
+                      call_timeout_ms: {type: integer, description: 0 for the default.}
+                journal_position:
+                  type: string
+                  description: That of the last response, unchanged.
+            example:
+              url: http://127.0.0.1:8082/trypact
+              actions: [{verb: use, kinds: [tcc]}]
+      responses:
+        "200":
+          description: The process is registered.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [instance, call_key, next_heartbeat_ms, journal_position, warning]
+                properties:
+                  instance: {type: string, description: The name that operators see.}
+                  call_key: {type: string, description: Its bytes are the key of the signatures.}
+                  next_heartbeat_ms:
+                    type: integer
+                    description: Repeat the request after this time at the latest.
+                  journal_position: {type: string}
+                  warning: {type: string, description: For the log of the service; may be empty.}
+        "429": {$ref: "#/components/responses/Overloaded"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deregisterInstance
+      summary: Deregister a process before it stops
+      responses:
+        "200":
+          description: The process gets only the calls that no other instance can serve.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [deregistered]
+                properties:
+                  deregistered: {type: boolean}
+        "429": {$ref: "#/components/responses/Overloaded"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
 webhooks:
   call:
     post:

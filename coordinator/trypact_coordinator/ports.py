@@ -264,14 +264,14 @@ class Credential(msgspec.Struct, frozen=True, gc=False):
 
 # An endpoint with one of these prefixes is called over HTTP, and any other one over gRPC.
 URL_PREFIXES = ("https://", "http://")
-# The name of the instance with a URL. A participant has at most one.
+# The name of the instance with a fixed URL. A participant has at most one.
 HTTP_INSTANCE = "http"
 # The name of the credential of a URL in the settings file. No token can have it.
 SETTINGS_FILE = "settings file"
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False):
-    """A registered process of a participant, or its URL: one row of the registry."""
+    """A registered process of a participant, or its fixed URL: one row of the registry."""
 
     participant: str
     instance: str
@@ -285,16 +285,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     # (verb, milliseconds) of each action with a timeout of its own.
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
     # All are sent with each call, and the instance accepts one of them. The last is the current
-    # key, which the participant's instances with the same credential share. For a URL, these are
-    # the signing secrets.
+    # key, which the participant's instances with the same credential share. Calls over HTTP are
+    # signed with them instead. For a fixed URL, these are the signing secrets.
     call_keys: tuple[str, ...] = ()
     # Until then the instance receives the previous key, because a coordinator may lack the last.
-    # For a URL, the earlier secrets sign calls until then.
+    # For a fixed URL, the earlier secrets sign calls until then.
     previous_key_until: int = 0
     # When its process registered.
     registered_at: int = 0
     # Distinguishes processes with this name, and sorts by their start; "" if it is unknown.
-    # For a URL, its secret headers as lines.
+    # For a fixed URL, its secret headers as lines.
     process_id: str = ""
     credential: Credential = Credential()
     # Whether it could register only because tokens were optional.
@@ -309,13 +309,21 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_http(self) -> bool:
-        """Whether the endpoint is a URL. Such an instance sends no heartbeats, and never lapses."""
+        """Whether the endpoint is a URL, so that the instance is called over HTTP."""
         return self.endpoint.startswith(URL_PREFIXES)
 
     @property
+    def is_fixed_url(self) -> bool:
+        """Whether the row is a URL that a command or the settings file has registered.
+
+        It stands for no particular process, so it sends no heartbeats and never lapses.
+        """
+        return self.instance == HTTP_INSTANCE and self.is_http
+
+    @property
     def headers(self) -> tuple[tuple[str, str], ...]:
-        """The lower-case name and the value of each secret header of a URL."""
-        lines = self.process_id.split("\n") if self.is_http else ()
+        """The lower-case name and the value of each secret header of a fixed URL."""
+        lines = self.process_id.split("\n") if self.is_fixed_url else ()
         parts = (line.partition(":") for line in lines if line.strip())
         return tuple((name.lower(), value.strip()) for name, _, value in parts)
 

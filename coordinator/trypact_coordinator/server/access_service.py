@@ -87,7 +87,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             row.participant
             for view in self._registry.overview()
             for row in view.instances
-            if row.is_http and row.credential.token_id and row.credential.name == token.name
+            if row.is_fixed_url and row.credential.token_id and row.credential.name == token.name
         ]
         return access_pb2.RotateTokenResponse(
             token=_token(token), secret=secret, ending_participants=ending

@@ -155,6 +155,7 @@ class Server:
         )
         self._forwarder = Forwarder()
         self.transactions = TransactionService(coordinator, self._on_failed)
+        self.registry = RegistryService(coordinator)
         self.traffic = TrafficHistory(coordinator)
         self._admin = AdminService(coordinator, self._forwarder, self.traffic, secret_keys, webhook)
         self.steps = CallSteps(
@@ -177,9 +178,7 @@ class Server:
         """Accept calls, and reject them with STARTING until `open` is called."""
         server, coordinator = self._server, self._coordinator
         initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self.transactions, server)
-        registry_pb2_grpc.add_RegistryServiceServicer_to_server(
-            RegistryService(coordinator), server
-        )
+        registry_pb2_grpc.add_RegistryServiceServicer_to_server(self.registry, server)
         admin_pb2_grpc.add_AdminServiceServicer_to_server(self._admin, server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(coordinator), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)

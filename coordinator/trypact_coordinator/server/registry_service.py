@@ -77,6 +77,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         )
         for topic, _ in instance.topics:
             caller.rights.require_subscription(topic)
+        if instance.is_http:
+            caller.rights.require_url(instance.endpoint)
         entry = audit_entry(
             self._coordinator,
             context,
@@ -124,6 +126,15 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             call_key=call_key if known else "",
         )
 
+    def name_of_process(self, participant: str, process_id: str) -> str:
+        """Return the instance name of a registered process, or ""; for the HTTP front."""
+        return self._registry.name_of_process(participant, process_id)
+
+    @property
+    def heartbeat_interval_ms(self) -> int:
+        """The maximum interval between the heartbeats of an instance."""
+        return self._registry.heartbeat_interval_ms
+
     async def _exchange_position(
         self, request: registry_pb2.RegisterRequest | registry_pb2.RenewRequest
     ) -> registry_pb2.JournalPosition:
@@ -146,7 +157,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     async def AddParticipant(
         self, request: registry_pb2.AddParticipantRequest, context: object
     ) -> registry_pb2.AddParticipantResponse:
-        """Register the URL and the actions of a participant that is called over HTTP."""
+        """Register the fixed URL of a participant, with its actions."""
         caller = current_caller()
         entry = audit_entry(self._coordinator, context, "add participant", request.participant)
         is_anonymous = caller.token is None and entry.client != SOCKET
@@ -284,6 +295,6 @@ def _instance(row: Instance, view: ParticipantView) -> registry_pb2.Instance:
         instance=row.instance,
         endpoint=row.endpoint,
         state=state,
-        renewed_at=None if row.is_http else wire.timestamp(row.renewed_at),
+        renewed_at=None if row.is_fixed_url else wire.timestamp(row.renewed_at),
         registered_by=row.credential.name,
     )

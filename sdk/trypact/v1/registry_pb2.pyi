@@ -158,7 +158,8 @@ class RegisterRequest(_message.Message):
     """Unique among the participant's processes, and the same after a restart."""
     endpoint: _builtins.str
     """"HOST:PORT", "dns:///HOST:PORT" or "unix:PATH", which `--participant-endpoints` must permit.
-    For TLS, it has the prefix "tls:", and the certificate must be valid for its host.
+    For TLS, it has the prefix "tls:", and the certificate must be valid for its host. An instance
+    that is called over HTTP has a URL, with the rules of `AddParticipantRequest.url`.
     """
     process_id: _builtins.str
     """Distinguishes processes with the same instance name. It sorts by the start of the process, as a
@@ -208,7 +209,7 @@ class RegisterResponse(_message.Message):
     """The coordinator sends this key with each call to the participant, as the gRPC metadata
     `trypact-call-key`, which is a list of keys with spaces between them. The participant must
     reject a call with UNAUTHENTICATED unless the list contains its key. Instances with the same
-    token have the same key.
+    token have the same key. Calls over HTTP are signed with the key instead.
     """
     instance: _builtins.str
     """The instance name for all further requests. It differs from the requested name if that belongs
@@ -522,7 +523,7 @@ class Instance(_message.Message):
     """The name of its token or certificate; empty without one."""
     @_builtins.property
     def renewed_at(self) -> _timestamp_pb2.Timestamp:
-        """Unset if the endpoint is a URL, because such an instance sends no heartbeats."""
+        """Unset for the fixed URL of AddParticipant, which sends no heartbeats."""
 
     def __init__(
         self,

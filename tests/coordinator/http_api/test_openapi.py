@@ -99,7 +99,7 @@ async def test_server_responds_to_generated_requests_as_described(
     output = (await process.communicate())[0].decode()
 
     assert process.returncode == 0, output
-    assert "Tested: 8" in output, output
+    assert "Tested: 10" in output, output
 
 
 def test_examples_of_the_reference_have_the_described_fields(document: Any) -> None:

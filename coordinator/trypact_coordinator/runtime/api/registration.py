@@ -6,8 +6,7 @@ from functools import partial
 import msgspec
 import structlog
 from msgspec.structs import replace
-from trypact.protocol import connection_faults
-from trypact.protocol.connection_faults import Fault
+from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 from trypact.protocol.ids import PING_BRANCH
 
 from trypact_coordinator.audit import AuditEntry
@@ -80,8 +79,6 @@ class Registration:
         `audit` is written if the endpoint is new. Raises InvalidArgument, LimitExceeded or
         NotAllowed.
         """
-        if instance.is_http:
-            raise InvalidArgument("endpoint", "is a URL", "HOST:PORT, or `trypact participant add`")
         await self._transport.check_endpoint(instance.endpoint)
         instance = await self._registry.with_own_name(instance)
         holder = self._registry.holder_of_name(instance)
@@ -102,7 +99,7 @@ class Registration:
     async def register_url(
         self, instance: Instance, audit: AuditEntry, *, keeps_headers: bool = False
     ) -> tuple[str, str]:
-        """Register a participant that is called over HTTP; see `Registry.register_url`."""
+        """Register the fixed URL of a participant; see `Registry.register_url`."""
         async with self._audit.command(audit):
             if not instance.is_http:
                 raise InvalidArgument("url", "does not start with https:// or http://")
@@ -114,12 +111,11 @@ class Registration:
     async def _call_back(self, instance: Instance) -> str:
         """Return and log a warning if a new instance cannot be called."""
         failed = await self._transport.ping(Endpoint(instance.endpoint), PING_TIMEOUT_MS)
-        # The health service is optional.
-        if failed is None or failed.failure is Failure.NO_HANDLER:
+        # The health service of gRPC is optional.
+        if failed is None or (failed.failure is Failure.NO_HANDLER and not instance.is_http):
             return ""
-        remedy = connection_faults.PARTICIPANT.remedy(
-            CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE)
-        )
+        peer = HTTP_PARTICIPANT if instance.is_http else PARTICIPANT
+        remedy = peer.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
         log.warning(
             "registered instance cannot be called",
             participant=instance.participant,

@@ -90,7 +90,7 @@ class HistoryCheck:
         self._term, self._term_id = term, term_id
         self._current_terms = {term_id}
         self._missing = {
-            (i.participant, i.instance) for i in instances if not (i.draining or i.is_http)
+            (i.participant, i.instance) for i in instances if not (i.draining or i.is_fixed_url)
         }
         self.loss = term.loss
         if term.loss:

@@ -30,7 +30,7 @@ def new_signing_secret() -> str:
 
 def keys_in_use(instance: Instance, now: int) -> tuple[str, ...]:
     """Return the keys that a call to an instance carries, or that sign it."""
-    is_rotated = instance.is_http and now >= instance.previous_key_until
+    is_rotated = instance.is_fixed_url and now >= instance.previous_key_until
     return instance.call_keys[-1:] if is_rotated else instance.call_keys
 
 

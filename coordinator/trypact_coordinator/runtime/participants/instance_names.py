@@ -33,6 +33,9 @@ async def with_free_name(
     if holder is None or not await _is_running(holder, instance, transport):
         return instance, ""
     name = with_suffix(instance, instance.process_id).instance
+    if instance.is_http and holder.endpoint == instance.endpoint:
+        # The workers of a web server share its port, and so the name that is derived from it.
+        return replace(instance, instance=name), ""
     warning = (
         f"the live process at {holder.endpoint} has the instance name {instance.instance!r} too, "
         f"so the process at {instance.endpoint} is registered as {name!r}. Give each process its "

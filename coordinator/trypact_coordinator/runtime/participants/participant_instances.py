@@ -44,7 +44,7 @@ class ParticipantInstances:
         self.topics: dict[str, str] = {}
         # Whether an instance has a URL, so that payloads must be JSON.
         self.has_url = False
-        # Whether the URL is down; see `UrlProbe`. It then counts as a deregistered instance does.
+        # Whether the fixed URL is down; see `UrlProbe`. It then counts as deregistered.
         self.is_url_down = False
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
@@ -68,19 +68,19 @@ class ParticipantInstances:
 
     def is_live(self, instance: Instance, now: int) -> bool:
         """Return whether an instance gets the calls of new transactions."""
-        is_down = self.is_url_down and instance.is_http
+        is_down = self.is_url_down and instance.is_fixed_url
         return not (instance.draining or is_down) and self._may_be_called(instance, now)
 
     def expected(self, now: int) -> list[Instance]:
-        """Return the instances that should respond: the live ones, and a URL even if it is down."""
-        return [each for each in self.valid() if each.is_http or self.is_live(each, now)]
+        """Return the instances that should respond: the live ones, and a fixed URL in any case."""
+        return [each for each in self.valid() if each.is_fixed_url or self.is_live(each, now)]
 
     def _may_be_called(self, instance: Instance, now: int) -> bool:
         return not self.has_lapsed(instance, now) and instance.instance not in self.revoked
 
     def has_lapsed(self, instance: Instance, now: int) -> bool:
         """Return whether the heartbeat of an instance is overdue."""
-        return now >= instance.renewed_at + self._heartbeat_timeout_us and not instance.is_http
+        return now >= instance.renewed_at + self._heartbeat_timeout_us and not instance.is_fixed_url
 
     def valid(self) -> list[Instance]:
         """Return the instances that are not revoked, in the order of their registration."""
@@ -112,7 +112,7 @@ class ParticipantInstances:
         same = [
             each
             for each in self.valid()
-            if each.credential == credential and each.call_keys and not each.is_http
+            if each.credential == credential and each.call_keys and not each.is_fixed_url
         ]
         if not same:
             return new_call_key()
@@ -136,7 +136,7 @@ class ParticipantInstances:
 
     def _changes_at(self, instance: Instance, now: int) -> int:
         """Return when a live instance lapses, or loses its earlier signing secrets."""
-        if not instance.is_http:
+        if not instance.is_fixed_url:
             return instance.renewed_at + self._heartbeat_timeout_us
         return instance.previous_key_until if now < instance.previous_key_until else _NEVER
 
@@ -211,7 +211,7 @@ class ParticipantInstances:
         if registers:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
-            self.is_url_down &= not instance.is_http
+            self.is_url_down &= not instance.is_fixed_url
         self.instances[instance.instance] = instance
         self._live_until = 0
         self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))
@@ -266,7 +266,7 @@ class ParticipantInstances:
         # If all instances are revoked, the latest may be a thief's, so the earliest is preferred.
         instances = valid or list(reversed(self.instances.values()))
         last_seen_at = min(max((each.renewed_at for each in instances), default=now), now)
-        if any(each.is_http for each in valid):
+        if any(each.is_fixed_url for each in valid):
             last_seen_at = now
         return [
             each.instance

@@ -10,7 +10,8 @@ An instance belongs to the credential that registered it, and so does its call k
 compares its instances with the current tokens: an instance whose credential has lost its right is
 *revoked*, gets no calls, and is then removed from the journal.
 
-A participant that is called over HTTP has one instance with its URL. That instance sends no
+The endpoint of an instance is a gRPC target or a URL. A participant may also have one *fixed URL*,
+which a command registers, for example that of a gateway. It counts as an instance that sends no
 heartbeats, and its call keys are signing secrets, which the registry never returns again.
 """
 
@@ -332,7 +333,7 @@ class Registry:
     async def register_url(
         self, instance: Instance, audit: AuditEntry | None = None, *, keeps_headers: bool = False
     ) -> tuple[str, str]:
-        """Register or replace the URL of a participant; return a generated secret and a warning.
+        """Register or replace a fixed URL; return a generated secret and a warning.
 
         Both may be "". Without a secret in `call_keys`, a valid registration keeps its secret.
         Raises InvalidArgument, LimitExceeded or NotAllowed.
@@ -380,7 +381,7 @@ class Registry:
                 _, valid = await self._load_url(name, credential)
                 if valid is None:
                     raise UnknownParticipant(
-                        f"no participant {name!r} is registered with a URL and a valid token"
+                        f"no participant {name!r} is registered with a fixed URL and a valid token"
                     )
                 if valid.credential.name == SETTINGS_FILE:
                     why = f"the next start would restore the secret of {name!r}"
@@ -394,13 +395,13 @@ class Registry:
     async def _load_url(
         self, name: str, credential: Credential
     ) -> tuple[Instance | None, Instance | None]:
-        """Return the stored instance with a URL, and the same again unless it is revoked.
+        """Return the stored fixed URL, and the same again unless it is revoked.
 
         Raises NotAllowed unless the credential owns it, or is that of an administrator. Another
         token could direct signed calls to itself, and replay them.
         """
         stored = (await self._refresh(name)).get(HTTP_INSTANCE)
-        if stored is None or not stored.is_http or self._is_revoked(stored):
+        if stored is None or not stored.is_fixed_url or self._is_revoked(stored):
             return stored, None
         if credential.token_id and not self._tokens.owns(credential, stored):
             raise NotAllowed(
@@ -476,6 +477,14 @@ class Registry:
             return None
         return row if self._participants[row.participant].is_live(row, self._clock.now()) else None
 
+    def name_of_process(self, participant: str, process_id: str) -> str:
+        """Return the instance name under which a process is registered; "" if there is none."""
+        known = self._participants.get(participant)
+        for row in known.instances.values() if known else ():
+            if row.process_id == process_id and not row.is_fixed_url:
+                return row.instance
+        return ""
+
     async def deregister(
         self,
         participant: str,
@@ -490,7 +499,7 @@ class Registry:
         async with self._changing:
             await self._refresh(participant)
             row = self._row(participant, instance)
-            if row is None or row.is_http:
+            if row is None or row.is_fixed_url:
                 return
             if process_id in ("", row.process_id) and self._tokens.owns(credential, row):
                 row = replace(row, draining=True)
@@ -583,7 +592,7 @@ class Registry:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
             now = self._clock.now()
             instances = participant.instances.values()
-            running = (i for i in instances if participant.is_live(i, now) and not i.is_http)
+            running = (i for i in instances if participant.is_live(i, now) and not i.is_fixed_url)
             if live := [i.instance for i in running]:
                 raise ParticipantInUse(f"{name!r} has live instances: {listed(live)}")
             # Before the search, so that no transaction can start with it afterwards.
@@ -694,7 +703,7 @@ class Registry:
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
-            processes = [each for each in participant.instances.values() if not each.is_http]
+            processes = [each for each in participant.instances.values() if not each.is_fixed_url]
             if not processes:
                 why = f"{name!r} has a signing secret instead of a call key"
                 raise InvalidArgument("participant", why, "`trypact participant rotate-secret`")
@@ -740,7 +749,9 @@ class Registry:
         now, ready = self._clock.now(), {}
         for name, known in self._participants.items():
             rows = known.instances.values()
-            addresses = {i.endpoint for i in rows if i.is_http or i.renewed_at > i.registered_at}
+            addresses = {
+                i.endpoint for i in rows if i.is_fixed_url or i.renewed_at > i.registered_at
+            }
             ready[name] = [each for each in known.live(now) if each.address in addresses]
         return ready
 
@@ -751,12 +762,12 @@ class Registry:
         return address if names in ([], [address]) else f"{' or '.join(names)} at {address}"
 
     def urls(self) -> dict[str, Endpoint]:
-        """Return the URL of each participant that has one and is not revoked."""
+        """Return the fixed URL of each participant that has one and is not revoked."""
         return {name: url for name in self._participants if (url := self.url_endpoint(name))}
 
     def url_endpoint(self, participant: str) -> Endpoint | None:
-        """Return the endpoint of a participant's URL, if it gets calls."""
-        if (row := self._row(participant, HTTP_INSTANCE)) and row.is_http:
+        """Return the endpoint of a participant's fixed URL, if it gets calls."""
+        if (row := self._row(participant, HTTP_INSTANCE)) and row.is_fixed_url:
             live = self.live_endpoints(participant)
             return next((each for each in live if each.address == row.endpoint), None)
         return None
@@ -793,7 +804,7 @@ class Registry:
     def _own_row(self, participant: str, instance: str, credential: Credential) -> Instance | None:
         """Return a process if it has registered with a credential, and is not revoked."""
         row = self._row(participant, instance)
-        if row is None or row.is_http or self._is_revoked(row):
+        if row is None or row.is_fixed_url or self._is_revoked(row):
             return None
         return row if row.credential == credential else None
 

@@ -1,4 +1,4 @@
-"""Detects that a URL is down or has reconnected, because its participant sends no heartbeats.
+"""Detects that a fixed URL is down or has reconnected, because it sends no heartbeats.
 
 A URL is down if calls fail, and neither a call nor a ping has had a response for the heartbeat
 timeout. Failed calls alone may be those of one action, and failed pings alone may be those of a

@@ -37,7 +37,7 @@ def check_registration(instance: Instance) -> None:
     """Raise InvalidArgument or LimitExceeded unless all fields of a registration are valid."""
     check_participant(instance.participant)
     check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
-    if instance.is_http:
+    if instance.is_fixed_url:
         _check_secrets(instance)
     else:
         check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)

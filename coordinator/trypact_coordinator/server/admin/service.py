@@ -349,7 +349,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 endpoint=instance.endpoint,
                 status=error.error if error else "SERVING",
                 failure=wire.number(error.failure if error else None),
-                remedy=ping_remedy(name, error.failure, is_http=instance.is_http) if error else "",
+                remedy=ping_remedy(name, error.failure, is_http=instance.is_fixed_url)
+                if error
+                else "",
                 round_trip_us=ping.round_trip_us,
             )
         return response

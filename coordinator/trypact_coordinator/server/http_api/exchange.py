@@ -1,4 +1,4 @@
-"""Executes one HTTP request as calls of TransactionService."""
+"""Executes one HTTP request as calls of TransactionService or RegistryService."""
 
 import asyncio
 import re
@@ -7,7 +7,7 @@ from typing import Any
 
 from trypact.protocol.limits import HTTP_WAIT_MS_MAX
 from trypact.protocol.metadata import AUTHORIZATION
-from trypact.v1 import initiator_pb2, transaction_pb2
+from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
@@ -27,16 +27,17 @@ STATE_SECONDS = 8
 # The name of a transaction that its first branch starts. It does not depend on the branch, so that
 # concurrent requests start the same transaction.
 IMPLICIT_NAME = "interactive"
+# A process sends its first heartbeat so soon, because that shows that it has its call key.
+FIRST_HEARTBEAT_MS = 100
 
-_SERVICE = initiator_pb2.DESCRIPTOR.services_by_name["TransactionService"]
 # The name of a method -> its full name and the class of its response.
 _METHODS = {
-    method.name: (
-        f"/{_SERVICE.full_name}/{method.name}",
-        getattr(initiator_pb2, method.output_type.name),
-    )
-    for method in _SERVICE.methods
+    method.name: (f"/{service.full_name}/{method.name}", getattr(module, method.output_type.name))
+    for module in (initiator_pb2, registry_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
 }
+_REGISTRY_METHODS = registry_pb2.DESCRIPTOR.services_by_name["RegistryService"].methods_by_name
 _WAIT = re.compile(rb'(?:^|,)\s*wait\s*=\s*"?(\d{1,9})', re.IGNORECASE)
 _TRACE_PARENT = re.compile(rb"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 _SETTLED = (
@@ -52,7 +53,7 @@ class Exchange:
     The methods for the requests raise Problem.
 
     Args:
-        server: has the service, and the steps around each call.
+        server: has the services, and the steps around each call.
         headers: of the request, with names in lower case.
         peer: the address of the client, as gRPC writes it.
         until: the WaitUntil of the request.
@@ -161,6 +162,38 @@ class Exchange:
         reply = await self._call_in_time("ReportBranch", request)
         return responses.report(reply.decision, reply.accepted)
 
+    async def register(self, request: Any) -> Response:
+        """Record the heartbeat of a process, and register the process first if it is unknown.
+
+        One request serves both purposes, so that a library needs no state but the last response.
+        """
+        registry = self._server.registry
+        known = request.journal_position
+        if name := registry.name_of_process(request.participant, request.process_id):
+            heartbeat = registry_pb2.RenewRequest(
+                participant=request.participant,
+                instance=name,
+                process_id=request.process_id,
+                journal_position=known,
+            )
+            reply = await self._call_in_time("Renew", heartbeat)
+            if reply.known:
+                position = _higher(known, reply.journal_position)
+                interval_ms = registry.heartbeat_interval_ms
+                return responses.registration(name, reply.call_key, interval_ms, position)
+        reply = await self._call_in_time("Register", request)
+        position = _higher(known, reply.journal_position)
+        return responses.registration(
+            reply.instance, reply.call_key, FIRST_HEARTBEAT_MS, position, reply.warning
+        )
+
+    async def deregister(self, request: Any) -> Response:
+        """Deregister a process; do nothing if it is unknown."""
+        registry = self._server.registry
+        request.instance = registry.name_of_process(request.participant, request.process_id)
+        await self._call_in_time("Deregister", request)
+        return responses.deregistration()
+
     async def _try_or_start(self, request: Any) -> Any:
         """Call Try, with a description of the transaction only if the transaction is unknown."""
         try:
@@ -237,9 +270,9 @@ class Exchange:
 
     async def _call(self, name: str, request: Any) -> Any:
         method, response_class = _METHODS[name]
+        service = self._server.registry if name in _REGISTRY_METHODS else self._server.transactions
         try:
-            serve = getattr(self._server.transactions, name)
-            response = await self._server.steps.run(method, serve, request, self)
+            response = await self._server.steps.run(method, getattr(service, name), request, self)
         except Exception as error:  # converted to a response
             raise self.problem_of(name, error) from None
         return response_class.FromString(response) if isinstance(response, bytes) else response
@@ -254,6 +287,14 @@ class Exchange:
         """Return the header `traceparent`. W3C Trace Context requires to ignore an invalid one."""
         value = self._headers.get(b"traceparent", b"")
         return value.decode() if _TRACE_PARENT.fullmatch(value) else ""
+
+
+def _higher(
+    known: registry_pb2.JournalPosition, current: registry_pb2.JournalPosition
+) -> registry_pb2.JournalPosition:
+    """Return the position that a process must report, which never decreases in one journal."""
+    is_behind = current.incarnation == known.incarnation and current.batch < known.batch
+    return known if is_behind else current
 
 
 def _printable(value: bytes) -> str:

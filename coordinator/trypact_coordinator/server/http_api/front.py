@@ -43,7 +43,7 @@ _UNTIL: Mapping[bytes, int] = {
 }
 _INVALID = InvalidArgument.reason
 _EXPOSED = (
-    "Transactions need a token, because other machines can reach this port. Create one with "
+    "Requests need a token, because other machines can reach this port. Create one with "
     "`trypact token create`."
 )
 
@@ -51,7 +51,7 @@ log = structlog.get_logger(__name__)
 
 
 class _Route(NamedTuple):
-    # The method of TransactionService whose scopes the caller needs.
+    # The gRPC method whose scopes the caller needs.
     method: str
     convert: Callable[..., Any]
     execute: Callable[[Exchange, Any], Awaitable[Response]]
@@ -82,11 +82,15 @@ _ROUTES: Mapping[tuple[bytes, ...], Mapping[str, _Route]] = {
     (b"transactions", b"branches", b"", b"report"): {
         "POST": _Route("ReportBranch", requests.report, Exchange.report)
     },
+    (b"participants", b"instances", b""): {
+        "PUT": _Route("Register", requests.register, Exchange.register),
+        "DELETE": _Route("Deregister", requests.deregister, Exchange.deregister),
+    },
 }
 
 
 class Front:
-    """Serves the requests of initiators, and the reports of participants.
+    """Serves the requests of initiators, and the registrations and reports of participants.
 
     Args:
         accepts_host: whether a value of the header `Host` names this server.
@@ -241,8 +245,8 @@ def _route_of(method: str, path: bytes) -> tuple[_Route, list[str]]:
             404,
             _INVALID,
             "There is no such path. Use /v1/transactions/XID, optionally followed by /commit, "
-            "/rollback, /branches/ID, /branches/ID/cancel, /branches/ID/report or /calls/ID/end, "
-            "and write a slash in an id as %2F.",
+            "/rollback, /branches/ID, /branches/ID/cancel, /branches/ID/report or /calls/ID/end; "
+            "or /v1/participants/NAME/instances/ID. Write a slash in an id as %2F.",
         )
     if method not in routes:
         allowed = ", ".join(routes)

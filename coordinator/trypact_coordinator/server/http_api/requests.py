@@ -1,19 +1,22 @@
-"""Converts the JSON bodies of requests to the messages of TransactionService.
+"""Converts the JSON bodies of requests to the messages of the gRPC services.
 
 This module checks only names and types. The service checks the values, as it does for gRPC.
 """
 
+import base64
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any
 
 import msgspec
+from google.protobuf.message import DecodeError
 from trypact.protocol.ids import default_branch_id
-from trypact.protocol.limits import BRANCHES_MAX
-from trypact.v1 import initiator_pb2, transaction_pb2
+from trypact.protocol.limits import ACTIONS_MAX, BRANCHES_MAX, INSTANCE_BYTES_MAX
+from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import DeliverOn, Kind, Operation
+from trypact_coordinator.core.validation import check_id
 from trypact_coordinator.server.http_api import canonical_json
 
 # Converts a JSON value; the second argument is its path for errors.
@@ -78,10 +81,10 @@ def _word(members: Iterable[Any]) -> _Reader:
     return read
 
 
-def _array(read_item: _Reader) -> _Reader:
+def _array(read_item: _Reader, items_max: int = BRANCHES_MAX) -> _Reader:
     def read(value: Any, path: str) -> Any:
-        if len(_typed(value, path, list)) > BRANCHES_MAX:
-            raise LimitExceeded(path, f"has {len(value)}", f"at most {BRANCHES_MAX}")
+        if len(_typed(value, path, list)) > items_max:
+            raise LimitExceeded(path, f"has {len(value)}", f"at most {items_max}")
         return [read_item(item, f"{path}[{index}]") for index, item in enumerate(value)]
 
     return read
@@ -92,6 +95,14 @@ def _texts(value: Any, path: str) -> dict[str, str]:
         _text(key, path): _text(item, f"{path}[{key[:64]}]")
         for key, item in _typed(value, path, dict).items()
     }
+
+
+def _journal_position(value: Any, path: str) -> registry_pb2.JournalPosition:
+    try:
+        data = base64.b64decode(_text(value, path), validate=True)
+        return registry_pb2.JournalPosition.FromString(data)
+    except (ValueError, DecodeError):
+        raise InvalidArgument(path, "is invalid", "its value in the last response") from None
 
 
 def _object(readers: Mapping[str, _Reader], *required: str) -> _Reader:
@@ -155,6 +166,21 @@ _REPORT = _object(
         "failed": _flag,
     },
     "operation",
+)
+_ACTION = _object(
+    {
+        "verb": _text,
+        "kinds": _array(_word(Kind)),
+        "topics": _array(_text, ACTIONS_MAX),
+        "call_timeout_ms": _integer(64),
+    },
+    "verb",
+    "kinds",
+)
+_INSTANCE = _object(
+    {"url": _text, "actions": _array(_ACTION, ACTIONS_MAX), "journal_position": _journal_position},
+    "url",
+    "actions",
 )
 
 
@@ -263,3 +289,34 @@ def report(body: Any, xid: str, branch_id: str) -> initiator_pb2.ReportBranchReq
     return initiator_pb2.ReportBranchRequest(
         xid=xid, branch_id=branch_id, operation=fields["operation"], answer=answer
     )
+
+
+def register(body: Any, participant: str, process_id: str) -> registry_pb2.RegisterRequest:
+    """Return the request that registers a process, which is named after its host and port."""
+    fields = _INSTANCE(body, "")
+    url = fields.pop("url")
+    scheme, _, rest = url.partition("://")
+    if scheme not in ("https", "http"):
+        raise InvalidArgument("url", "does not start with https:// or http://")
+    # Without a user and a password. The service rejects them, but may log the name.
+    authority = rest.partition("/")[0].rpartition("@")[2]
+    return registry_pb2.RegisterRequest(
+        participant=participant,
+        instance=authority[:INSTANCE_BYTES_MAX],
+        process_id=_process_id(process_id),
+        endpoint=url,
+        **fields,
+    )
+
+
+def deregister(body: Any, participant: str, process_id: str) -> registry_pb2.DeregisterRequest:
+    """Return the request with which a process leaves. It lacks the name of the instance."""
+    _object({})(body, "")
+    return registry_pb2.DeregisterRequest(
+        participant=participant, process_id=_process_id(process_id)
+    )
+
+
+def _process_id(text: str) -> str:
+    check_id("process_id", text, INSTANCE_BYTES_MAX)
+    return text

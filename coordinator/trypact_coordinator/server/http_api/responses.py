@@ -1,4 +1,4 @@
-"""Converts the responses and the errors of TransactionService to HTTP responses."""
+"""Converts the responses and the errors of the gRPC services to HTTP responses."""
 
 import base64
 import math
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from google.rpc import code_pb2, error_details_pb2, status_pb2
-from trypact.v1 import transaction_pb2
+from trypact.v1 import registry_pb2, transaction_pb2
 
 from trypact_coordinator.core import errors
 
@@ -154,6 +154,29 @@ def report(decision: int, accepted: bool) -> Response:
     """Return the response to a report."""
     body = {"decision": _DECISIONS[decision], "accepted": accepted, "cancels_declined": True}
     return Response(200, _encode(body))
+
+
+def registration(
+    instance: str,
+    call_key: str,
+    next_heartbeat_ms: int,
+    position: registry_pb2.JournalPosition,
+    warning: str = "",
+) -> Response:
+    """Return the response to the registration or the heartbeat of a process."""
+    body = {
+        "instance": instance,
+        "call_key": call_key,
+        "next_heartbeat_ms": next_heartbeat_ms,
+        "journal_position": base64.b64encode(position.SerializeToString()).decode(),
+        "warning": warning,
+    }
+    return Response(200, _encode(body), (*_JSON, (b"cache-control", b"no-store")))
+
+
+def deregistration() -> Response:
+    """Return the response to a process that leaves."""
+    return Response(200, _encode({"deregistered": True}))
 
 
 def _transaction(outcome: transaction_pb2.TransactionOutcome) -> dict[str, object]:

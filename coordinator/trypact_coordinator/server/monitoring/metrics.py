@@ -132,7 +132,7 @@ class Metrics(Collector):
             "trypact_participant_unresponsive",
             {name: int(queue.is_unresponsive) for name, queue in queues.items()},
         )
-        # The offset comes from heartbeats. For a URL, a zero would pass for a measurement.
+        # Only heartbeats over gRPC report an offset, and a zero would pass for a measurement.
         measured = [view for view in views if not all(one.is_http for one in view.instances)]
         yield _family(
             "trypact_participant_clock_offset_seconds",

@@ -1,0 +1,177 @@
+"""Processes that register their own URL, with the requests of docs/reference/http.md."""
+
+import asyncio
+import base64
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import trypact
+from trypact.v1 import registry_pb2
+
+from tests.support.http_participant import USE, Deployment, Service, deployed
+from tests.support.servers.process import free_address, free_port
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
+
+ACTIONS = [{"verb": "use", "kinds": ["tcc"]}]
+
+
+@contextlib.asynccontextmanager
+async def with_http(folder: Path, **flags: object) -> AsyncIterator[Deployment]:
+    flags = {"heartbeat_timeout_ms": "1h", "http_listen": free_address(), **flags}
+    async with deployed(folder, **flags) as started:
+        yield started
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Deployment]:
+    async with with_http(tmp_path) as started:
+        yield started
+
+
+async def send(
+    site: Deployment, method: str, process_id: str, token: str = "", **body: object
+) -> httpx.Response:
+    url = f"{site.server.http_url}/v1/participants/limits/instances/{process_id}"
+    headers = {"authorization": f"Bearer {token}"} if token else {}
+    async with httpx.AsyncClient() as http:
+        return await http.request(method, url, json=body or None, headers=headers)
+
+
+async def register(site: Deployment, service: Service, process_id: str, **body: object) -> Any:
+    """Register a service, and give it the call key in the form of a signing secret."""
+    response = await send(site, "PUT", process_id, url=service.url, actions=ACTIONS, **body)
+    assert response.status_code == 200, response.text
+    service.secret = "whsec_" + base64.b64encode(response.json()["call_key"].encode()).decode()
+    return response.json()
+
+
+async def states(site: Deployment) -> dict[str, str]:
+    (participant,) = await site.json("participant list")
+    return {each["instance"]: each["state"].lower() for each in participant["instances"]}
+
+
+async def test_instances_share_the_calls_until_one_of_them_leaves(site: Deployment) -> None:
+    async with Service() as first, Service() as second:
+        registered = await register(site, first, "1-a")
+        await register(site, second, "2-b")
+        await asyncio.gather(*(site.client.execute("pay", USE) for _ in range(4)))
+        assert (len(first.calls), len(second.calls)) == (4, 4)
+
+        assert (await send(site, "DELETE", "1-a")).status_code == 200
+        await asyncio.gather(*(site.client.execute("pay", USE) for _ in range(4)))
+
+    assert (len(first.calls), len(second.calls)) == (4, 12)
+    assert (registered["instance"], registered["warning"]) == (f"localhost:{first.port}", "")
+
+
+async def test_repeated_request_is_a_heartbeat_and_its_absence_a_lapse(tmp_path: Path) -> None:
+    async with with_http(tmp_path, heartbeat_timeout_ms="1s") as site, Service() as service:
+        first = await register(site, service, "1-a")
+        again = await register(site, service, "1-a", journal_position=first["journal_position"])
+
+        async def has_lapsed() -> bool:
+            return await states(site) == {first["instance"]: "lapsed"}
+
+        await until(has_lapsed, period_s=0.1)
+        with pytest.raises(trypact.errors.ParticipantUnavailable, match="heartbeat"):
+            await site.client.execute("pay", USE)
+        entries = await site.json("audit list")
+
+    assert again["call_key"] == first["call_key"]
+    assert repr(entries).count("register endpoint") == 1
+
+
+async def test_workers_of_one_port_are_instances_that_leave_separately(site: Deployment) -> None:
+    async with Service() as service:
+        # The later process takes the name, because the earlier one may be its predecessor.
+        answers = [await register(site, service, each) for each in ("1-a", "2-b", "1-a", "2-b")]
+        await send(site, "DELETE", "2-b")
+        await site.client.execute("pay", USE)
+
+    assert {each["warning"] for each in answers} == {""}
+    assert sorted((await states(site)).values()) == ["draining", "live"]
+
+
+async def test_call_key_rotation_reaches_the_instance_and_fails_no_call(site: Deployment) -> None:
+    async with Service() as service:
+        old = await register(site, service, "1-a")
+        await site.command("participant rotate-key limits")
+        await site.client.execute("pay", USE)
+
+        async def has_new_key() -> bool:
+            return bool((await register(site, service, "1-a"))["call_key"] != old["call_key"])
+
+        await until(has_new_key, period_s=0.1)
+        await site.client.execute("pay", USE)
+
+
+async def test_response_keeps_the_higher_position_of_the_same_journal(tmp_path: Path) -> None:
+    async with with_http(tmp_path, journal=f"sqlite:///{tmp_path}/j.db") as site, Service() as one:
+        current = (await register(site, one, "1-a"))["journal_position"]
+        position = registry_pb2.JournalPosition.FromString(base64.b64decode(current))
+        position.batch += 1_000
+        higher = base64.b64encode(position.SerializeToString()).decode()
+
+        answer = await register(site, one, "1-a", journal_position=higher)
+
+    assert answer["journal_position"] == higher
+
+
+async def test_registration_warns_of_a_url_that_nothing_serves(site: Deployment) -> None:
+    url = f"http://127.0.0.1:{free_port()}/trypact"
+    response = await send(site, "PUT", "1-a", url=url, actions=ACTIONS)
+    assert "that the coordinator can reach its URL" in response.json()["warning"]
+
+
+@pytest.mark.parametrize(
+    ("body", "complaint"),
+    [
+        ({"url": "http://10.1.2.3/trypact"}, "has no TLS"),
+        ({"url": "https://169.254.169.254/trypact"}, "is not permitted"),
+        ({"url": "https://ada:hunter2@limits/trypact"}, "has an unsupported form"),
+        ({"url": "https://limits?key=hunter2"}, "has an unsupported form"),
+        ({"url": "127.0.0.1:7001"}, "does not start with https://"),
+        ({"actions": []}, "actions: has 0"),
+        ({"actions": [{"verb": "use", "kinds": ["xa"]}]}, "actions[0].kinds[0]"),
+        ({"journal_position": "%"}, "journal_position: is invalid"),
+    ],
+)
+async def test_registration_is_rejected_when_it_is_invalid(
+    site: Deployment, body: dict[str, object], complaint: str
+) -> None:
+    body = {"url": "http://127.0.0.1:1/trypact", "actions": ACTIONS, **body}
+    response = await send(site, "PUT", "1-a", "", **body)
+
+    assert (response.status_code, complaint in response.text) == (400, True), response.text
+    assert "hunter2" not in response.text + repr(await site.json("audit list"))
+
+
+async def test_token_registers_only_its_participant_at_the_usual_path(tmp_path: Path) -> None:
+    admin = "the-token-of-the-administrator-in-these-tests"
+    (tmp_path / "admin").write_text(admin)
+    async with with_http(tmp_path, admin_token_file=str(tmp_path / "admin")) as site:
+        tokens = {}
+        for name, scope in [("own", "limits"), ("twin", "limits"), ("other", "fees")]:
+            create = f"token create {name} --scope participant:{scope}"
+            tokens[name] = (await site.command(create, admin)).out.strip()
+
+        async def status(method: str, name: str, path: str = "/trypact") -> int:
+            body = {"url": f"http://127.0.0.1:1{path}", "actions": ACTIONS}
+            body = body if method == "PUT" else {}
+            return (await send(site, method, "1-a", tokens.get(name, ""), **body)).status_code
+
+        assert await status("PUT", "nobody") == 401
+        assert await status("PUT", "other") == 403
+        assert await status("PUT", "own", "/quitquitquit") == 403
+        assert await status("PUT", "own") == 200
+        assert await status("DELETE", "other") == 403
+        await status("DELETE", "twin")
+        (participant,) = await site.json("participant list", admin)
+
+    assert [each["state"] for each in participant["instances"]] == ["LIVE"]
