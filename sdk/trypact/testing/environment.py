@@ -42,9 +42,9 @@ from trypact.client._rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, fa
 from trypact.client.async_client import Client
 from trypact.enums import Operation
 from trypact.errors import CoordinatorUnavailable, InvalidRequest
-from trypact.participant.grpc.registration import registration_request
 from trypact.participant.handlers.classes import METHODS
 from trypact.participant.participant import Participant
+from trypact.participant.registration import registration_request
 from trypact.testing.crashable_coordinator import (
     CoordinatorCrashed,
     CrashableCoordinator,

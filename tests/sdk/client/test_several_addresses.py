@@ -9,7 +9,7 @@ import trypact
 from trypact import tcc
 from trypact.client import _routes, _rpc
 from trypact.enums import Kind
-from trypact.participant.grpc.registration import Registration, registration_request
+from trypact.participant.registration import Registration, registration_request
 from trypact.protocol import channels
 
 from tests.support.servers.process import free_address

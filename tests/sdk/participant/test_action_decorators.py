@@ -18,8 +18,8 @@ from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.participant.calls.coordinator_clock import CoordinatorClock
 from trypact.participant.calls.scheduler import Scheduler
-from trypact.participant.grpc.registration import registration_request
 from trypact.participant.grpc.server import ParticipantServicer
+from trypact.participant.registration import registration_request
 from trypact.v1 import participant_pb2
 
 from tests.support.calls import NoFence, answer_async, answer_one

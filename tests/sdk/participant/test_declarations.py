@@ -13,7 +13,7 @@ from trypact.call import IncomingCall, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.participant.grpc.registration import registration_request
+from trypact.participant.registration import registration_request
 
 from tests.support.calls import answer_many, answer_one
 

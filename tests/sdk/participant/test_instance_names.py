@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 from trypact.enums import Kind
-from trypact.participant.grpc.registration import Registration, registration_request
+from trypact.participant.registration import Registration, registration_request
 
 from tests.support.harness import Harness, run_harness
 from tests.support.scripted_participant import ScriptedParticipant

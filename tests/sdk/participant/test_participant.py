@@ -23,7 +23,7 @@ from trypact import errors
 from trypact.clock import now_us
 from trypact.enums import Kind
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant.grpc.registration import Registration, registration_request
+from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
 
@@ -353,7 +353,7 @@ PROCESS = """
 import logging, sys, trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.enums import Kind
-from trypact.participant.grpc.registration import Registration, registration_request
+from trypact.participant.registration import Registration, registration_request
 logging.basicConfig(level=logging.INFO, format="%(message)s")
 fence = SqlAlchemyFence(sqlite_engine(sys.argv[1]))
 fence.create_tables()

@@ -175,7 +175,7 @@ async def test_rotation_of_a_stolen_token_ends_its_key_without_a_failed_call(
 async def test_participant_discards_its_key_when_its_token_stays_unusable(
     scene: Scene, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.participant.grpc.registration.UNCONFIRMED_KEY_S", 0.0)
+    monkeypatch.setattr("trypact.participant.registration.UNCONFIRMED_KEY_S", 0.0)
     key = await scene.register_thief(scene.token_file.read_text())
 
     scene.token_file.write_bytes(content)

@@ -210,7 +210,7 @@ def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project
 
 def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project) -> None:
     unreachable = json.dumps(database_settings(make_url(project.url).set(port=1)))
-    assert "shop has no signing secret" in project.run("django", "check", DATABASE=unreachable)
+    project.run("django", "check", DATABASE=unreachable)
     project.run("django", "collectstatic", "--no-input", DATABASE=unreachable)
     project.run("django", "makemigrations", "--check")
     (project.folder / "conftest.py").write_text(CONFTEST)

@@ -31,7 +31,7 @@ from trypact.participant.calls.runner import Runner
 from trypact.participant.calls.scheduler import CALLS_MAX, Scheduler
 from trypact.participant.grpc.call_key import CallKey, RpcContext
 from trypact.participant.grpc.call_stream import CallStreamHandler, Reply
-from trypact.participant.grpc.registration import Registration, registration_request
+from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
 from trypact.protocol.metadata import PING, TLS_PREFIX

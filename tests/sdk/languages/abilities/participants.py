@@ -44,7 +44,7 @@ from tests.support.servers.process import BIN, free_address, free_port, start_co
 from tests.support.waiting import SECONDS_MAX
 
 GRPC, HTTP = "Python, gRPC", "Python, HTTP"
-_EFFECTS = "CREATE TABLE effects (xid TEXT, operation TEXT, name TEXT, cents BIGINT)"
+EFFECTS = "CREATE TABLE effects (xid TEXT, operation TEXT, name TEXT, cents BIGINT)"
 _RECEIVED = "xid TEXT, operation TEXT, step TEXT, amount DECIMAL(30, 3), id BIGINT, hex TEXT"
 _TABLES = (
     f"CREATE TABLE received ({_RECEIVED})",
@@ -112,7 +112,7 @@ class Participants:
         """Return the URL of a new database with the fence and `effects`."""
         url: str = self._server.create_database()
         install_fence(url)
-        execute(url, _EFFECTS, *statements)
+        execute(url, EFFECTS, *statements)
         return url
 
     async def add_tenants(self, *names: str) -> None:
@@ -152,19 +152,25 @@ class Participants:
         return sorted((f"{operation} {cents}" for _, operation, _, cents in rows), reverse=True)
 
     def _start(self, release: int) -> Service:
-        command: list[str | Path]
-        if self.column in (GRPC, HTTP):
-            transport = "grpc" if self.column == GRPC else "http"
-            program = ("-m", f"{__package__}.participant_service", transport)
-            command = ["env", "-C", ROOT, sys.executable, *program, *map(str, self._ports[1:])]
-            command.append(self.fronts.grpc)
-        elif self.column == "Java":
-            database = wallet.jdbc_url(self._kind, self.url)
-            jackson = wallet.JACKSON_OLDEST if self._kind == "mariadb" else ""
-            command = [*wallet.recipes_command(database, "Abilities", jackson), self.fronts.http]
-        elif self.column == "Go":
-            command = [*builds.go_abilities_command(), self.fronts.http]
-        else:
-            command = [*builds.typescript_abilities_command(), self.fronts.http]
-        command = ["env", f"TZ={PROCESS_ZONE}", *command]
+        command = command_of(self.column, self._kind, self.url, self.fronts, self._ports[1:])
         return Service([*command, str(release)], self.url, port=self._ports[0])
+
+
+def command_of(
+    column: str, kind: str, database_url: str, fronts: Fronts, grpc_ports: Sequence[int] = ()
+) -> list[str | Path]:
+    """Build the service of a column; return its command, whose last argument is the release."""
+    command: list[str | Path]
+    if column in (GRPC, HTTP):
+        transport = "grpc" if column == GRPC else "http"
+        program = ("-m", f"{__package__}.participant_service", transport)
+        command = ["env", "-C", ROOT, sys.executable, *program, *map(str, grpc_ports), fronts.grpc]
+    elif column == "Java":
+        jackson = wallet.JACKSON_OLDEST if kind == "mariadb" else ""
+        database = wallet.jdbc_url(kind, database_url)
+        command = [*wallet.recipes_command(database, "Abilities", jackson), fronts.http]
+    elif column == "Go":
+        command = [*builds.go_abilities_command(), fronts.http]
+    else:
+        command = [*builds.typescript_abilities_command(), fronts.http]
+    return ["env", f"TZ={PROCESS_ZONE}", *command]
