@@ -12,7 +12,7 @@ from trypact.v1 import registry_pb2
 from trypact_coordinator.core.errors import BadSetting
 
 from tests.support.cli import run
-from tests.support.harness import TCC, Harness, refused
+from tests.support.harness import TCC, Harness
 from tests.support.http_participant import (
     SECRET,
     USE,
@@ -207,12 +207,12 @@ async def test_methods_for_processes_neither_return_the_secret_nor_change_the_ur
         await registry.Register(process, metadata=metadata),
         await registry.Deregister(registry_pb2.DeregisterRequest(**names), metadata=metadata),
     ]
-    process.endpoint = url
-    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
-        await registry.Register(process, metadata=metadata)
+    process.endpoint = "http://127.0.0.1:2/trypact"
+    responses.append(await registry.Register(process, metadata=metadata))
 
     assert secret not in repr(responses)
-    assert url in [each.address for each in harness.coordinator.registry.live_endpoints("limits")]
+    endpoints = harness.coordinator.registry.live_endpoints("limits")
+    assert [each.address for each in endpoints if secret in each.call_keys] == [url]
 
 
 async def test_settings_file_registers_once_and_rotates_a_changed_secret(
