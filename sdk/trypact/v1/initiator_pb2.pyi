@@ -939,10 +939,7 @@ class ReportBranchResponse(_message.Message):
     accepted: _builtins.bool
     """False for a late or duplicate report, which changed nothing."""
     cancels_declined: _builtins.bool
-    """Always true since release 0.4: the coordinator sends a Cancel after the refusal of a pending
-    Try, unless its call had `no_cancel`. Release 0.2 sends none, so a participant that reports
-    such a refusal logs a warning if this is false.
-    """
+    """True since release 0.4: a Cancel follows a declined Try, unless its call had `no_cancel`."""
     def __init__(
         self,
         *,

@@ -181,9 +181,8 @@ class BranchCall(_message.Message):
     and is refused later, that refusal must undo its writes. Any other such Try gets a Cancel.
     """
     slow_commit: _builtins.bool
-    """Set only by `trypact conformance`, never by a coordinator. After a successful handler, the
-    fence waits 150 ms before it commits, so that other calls meet a lock that the handler has
-    released.
+    """Set only by `trypact conformance`: after a successful handler, the fence waits 150 ms before
+    it commits.
     """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
