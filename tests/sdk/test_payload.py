@@ -130,7 +130,7 @@ def test_payload_decodes_any_bytes_or_raises_payload_error(data: bytes) -> None:
         (b'{"sku":null}', Line, "sku", "is null, not a string"),
         (b'{"sku":"a","quantity":true}', Line, "quantity", "is a boolean, not an integer"),
         (b'{"sku":"a","quantity":1.0}', Line, "quantity", "is a number, not an integer"),
-        (b'{"sku":"a","x":1}', Line, "x", "is not a field of Line"),
+        (b'{"sku":"a","x":1}', Line, "x", "is not a field of Line; allowed: sku, quantity"),
         (b'[{"sku":"a"},{"sku":2}]', list[Line], "[1].sku", "is an integer, not a string"),
         (b'{"value":1,"children":[{}]}', Tree, "children[0].value", "is missing"),
         (b'{"a":{"sku":[]}}', dict[str, Line], "a.sku", "is an array, not a string"),

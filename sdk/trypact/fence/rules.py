@@ -353,7 +353,10 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
     xid, branch_id = key
     subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
     if row is None:
-        raise CompletionTooEarly(f"{subject} is unknown to this fence; repeat the completion later")
+        raise CompletionTooEarly(
+            f"{subject} is unknown to this fence; repeat the completion later, or check its xid "
+            "and its branch id"
+        )
     if row.refusal or row.declined or (row.runs_again and operation is not Operation.TRY):
         raise AlreadyCompleted(f"{subject} is already refused")
     match RESOLUTIONS.get((operation, row.status)):

@@ -5,7 +5,7 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import date, datetime
@@ -220,6 +220,8 @@ def _add_action(
             result = {} if name == "try" else action.get("result", {})
             method = "try_" if name == "try" else name
             handlers[method] = _statement(f"{kind}.{verb}.{name}", table, request, result, database)
+    with _at(f"{kind}.{verb}"):
+        _warn_of_inexact_ids(handlers.values(), database)
     options = {"compensation": "cancel" in handlers} if kind == "saga" else {}
     options["strict"] = action.get("strict", False)
     handler = handlers.get("deliver") or SimpleNamespace(**handlers)
@@ -260,17 +262,25 @@ def _check_values(one: Statement, fields: Table, connection: Connection) -> None
     scalars = {n: _Field.parse(fields[n]) for n in one.parameters if isinstance(fields[n], str)}
     for name in sorted(one.null_operands(transaction.backend) & scalars.keys()):
         if scalars[name].is_optional:
-            default = "" if name.startswith("try_") else ', or a default as in "integer = 0"'
+            is_number = scalars[name].python in (int, Decimal)
+            example = f' as in "{fields[name].rstrip("?")} = 0"' if is_number else ""
+            default = "" if name.startswith("try_") else f", or a default{example}"
             raise ValueError(
                 f"computes with :{name}, which is optional, and the result would be NULL; allowed: "
                 f"COALESCE(:{name}, 0){default}"
             )
     parsed = one.parsed(transaction.backend)
     places = {name: field.places for name, field in scalars.items()}
-    catalog = Catalog(transaction, [parsed])
-    if problem := column_problem(parsed, places, catalog):
+    if problem := column_problem(parsed, places, Catalog(transaction, [parsed])):
         raise ValueError(problem)
-    for why in inexact_ids(parsed, catalog).values():
+
+
+def _warn_of_inexact_ids(statements: Iterable[Statement], connection: Connection) -> None:
+    """Log each column that ignores the case of an id once, however many statements use it."""
+    transaction = transaction_of(connection)
+    parsed = [one.parsed(transaction.backend) for one in statements]
+    catalog = Catalog(transaction, parsed)
+    for why in sorted({why for one in parsed for why in inexact_ids(one, catalog).values()}):
         logger.warning("a Try or a message fails for an id with a capital letter: %s", why)
 
 

@@ -284,6 +284,7 @@ def _dataclass_reader(wanted: type[Any], strict: bool) -> _Reader:
     hints = get_type_hints(wanted)
     fields = [field for field in dataclasses.fields(wanted) if field.init]
     names = {field.name for field in fields}
+    allowed = ", ".join(field.name for field in fields) or "no fields"
     required = [
         field.name
         for field in fields
@@ -301,7 +302,8 @@ def _dataclass_reader(wanted: type[Any], strict: bool) -> _Reader:
             if name in names:
                 arguments[name] = _reader(hints[name], strict)(item, join_path(path, name))
             elif strict:
-                raise PayloadError(join_path(path, name), f"is not a field of {wanted.__name__}")
+                why = f"is not a field of {wanted.__name__}; allowed: {allowed}"
+                raise PayloadError(join_path(path, name), why)
         try:
             return wanted(**arguments)
         except (ValueError, TypeError) as error:

@@ -180,7 +180,7 @@ def test_participant_ignores_unknown_fields_unless_action_is_strict(
     saga = newer._replace(kind=trypact.Kind.SAGA, branch_id="s")
 
     assert isinstance(answer_one(shop, saga), Ok)
-    reason = "invalid payload: view: is not a field of Reserve"
+    reason = "invalid payload: view: is not a field of Reserve; allowed: sku"
     assert answer_one(shop, newer) == Refused(reason, failed=True)
 
 
