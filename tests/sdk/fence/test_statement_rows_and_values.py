@@ -449,6 +449,24 @@ def test_cancel_finds_the_row_by_the_instant_of_its_try(inventory: Inventory) ->
         assert "would lose its offset in an expression" in refused.reason
 
 
+@on(["mariadb"])
+def test_instant_is_refused_when_a_migration_has_removed_the_zone_of_its_column(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact.participant.handlers.statements.KEY_AGE_MAX_S", 0)
+    inventory.sql("CREATE TABLE slot (at TIMESTAMP)")
+    request = make_dataclass("Slot", [("at", datetime)])
+    slot = {"at": "2030-01-31T10:00:00+08:00"}
+    book = declare(inventory, "book", request, statement("INSERT INTO slot VALUES (:at)"))
+    assert book("try", "x", slot) == Ok()
+
+    inventory.sql("ALTER TABLE slot MODIFY at DATETIME")
+
+    answer = book("try", "y", slot)
+    assert isinstance(answer, Refused)
+    assert "does not fit the column at (datetime)" in answer.reason
+
+
 @on(SERVERS[:1])
 def test_plain_confirm_can_run_a_statement_without_a_typed_request(inventory: Inventory) -> None:
     sell = statement("UPDATE stock SET sold = :n WHERE sku = 'a'")

@@ -544,7 +544,9 @@ class TryChecks:
         if name in one.converted:
             return ""
         is_returned = self._try_returns and name.startswith(_TRY_PREFIX)
-        if self._columns and (catalog := self._columns.catalog(call.database)):
+        # A time is converted for its current column, so that column has to accept it too.
+        is_converted = connection is not None and any(times_in({name: value}))
+        if not is_converted and self._columns and (catalog := self._columns.catalog(call.database)):
             rules = _column_values(one, catalog, self._backend)
             problem = rules.problem(name, value, connection, is_returned=is_returned)
             if not problem or connection is None:
