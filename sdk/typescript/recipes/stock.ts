@@ -55,6 +55,7 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
         afterTransaction(() => Promise.reject(new Error("the cache is down")));
       }
       if (then === "pend") return PENDING;
+      if (then === "slow") await new Promise((resolve) => setTimeout(resolve, 1100));
       if (needs) await raw(tx, needs).catch(() => Promise.reject(new Refuse("OUT_OF_STOCK")));
       const change = { sku, free: free * n, held: held * n };
       await move(tx, change);

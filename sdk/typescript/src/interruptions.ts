@@ -24,7 +24,8 @@ class IgnoredTimeout extends Error {
 /** One run of a handler or of a completer's effect. */
 export class Interruptions<C> {
   readonly #session: Session<C>;
-  readonly #startedAt = performance.now();
+  // A lock timeout that has bypassed `note` has begun to wait after this instant.
+  #unseenSince = performance.now();
   #caught: unknown;
 
   constructor(session: Session<C>) {
@@ -35,6 +36,8 @@ export class Interruptions<C> {
   readonly note = (error: unknown, elapsedMs: number): void => {
     const hasWaited = isLockTimeout(error) && elapsedMs >= POSTGRES_WAIT_MIN_MS;
     if (hasWaited || isConflict(error)) this.#caught ??= error;
+    // The traces of this error must not be judged again, because it may be that of NOWAIT.
+    if (isLockTimeout(error)) this.#unseenSince = performance.now();
   };
 
   /** Throws the error that the business code has caught. Call it when that code has ended. */
@@ -48,7 +51,7 @@ export class Interruptions<C> {
    * not report which error has aborted a transaction.
    */
   async checkRefusalOfOrm(lockWaitMs: number, isLastRun: boolean): Promise<void> {
-    const elapsedMs = performance.now() - this.#startedAt;
+    const elapsedMs = performance.now() - this.#unseenSince;
     if (this.#session.isMySql || (await this.#session.value("SELECT 1").catch(() => null))) return;
     if (elapsedMs >= lockWaitMs) throw new IgnoredTimeout();
     if (!isLastRun) throw new DoubtfulRefusal();
@@ -57,7 +60,7 @@ export class Interruptions<C> {
   /** On MySQL, a lock timeout undoes only its statement, so the transaction does not show it. */
   async #lastStatementHasTimedOut(): Promise<boolean> {
     const { isMySql, send, value } = this.#session;
-    if (!isMySql || performance.now() - this.#startedAt < MYSQL_WAIT_MIN_MS) return false;
+    if (!isMySql || performance.now() - this.#unseenSince < MYSQL_WAIT_MIN_MS) return false;
     try {
       await send("GET DIAGNOSTICS CONDITION 1 @trypact_error = MYSQL_ERRNO");
       const number = await value("SELECT CAST(@trypact_error AS CHAR)");

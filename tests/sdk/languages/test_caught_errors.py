@@ -25,12 +25,20 @@ ROUTES = {
     "java": ["catch-jdbc", "catch-template", "catch-nested"],
     "typescript": ["driver", "prisma", "drizzle", "typeorm", "kysely"],
 }
+# The routes whose library can tell NOWAIT from a lock timeout, however long the handler has run.
+SEE_NOWAIT = {
+    "postgres": [*ROUTES["java"], "driver"],
+    "mariadb": ["catch-jdbc", "driver"],
+    "mysql": [*ROUTES["java"], *ROUTES["typescript"]],
+}
 
 
-def new_try(stock: StockAction, needs: str) -> tuple[str, Callable[..., dict[str, Any]]]:
+def new_try(
+    stock: StockAction, needs: str, then: str = ""
+) -> tuple[str, Callable[..., dict[str, Any]]]:
     """Add an item, and return it with a function that sends its Try."""
     sku = stock.add_item()
-    return sku, partial(stock.send, "try", sku, {"sku": sku, "n": 2, "then": "", "needs": needs})
+    return sku, partial(stock.send, "try", sku, {"sku": sku, "n": 2, "then": then, "needs": needs})
 
 
 def check_deadlock(stock: StockAction, *, blocks_branch: bool) -> None:
@@ -46,6 +54,14 @@ def check_deadlock(stock: StockAction, *, blocks_branch: bool) -> None:
 def check_violation(stock: StockAction) -> None:
     sku, send = new_try(stock, f"INSERT INTO stock VALUES ('{stock.add_item()}', 0, 0)")
     assert (send()["refused"], stock.row(sku)) == ("OUT_OF_STOCK", UNCHANGED), stock.route
+
+
+def check_nowait_of_slow_handler(stock: StockAction) -> None:
+    """The handler works for longer than the shortest lock timeout, and then requests its lock."""
+    with locked_row(stock.database_url, stock.add_item()) as statement:
+        _, send = new_try(stock, f"{statement} NOWAIT", then="slow")
+        refusal = wait_until(lambda: send(timeout_ms=1000).get("refused"))
+        assert refusal == "OUT_OF_STOCK", stock.route
 
 
 def check_lock_timeout(stock: StockAction) -> None:
@@ -85,5 +101,8 @@ def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_tim
             is_orm = library == "typescript" and route != "driver"
             check_deadlock(stocks[-1], blocks_branch=is_orm and server != "postgres")
             check_violation(stocks[-1])
+        routes = zip(ROUTES[library], stocks, strict=True)
+        exact = [stock for route, stock in routes if route in SEE_NOWAIT[server]]
+        list(threads.map(check_nowait_of_slow_handler, exact))
         # Last, because the waits are short afterwards.
         list(threads.map(check_lock_timeout, stocks))

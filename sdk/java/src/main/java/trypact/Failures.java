@@ -76,6 +76,27 @@ final class Failures {
         && causes(error).anyMatch(c -> hasState(c, "55P03") || hasNumber(c, Set.of(1205, 3572)));
   }
 
+  /** Whether a lock has failed because of NOWAIT. MariaDB reports that like a lock timeout. */
+  static boolean isNowait(Throwable error) {
+    return causes(error).anyMatch(c -> hasNumber(c, Set.of(3572)) || isPostgresNowait(c));
+  }
+
+  /** Uses reflection, because this library does not depend on the driver. */
+  private static boolean isPostgresNowait(Throwable error) {
+    if (!hasState(error, "55P03")) {
+      return false;
+    }
+    try {
+      Object fields = error.getClass().getMethod("getServerErrorMessage").invoke(error);
+      Object routine =
+          fields == null ? null : fields.getClass().getMethod("getRoutine").invoke(fields);
+      // The server raises all of its timeouts in this function.
+      return routine != null && !routine.equals("ProcessInterrupts");
+    } catch (ReflectiveOperationException notOfTheDriver) {
+      return false;
+    }
+  }
+
   /** Whether a concurrent transaction or a lost connection has ended the transaction. */
   static boolean isConflictOrLoss(Throwable error) {
     return causes(error)

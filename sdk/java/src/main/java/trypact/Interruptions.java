@@ -18,7 +18,8 @@ final class Interruptions {
   private static final int MYSQL_LOCK_TIMEOUT = 1205;
 
   private final Connection connection;
-  private final long startedAt = System.nanoTime();
+  // A lock timeout that has not passed through `watched` has begun to wait after this instant.
+  private volatile long unseenSince = System.nanoTime();
   private volatile SQLException caught;
 
   Interruptions(Connection connection) {
@@ -33,7 +34,7 @@ final class Interruptions {
   /** Throws the error that a handler has caught before it returned. */
   void checkSuccess() throws SQLException {
     // After any other error, the next routine fails.
-    if (caught == null && System.nanoTime() - startedAt >= MYSQL_WAIT_MIN_NS) {
+    if (caught == null && System.nanoTime() - unseenSince >= MYSQL_WAIT_MIN_NS) {
       readLastError();
     }
     if (caught != null) {
@@ -71,7 +72,7 @@ final class Interruptions {
         raiseLastError();
       }
     } catch (SQLException error) {
-      note(error, startedAt);
+      note(error, unseenSince);
     }
     return caught;
   }
@@ -81,7 +82,7 @@ final class Interruptions {
         var errors = statement.executeQuery("SHOW ERRORS")) {
       if (errors.next()) {
         int number = errors.getInt("Code");
-        boolean hasWaited = System.nanoTime() - startedAt >= MYSQL_WAIT_MIN_NS;
+        boolean hasWaited = System.nanoTime() - unseenSince >= MYSQL_WAIT_MIN_NS;
         if (number != MYSQL_LOCK_TIMEOUT || hasWaited) {
           throw new SQLException(errors.getString("Message"), "HY000", number);
         }
@@ -91,8 +92,8 @@ final class Interruptions {
 
   private void note(SQLException error, long since) {
     boolean hasWaited = System.nanoTime() - since >= POSTGRES_WAIT_MIN_NS;
-    if (caught == null
-        && (Failures.isConflictOrLoss(error) || hasWaited && Failures.isLockTimeout(error))) {
+    boolean hasTimedOut = hasWaited && Failures.isLockTimeout(error) && !Failures.isNowait(error);
+    if (caught == null && (hasTimedOut || Failures.isConflictOrLoss(error))) {
       caught = error;
     }
   }
@@ -123,6 +124,10 @@ final class Interruptions {
     } catch (InvocationTargetException failure) {
       if (failure.getCause() instanceof SQLException error) {
         note(error, since);
+        if (error.getErrorCode() == MYSQL_LOCK_TIMEOUT) {
+          // The server keeps this error as its last one, and it must not be judged again.
+          unseenSince = System.nanoTime();
+        }
       }
       throw failure.getCause();
     }

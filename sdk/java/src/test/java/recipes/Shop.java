@@ -340,6 +340,9 @@ public final class Shop {
         "shop.reserve",
         Line.class,
         call -> {
+          if (call.payload().then.equals("slow")) {
+            Thread.sleep(1100);
+          }
           try {
             helper.run(call);
           } catch (Exception error) {
