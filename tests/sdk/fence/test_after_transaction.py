@@ -58,9 +58,10 @@ class Sale:
     """Business code whose first attempt fails. It records its attempts and their callbacks."""
 
     def __init__(self, shop: Shop, failure: str) -> None:
-        self.store: Any = shop.store
-        self.is_async = self.store.engine is None
-        self.fence = self.store.asynchronous if self.is_async else self.store.fence
+        store: Any = shop.store
+        self.store = store
+        self.is_async = shop.store.engine is None
+        self.fence = store.asynchronous if self.is_async else store.fence
         self.events: list[str] = []
         self._failure = failure
 
