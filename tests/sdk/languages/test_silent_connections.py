@@ -1,11 +1,15 @@
-"""The idle connections of a library's pool go silent, while new connections work.
+"""The connections of a library's pool go silent, while new connections work.
 
-The pools are those of database/sql, HikariCP, pg and mysql2, without any timeout of the driver.
+The pools are those of database/sql, HikariCP, pg and mysql2. They replace idle connections without
+any timeout of the driver. HikariCP does not test a connection that has just been used, so a busy
+service needs the timeout that the guide advises.
 """
 
 import asyncio
-from contextlib import ExitStack
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trypact
@@ -26,6 +30,32 @@ LANGUAGES = [
 RECOVERY_MAX_S = 100
 # The drivers do not test a connection that was used within the last second.
 IDLE_S = 2
+# Ten seconds, in the unit of each JDBC driver.
+SOCKET_TIMEOUTS = {"postgres": 10, "mariadb": 10_000}
+
+
+@asynccontextmanager
+async def library_behind_proxy(
+    language: str, kind: str, server: Any, folder: Path, options: str = ""
+) -> AsyncIterator[tuple[trypact.Client, Proxy]]:
+    """Start a service whose database's URL has these options, and fill its pool."""
+    with ExitStack() as stack:
+        library = Participants(language, kind, server, folder, stack)
+        async with (
+            Proxy(server.port) as proxy,
+            trypact.Client(library.fronts.grpc, request_timeout=RECOVERY_MAX_S) as client,
+        ):
+            library.url = proxy.url(library.url) + options
+            await asyncio.to_thread(library.deploy, 1)
+            await confirm_orders(client)
+            yield client, proxy
+
+
+async def confirm_orders(client: trypact.Client, then: str = "sleep") -> None:
+    """Run more transactions at once than the pool has connections."""
+    steps = [trypact.tcc("library.work", {"cents": 5, "then": then})]
+    orders = (client.execute("order", steps, timeout=RECOVERY_MAX_S) for _ in range(8))
+    assert all(each.confirmed for each in await asyncio.gather(*orders))
 
 
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
@@ -34,22 +64,23 @@ async def test_library_replaces_idle_connections_that_are_silent(
     language: str, kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     server = request.getfixturevalue(f"{kind}_server")
-    with ExitStack() as stack:
-        library = Participants(language, kind, server, tmp_path, stack)
-        async with (
-            Proxy(server.port) as proxy,
-            trypact.Client(library.fronts.grpc, request_timeout=RECOVERY_MAX_S) as client,
-        ):
-            library.url = proxy.url(library.url)
-            await asyncio.to_thread(library.deploy, 1)
+    async with library_behind_proxy(language, kind, server, tmp_path) as (client, proxy):
+        await last_for(IDLE_S)
+        proxy.abandon_connections()
 
-            async def fill_pool() -> None:
-                steps = [trypact.tcc("library.work", {"cents": 5, "then": "sleep"})]
-                orders = (client.execute("order", steps, timeout=RECOVERY_MAX_S) for _ in range(8))
-                assert all(each.confirmed for each in await asyncio.gather(*orders))
+        await confirm_orders(client)
 
-            await fill_pool()
-            await last_for(IDLE_S)
-            proxy.abandon_connections()
 
-            await fill_pool()
+@pytest.mark.maven
+@pytest.mark.parametrize("kind", SOCKET_TIMEOUTS)
+async def test_java_replaces_busy_connections_that_are_silent_with_the_advised_timeout(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    server = request.getfixturevalue(f"{kind}_server")
+    options = f"?socketTimeout={SOCKET_TIMEOUTS[kind]}"
+    async with library_behind_proxy("Java", kind, server, tmp_path, options) as (client, proxy):
+        # Short calls, so that each connection has just been used.
+        await confirm_orders(client, then="")
+        proxy.abandon_connections()
+
+        await confirm_orders(client)

@@ -48,7 +48,8 @@ def jdbc_url(server: str, database_url: str) -> str:
     driver = "postgresql" if server == "postgres" else server
     url = urlsplit(database_url)
     account = f"user={url.username}&password={url.password or ''}"
-    return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
+    options = f"&{url.query}" if url.query else ""
+    return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}{options}"
 
 
 def recipes_command(database: str = "", main: str = "Shop", jackson: str = "") -> list[str | Path]:
