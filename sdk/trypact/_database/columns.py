@@ -13,6 +13,8 @@ Send = Callable[[str], Result]
 
 _INTEGER = re.compile(r"(?i)(tiny|small|medium|big)?int(eger|\d)?\b")
 _DECIMAL = re.compile(r"(?i)(numeric|decimal)\s*\(\s*\d+\s*(?:,\s*(?P<scale>-?\d+)\s*)?\)")
+# MySQL rounds to the second number in DOUBLE(10,2).
+_ROUNDED_FLOAT = re.compile(r"(float|double)\(\d+,(?P<scale>\d+)\)")
 _FLOAT = re.compile(r"(?i)(real|float|double)\b")
 
 
@@ -26,7 +28,7 @@ class Column:
         is_nullable: whether it can be NULL.
         ignores_case: whether it takes "a" and "A" for equal.
         exact_case_sql: if it ignores case, the statement that ends this; "" if there is none.
-        charset: its character set in MySQL.
+        charset: the character set of a text in MySQL.
         is_unsigned: whether it is a number of MySQL that cannot be negative.
     """
 
@@ -41,7 +43,7 @@ class Column:
     @property
     def scale(self) -> int | None:
         """The decimal places to which it rounds a number; None if its type sets no such limit."""
-        if decimal := _DECIMAL.match(self.type):
+        if decimal := _DECIMAL.match(self.type) or _ROUNDED_FLOAT.match(self.type):
             return int(decimal["scale"] or 0)
         if self.type == "money":
             return 2
@@ -51,6 +53,11 @@ class Column:
     def is_float(self) -> bool:
         """Whether it holds binary fractions, in which a decimal such as 0.1 is not exact."""
         return _FLOAT.match(self.type) is not None
+
+    @property
+    def has_inexact_sums(self) -> bool:
+        """Whether errors add up in it. A DOUBLE with a scale removes them each time it rounds."""
+        return self.is_float and not (self.scale is not None and self.type.startswith("double"))
 
 
 @dataclass(frozen=True)
@@ -194,7 +201,8 @@ def _mysql_column(table: str, found: re.Match[str], defaults: re.Match[str] | No
         name,
         type_,
         is_nullable,
-        charset=collation.partition("_")[0],
+        # The table's character set does not apply to JSON or bytes.
+        charset=collation.partition("_")[0] if _MYSQL_TEXT.match(type_) else "",
         is_unsigned=rest.startswith(" unsigned"),
     )
     if (

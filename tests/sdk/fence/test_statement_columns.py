@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.dialects import postgresql
+from sqlalchemy.dialects import mysql, postgresql, sqlite
 from trypact import Participant, Places, statement
 from trypact.call import Ok, Refused
 from trypact.errors import FenceUnavailable, ParticipantError
@@ -83,6 +83,18 @@ def updates(*changes: str) -> Iterator[str]:
     return (f"UPDATE account SET {change} WHERE id = 1" for change in changes)
 
 
+def adding_upsert(dialect: str, column: str, parameter: str) -> sa.Insert:
+    """Return an upsert of SQLAlchemy Core, which each database has in a class of its own."""
+    row = {"id": 1, column: sa.bindparam(parameter)}
+    if dialect in ("mysql", "mariadb"):
+        new = mysql.insert(ACCOUNT).values(row)
+        return new.on_duplicate_key_update({column: ACCOUNT.c[column] + new.inserted[column]})
+    insert = (sqlite if dialect == "sqlite" else postgresql).insert(ACCOUNT).values(row)
+    total = ACCOUNT.c[column] + insert.excluded[column]
+    upsert: sa.Insert = insert.on_conflict_do_update(index_elements=["id"], set_={column: total})
+    return upsert
+
+
 ROUNDED = [
     *updates("free = free + :rate", "free = :rate + free", "free = free - (:price + :rate)"),
     *updates("free = :rate", "cents = cents + :price", "cents = cents + :weight"),
@@ -96,6 +108,8 @@ ROUNDED = [
     "INSERT INTO account (id, free) VALUES (2, :price), (3, :rate)",
     "INSERT INTO account VALUES (2, :rate, 0, 0, 0)",
     "INSERT INTO account (fee, id, free) SELECT 0, 2, :rate FROM stock WHERE sku = 'a'",
+    "INSERT INTO account (id, free) (SELECT 2, :rate)",
+    "INSERT INTO account (id, free) VALUE (2, :rate)",
     ACCOUNT.update().values(free=ACCOUNT.c.free + sa.bindparam("rate")),
     ACCOUNT.insert().values(id=2, cents=sa.bindparam("price")),
 ]
@@ -106,7 +120,10 @@ EXACT = [
     *updates("free = CASE WHEN :rate > 1 THEN free + :price ELSE free END", "free = :price / :n"),
     *updates("free = free + CAST(:rate AS DECIMAL(12, 2))", "fee = fee + :price * :price"),
     *updates("cents = cents + :price * -100", "free = ROUND(free + :price, 2)"),
-    *updates("free = ROUND(free * :rate, 2)"),
+    *updates("free = ROUND(free * :rate, 2)", "rough = COALESCE(:rate, rough)"),
+    *updates("rough = GREATEST(rough, :weight)", "free = COALESCE(:price / :n, free)"),
+    "INSERT INTO account SELECT *, :rate FROM stock",
+    "INSERT INTO account SELECT s.*, :rate FROM stock s",
     "UPDATE account SET cents = cents + :n WHERE free > :rate",
     "INSERT INTO account VALUES (2, :price, :n, :rate, :weight)",
 ]
@@ -121,13 +138,15 @@ def test_try_fails_when_a_column_would_round_a_value_of_its_action(inventory: In
         if is_postgresql
         else "ON DUPLICATE KEY UPDATE free = free + VALUES(fee)"
     )
+    core_upsert = adding_upsert(inventory.fence.dialect, "free", "rate")
     joined = (
         "UPDATE account SET (cents, free) = (0, :rate) FROM stock WHERE sku = 'a'"
         if is_postgresql
         else "UPDATE stock s JOIN `account` a ON a.id = s.sold SET a.free = a.free + :rate"
     )
 
-    missed = [sql for sql in (*ROUNDED, upsert, joined) if not reason_of_try(inventory, sql)]
+    rounded = (*ROUNDED, upsert, core_upsert, joined)
+    missed = [sql for sql in rounded if not reason_of_try(inventory, sql)]
 
     assert missed == []
     assert [sql for sql in EXACT if reason_of_try(inventory, sql)] == []
@@ -280,7 +299,6 @@ def test_try_with_a_capital_in_its_id_fails_until_the_column_compares_exactly(
     assert [sql for sql in BY_ID if reason_of_try(inventory, sql)] == []
 
 
-UPSERT = postgresql.insert(ACCOUNT).values(id=1, cents=sa.bindparam("tip"))
 NULLED: list[Any] = [
     *updates("cents = cents + :tip", "cents = :tip * 2", "cents = cents - (:n + (:tip))"),
     *updates("cents = cents + ABS(:tip)", "cents = cents / :tip", "cents = cents % :tip"),
@@ -294,15 +312,14 @@ NULLED: list[Any] = [
     "INSERT INTO account (cents) VALUES (:n + :tip)",
     "INSERT INTO account VALUES (1, :tip) ON CONFLICT DO UPDATE SET cents = cents + excluded.cents",
     ACCOUNT.update().values(cents=ACCOUNT.c.cents - sa.bindparam("tip")),
-    UPSERT.on_conflict_do_update(
-        index_elements=["id"], set_={"cents": ACCOUNT.c.cents + UPSERT.excluded.cents}
-    ),
+    *(adding_upsert(dialect, "cents", "tip") for dialect in ("postgresql", "mysql", "sqlite")),
 ]
 NULL_SAFE: list[Any] = [
     *updates("cents = :tip", "cents = COALESCE(:tip, cents)", "cents = cents + IFNULL(:tip, 0)"),
     *updates("cents = COALESCE(cents + :tip, cents)", "fee = :tip, cents = cents + :n"),
     *updates("cents = CASE WHEN :tip IS NULL THEN cents ELSE cents + :tip END"),
     *updates("cents = CASE WHEN :tip > 0 THEN cents + :tip ELSE cents END"),
+    *updates("cents = CASE WHEN :tip IS NULL THEN NULL ELSE :n + :tip END"),
     "UPDATE account SET cents = cents + :n WHERE :tip IS NULL OR cents >= :n + :tip",
     "INSERT INTO account (id, cents) VALUES (:n + 1, :tip)",
     ACCOUNT.update().values(cents=ACCOUNT.c.cents - sa.func.coalesce(sa.bindparam("tip"), 0)),

@@ -21,6 +21,7 @@ from trypact.call import Call, IncomingCall
 from trypact.enums import Operation
 from trypact.fence.fence import Fence
 from trypact.participant.handlers.sql_expressions import (
+    ARITHMETIC,
     CONDITIONS,
     EQUALITIES,
     Assignment,
@@ -221,9 +222,11 @@ class _Amounts:
             value = value.arguments[0]
         places = self._of(value)
         subject = f"the column {table.name}.{column.name} is {column.type}"
-        adds_up = found in map(self._catalog.column, value.parts())
+        # In `COALESCE(:price, price)`, the old value is only an alternative to the new one.
+        computed = (part for part in value.parts() if part.text in ARITHMETIC)
+        adds_up = any(found in map(self._catalog.column, part.parts()) for part in computed)
         fractions = [name for name in value.parameters() if self._places.get(name)]
-        if column.is_float and adds_up and fractions and places > 0:
+        if column.has_inexact_sums and adds_up and fractions and places > 0:
             return (
                 f"{subject}, in which sums with :{fractions[0]} are not exact; allowed: a DECIMAL "
                 f"column with {self._places[fractions[0]]} places"
@@ -254,7 +257,7 @@ class _Amounts:
         """Do the same as `_of`. A column without a scale, such as a rate, can have any places."""
         found = self._catalog.column(factor)
         is_number = found and (found[1].is_float or found[1].type == "numeric")
-        return math.inf if is_number else self._of(factor)
+        return math.inf if found and is_number and found[1].scale is None else self._of(factor)
 
     def _of(self, expression: Expression) -> float:
         """Return the places of a value; they are negative for a number such as 100."""

@@ -6,7 +6,8 @@ other values, but in a Cancel that would be too late, so the Try is checked for 
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+import struct
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -29,15 +30,20 @@ if TYPE_CHECKING:
 _MYSQL = ("mysql", "mariadb")
 _CLOCKS = ("now", "current_timestamp", "sysdate", "localtimestamp")
 _CLOCK = Column("NOW()", "timestamp(6)", is_nullable=False)
-_PASS_ON = ("COALESCE", "IFNULL", "GREATEST", "LEAST")
+_CLAMPS = ("GREATEST", "LEAST")
+_ORDERINGS = ("<", ">", "<=", ">=", "BETWEEN")
+# A cast to one of these types keeps all digits of a time, and all of a text.
+_WHOLE_TYPE = re.compile(r"timestamp(tz| with(out)? time zone)?|text|varchar|jsonb?")
+_JSON_OR_TEXT = re.compile(r"(json|text|character)(?!.*\[)")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _SIZE = re.compile(r"\((\d+)")
 _INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "integer": 32}
 _INTEGER_BITS["bigint"] = 64
 _TEXT_BYTES_MAX = {"tinytext": 255, "text": 65_535}
-# The decimal digits that a float of four bytes keeps.
-_REAL_DIGITS = 6
+# The decimal digits with which MySQL returns a float of four bytes, and the most that one needs.
+_FLOAT_DIGITS = 6
+_REAL_DIGITS_MAX = 9
 # The seconds by which zones change their offset.
 _SHIFTS_S = (-7_200, -3_600, -1_800, 1_800, 3_600, 7_200)
 
@@ -47,6 +53,8 @@ class _Use(NamedTuple):
 
     column: Column
     is_stored: bool
+    # Whether the statement limits the value itself, as with `LEAST(:n, 100)`.
+    is_clamped: bool = False
 
 
 class ColumnValues:
@@ -75,17 +83,31 @@ class ColumnValues:
             self._add(arguments[0], None)
             self._add(arguments[1], self._compared(between.arguments[0]))
         elif form is Form.CALL and text == "CASE":
-            for condition, result in zip(arguments[::2], arguments[1::2], strict=True):
-                self._add(condition, None)
-                self._add(result, use)
+            self._add_branches(arguments[::2], arguments[1::2], use)
+        elif form is Form.CALL and text in ("IF", "IIF"):
+            self._add_branches(arguments[:1], arguments[1:], use)
         elif form is Form.OPERATOR and text in CONDITIONS:
             for left, right in pairs_of(*arguments) if text != "IS" else ():
                 self._add(left, self._compared(right))
                 self._add(right, self._compared(left))
         else:
-            is_passed_on = form is Form.ROW or text in _PASS_ON
+            if use and text in _CLAMPS:
+                use = use._replace(is_clamped=True)
+            results = _passed_on(expression)
             for argument in arguments:
-                self._add(argument, use if is_passed_on else None)
+                self._add(argument, use if argument in results else None)
+
+    def _add_branches(
+        self, conditions: Sequence[Expression], results: Sequence[Expression], use: _Use | None
+    ) -> None:
+        limited: set[str] = set()
+        for condition in conditions:
+            self._add(condition, None)
+            for part in condition.parts():
+                limited.update(part.parameters() if part.text in _ORDERINGS else ())
+        for result in results:
+            is_clamped = limited.intersection(result.parameters())
+            self._add(result, use._replace(is_clamped=True) if use and is_clamped else use)
 
     def _compared(self, other: Expression) -> _Use | None:
         if found := self.catalog.column(other):
@@ -123,23 +145,38 @@ class ColumnValues:
             return "has half of a surrogate pair; allowed: whole characters"
         if isinstance(value, str) and "\0" in value and self.catalog.dialect == "postgresql":
             return "has a NUL character, which PostgreSQL rejects; allowed: a text without it"
+        if isinstance(value, dict | list | tuple):
+            return self._collection_problem(name)
         if self.catalog.dialect == "sqlite":
             # It stores a value of any length and type in any column.
             is_real = any(use.column.is_float for use in self._uses.get(name, ()))
             is_rounded = is_real and type(value) is int and float(value) != value
             return "would be rounded in a float; allowed: an integer column" if is_rounded else ""
         value = self._typed(name, value)
-        for column, is_stored in self._uses.get(name, ()):
+        for use in self._uses.get(name, ()):
+            column = use.column
             if isinstance(value, datetime):
                 allowed = self._allowed_zone(value, column, is_returned)
-                allowed = allowed or (_allowed_precision(value, column) if is_stored else "")
+                allowed = allowed or (_allowed_precision(value, column) if use.is_stored else "")
             else:
-                allowed = self._allowed(value, column) if is_stored else ""
+                allowed = self._allowed(value, use) if use.is_stored else ""
             if allowed:
                 return f"does not fit the column {column.name} ({column.type}); allowed: {allowed}"
         is_instant = isinstance(value, datetime) and value.tzinfo
         if self._is_mysql and is_instant and isinstance(value, datetime):
             return self._instant_problem(name, value, connection)
+        return ""
+
+    def _collection_problem(self, name: str) -> str:
+        """Reject a list or a dict for JSON, because PyMySQL stores ["a"] as a, psycopg as {a}."""
+        # PostgreSQL also has arrays and other types with several values.
+        is_postgresql = self.catalog.dialect == "postgresql"
+        for column, is_stored, _ in self._uses.get(name, ()):
+            if is_stored and (_JSON_OR_TEXT.match(column.type) or not is_postgresql):
+                return (
+                    f"would not reach the column {column.name} as JSON; allowed: a string with "
+                    f"the JSON, or a parameter with a type, as in bindparam({name!r}, type_=JSON)"
+                )
         return ""
 
     def _has_instants(self, column: Column) -> bool:
@@ -186,13 +223,14 @@ class ColumnValues:
             )
         return ""
 
-    def _allowed(self, value: object, column: Column) -> str:
+    def _allowed(self, value: object, use: _Use) -> str:
         """Return the values that a column holds if this one is not among them, or ""."""
+        column = use.column
         if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal):
             return ""
         kind = re.split(r"[( ]", column.type)[0]
         if kind in _INTEGER_BITS or kind in ("numeric", "decimal", "real", "float", "double"):
-            return _allowed_number(value, column, kind) if "[" not in column.type else ""
+            return _allowed_number(value, use, kind) if "[" not in column.type else ""
         return self._allowed_text(value, column, kind) if isinstance(value, str) else ""
 
     def _allowed_text(self, text: str, column: Column, kind: str) -> str:
@@ -210,6 +248,17 @@ class ColumnValues:
         if column.charset in ("utf8", "utf8mb3") and max(text, default="") > "\uffff":
             return "a text without emoji, or a column in utf8mb4"
         return ""
+
+
+def _passed_on(expression: Expression) -> tuple[Expression, ...]:
+    """Return the arguments that can become the value of an expression unchanged."""
+    form, text, arguments, _ = expression
+    if form is Form.ROW or text in ("COALESCE", "IFNULL", *_CLAMPS):
+        return arguments
+    if text == "CAST":
+        type_ = " ".join(filter(None, (part.text for part in arguments[1].parts())))
+        return arguments[:1] if _WHOLE_TYPE.fullmatch(type_) else ()
+    return arguments[:1] if text == "NULLIF" else ()
 
 
 def _between_before(condition: Expression) -> Expression | None:
@@ -239,18 +288,43 @@ def _allowed_precision(time: datetime, column: Column) -> str:
     return ""
 
 
-def _allowed_number(value: str | float | Decimal, column: Column, kind: str) -> str:
+def _allowed_number(value: str | float | Decimal, use: _Use, kind: str) -> str:
+    column = use.column
     try:
         number = Decimal(str(value))
     except ArithmeticError:
         return "a number"
     if not number.is_finite():
         return "a finite number"
-    if column.is_float:
-        kept = repr(float(number)) if kind == "double" else f"{float(number):.{_REAL_DIGITS}g}"
-        return "" if Decimal(kept) == number else "fewer digits, or a DECIMAL column"
+    if column.is_float and _read_back(float(number), column, kind) != number:
+        return "fewer digits, or a DECIMAL column"
     if column.scale is not None and decimal_places(number) > max(column.scale, 0):
         return f"{column.scale} decimal places"
+    return "" if use.is_clamped else _allowed_range(number, column, kind)
+
+
+def _read_back(number: float, column: Column, kind: str) -> Decimal:
+    """Return what a column of floats returns after it has stored a number."""
+    if kind == "double":
+        return Decimal(repr(number))
+    if kind == "float" and column.scale is None:
+        return Decimal(f"{number:.{_FLOAT_DIGITS}g}")
+    stored = _single_precision(number)
+    if column.scale is not None:
+        return Decimal(f"{stored:.{column.scale}f}")
+    # PostgreSQL prints the fewest digits that identify the float.
+    texts = (f"{stored:.{digits}g}" for digits in range(1, _REAL_DIGITS_MAX + 1))
+    return Decimal(next(text for text in texts if _single_precision(float(text)) == stored))
+
+
+def _single_precision(number: float) -> float:
+    try:
+        return float(struct.unpack("<f", struct.pack("<f", number))[0])
+    except OverflowError:
+        return math.inf
+
+
+def _allowed_range(number: Decimal, column: Column, kind: str) -> str:
     if bits := _INTEGER_BITS.get(kind):
         least = 0 if column.is_unsigned else -(2 ** (bits - 1))
         return "" if least <= number < least + 2**bits else f"{least} to {least + 2**bits - 1}"

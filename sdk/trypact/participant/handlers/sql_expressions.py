@@ -19,8 +19,8 @@ _TOKEN = re.compile(
 )
 _NAME_PART = re.compile(r'"([^"]*)"|`([^`]*)`|([^.]+)')
 _NAME = re.compile(r'[^\W\d]|["`]')
-# The other forms in which SQLAlchemy prints a parameter.
-_PARAMETER = re.compile(r"%\((\w+)\)s|__\[POSTCOMPILE_(\w+)\]")
+# The form in which SQLAlchemy prints a parameter that is a list.
+_LIST_PARAMETER = re.compile(r"__\[POSTCOMPILE_(\w+)\]")
 _OPENERS = {"(": ")", "[": "]", "CASE": "END"}
 _CLAUSES = frozenset(
     {"INSERT", "UPDATE", "DELETE", "SELECT", "SET", "VALUES", "FROM", "JOIN", "USING", "ON"}
@@ -127,7 +127,7 @@ _NOTHING = Expression(Form.OTHER)
 
 def parse_statement(sql: str, *, folds_names: bool) -> ParsedStatement:
     """Parse a statement. `folds_names` turns the unquoted names of tables to lower case."""
-    text = _PARAMETER.sub(lambda found: f":{found[1] or found[2]}", without_strings(sql))
+    text = _LIST_PARAMETER.sub(r":\1", without_strings(sql))
     parser = _Parser(folds_names)
     parser.read_statement(_grouped(iter(_TOKEN.findall(text))))
     return parser.parsed
@@ -139,7 +139,7 @@ class _Parser:
         self._folds_names = folds_names
 
     def read_statement(self, tokens: _Tokens) -> None:
-        clauses = _clauses(tokens)
+        clauses = _clauses(_in_usual_form(tokens))
         scope = self._scope(clauses)
         verb, head = clauses[0]
         listed = [token for token in head if isinstance(token, _Group)]
@@ -159,6 +159,10 @@ class _Parser:
     def _insert(self, columns: list[Expression], values: list[Expression], scope: _Scope) -> None:
         unnamed = Expression(Form.NAME, tables=scope[:1])
         for position, value in enumerate(values):
+            if value.text == "*" and value.arguments[1] == _NOTHING:
+                # After `*` or `table.*`, the position of a value does not show its column.
+                self.parsed.conditions += values[position + 1 :]
+                return
             column = columns[position] if position < len(columns) else unnamed
             self.parsed.assignments.append(Assignment(column, value, position))
 
@@ -288,6 +292,22 @@ def _grouped(tokens: Iterator[str], closer: str = "") -> list[_Token]:
             break
         found.append(_Group(word, _grouped(tokens, _OPENERS[word])) if word in _OPENERS else token)
     return found
+
+
+def _in_usual_form(tokens: _Tokens) -> _Tokens:
+    """Rewrite an INSERT that has MySQL's `VALUE (...)`, or its SELECT in parentheses."""
+    words = list(map(_word, tokens))
+    if words[:1] != ["INSERT"]:
+        return tokens
+    for at, token in enumerate(tokens[1:], 1):
+        if words[at] in _CLAUSES:
+            break
+        # The word can also be a table, or the end of OVERRIDING SYSTEM VALUE.
+        if words[at] == "VALUE" and words[at - 1] not in ("INSERT", "INTO", "SYSTEM", "USER"):
+            return [*tokens[:at], "VALUES", *tokens[at + 1 :]]
+        if isinstance(token, _Group) and token.tokens and _word(token.tokens[0]) == "SELECT":
+            return [*tokens[:at], *token.tokens, *tokens[at + 1 :]]
+    return tokens
 
 
 def _clauses(tokens: _Tokens) -> list[tuple[str, list[_Token]]]:

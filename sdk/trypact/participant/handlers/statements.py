@@ -61,6 +61,8 @@ from trypact.protocol.text import shorten
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
     from sqlalchemy import BindParameter, Delete, Insert, TextClause, Update
+    from sqlalchemy.engine.default import DefaultDialect
+    from sqlalchemy.sql.compiler import SQLCompiler
     from sqlalchemy.types import TypeEngine
 
     from trypact._database.adapters.guard import SqlConnection
@@ -85,6 +87,11 @@ _TABLE = re.compile(
 _IGNORE = re.compile(r"\s*(INSERT|UPDATE)\s+(\w+_PRIORITY\s+)?IGNORE\b", re.IGNORECASE)
 _SEVERAL_ROWS = re.compile(r"\bFROM\b|\bUNION\b|\)\s*,\s*\(", re.IGNORECASE)
 _OPERAND = re.compile(r"[-+*][\s(]*:(\w+)|:(\w+)(?=\s*[-+*])")
+# A call that leaves a parameter the operand of the operator beside it.
+_AROUND_OPERAND = re.compile(
+    r"""(?ix) \b (?: COALESCE | IFNULL ) \s* \( \s* (:\w+) \s* , [^()]* \)
+    | \b CAST \s* \( \s* (:\w+) \s+ AS \s+ (?: NUMERIC | DECIMAL ) \s* (?: \( [^()]* \) )? \s* \)"""
+)
 _RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
 _ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 # The words with which a statement can change no row only because a group's calls share `now()`.
@@ -195,11 +202,8 @@ class Statement:
         rows: Rows | None,
         places: Mapping[str, int],
     ) -> None:
-        refuse = Refuse(*refuse).reason if isinstance(refuse, tuple) else refuse
-        if refuse is not None and not (isinstance(refuse, str) and refuse):
-            raise ValueError(f"refuse: {refuse!r}; allowed: a reason, such as 'out_of_stock'")
+        self._refuse = _reason(refuse)
         self.sql = _executable(sql)
-        self._refuse = refuse
         # Each action with the constraints whose first violation has been logged.
         self._logged: set[tuple[str, str]] = set()
         self.each = each
@@ -207,8 +211,9 @@ class Statement:
         self._rows_min, self._rows_max = _row_limits(rows)
         self.is_one_row = each is None and self._rows_min == self._rows_max == 1
         # Without column keys, an INSERT without `values()` has a parameter for each column.
-        compiled = self.sql.compile()
+        compiled = _with_named_parameters(self.sql)
         types = {name: one.type for one, name in compiled.bind_names.items() if one.required}
+        self._types = types
         self.parameters = tuple(types)
         self.without_result = [name for name in types if not name.startswith(_TRY_PREFIX)]
         # The fields of the Try's result that the statement needs.
@@ -221,7 +226,7 @@ class Statement:
         text = without_quoted(compiled.string)
         self.verb = _verb(text, compiled.string)
         inserted, *upsert = _ON_DUPLICATE_KEY.split(text)
-        if refuse and upsert:
+        if self._refuse and upsert:
             raise ValueError(
                 "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
                 "refuses; allowed: a plain INSERT, or a statement without `refuse`"
@@ -232,11 +237,11 @@ class Statement:
             raise ValueError("sql: the result is one row; allowed: RETURNING without each or rows")
         self._upserts_one_row = bool(upsert) and not _SEVERAL_ROWS.search(inserted)
         self.variables = _VARIABLE.findall(text)
-        self._operands = {left or right for left, right in _OPERAND.findall(text)}
+        self._operands = _operands(text)
         text = without_strings(compiled.string)
         self._table_sql = table[1] if (table := _TABLE.match(text)) else ""
         self.table = self._table_sql.rpartition(".")[2].strip('"`').lower()
-        self._text = re.sub(r"%\((\w+)\)s", r":\1", re.sub('["`]', "", text))
+        self._text = re.sub('["`]', "", text)
         # The parameters that select the row, and when the table's keys were last read for them.
         self._row_key: tuple[str, ...] = ()
         self._key_read_at = -math.inf
@@ -265,6 +270,25 @@ class Statement:
     def null_operands(self, backend: "Backend") -> frozenset[str]:
         """Return the parameters whose null would become the result of a computation."""
         return _parsed(self._string, backend)[1]
+
+    def converts(self, name: str, value: object) -> bool:
+        """Whether a parameter's type of SQLAlchemy sends a value in another form."""
+        if isinstance(value, Enum) and name in self._enums:
+            return True
+        sql_type: type = type(self._types[name])
+        value_type: type = type(value)
+        return name in self.converted or _formats(sql_type, value_type)
+
+    @cached_property
+    def _enums(self) -> dict[str, type[Enum]]:
+        """The classes of the parameters whose type is SQLAlchemy's `Enum`."""
+        import sqlalchemy as sa
+
+        return {
+            name: type_.enum_class
+            for name, type_ in self._types.items()
+            if isinstance(type_, sa.Enum) and type_.enum_class
+        }
 
     @cached_property
     def is_simple(self) -> bool:
@@ -427,6 +451,10 @@ class Statement:
             value = getattr(call, name)
         elif name.startswith(_TRY_PREFIX):
             value = _field(call.try_result(), name.removeprefix(_TRY_PREFIX), "result of the Try")
+            if name in self._enums:
+                # JSON has the value of a member, whereas SQLAlchemy stores its name.
+                with suppress(ValueError):
+                    value = self._enums[name](value)
         elif name == self.each:
             value = element
         else:
@@ -541,7 +569,7 @@ class TryChecks:
         call: Call[object],
         connection: "SqlConnection | None",
     ) -> str:
-        if name in one.converted:
+        if one.converts(name, value):
             return ""
         is_returned = self._try_returns and name.startswith(_TRY_PREFIX)
         # A time is converted for its current column, so that column has to accept it too.
@@ -604,6 +632,7 @@ class TryChecks:
                     f"Cancel needs as :{_TRY_PREFIX}{name}"
                 )
         returned = result.result if isinstance(result, Reserved) else result
+        self._reject_bytes(returned)
         self.check(later, returned, handle)
         places: dict[str, int] = {}
         for one in self._statements:
@@ -616,6 +645,16 @@ class TryChecks:
             and (why := self._columns.result_problem(call.database, places))
         ):
             raise Refuse(why, failed=True)
+
+    def _reject_bytes(self, result: object) -> None:
+        """Raise Refuse for a model's bytes, because a statement would store their text in JSON."""
+        for name in self._of_result:
+            if isinstance(getattr(result, name, None), bytes | bytearray):
+                raise Refuse(
+                    f"invalid result of the Try: {name} has bytes, but :{_TRY_PREFIX}{name} would "
+                    "be their text in JSON; allowed: a string, such as hex that the SQL decodes",
+                    failed=True,
+                )
 
 
 @lru_cache(maxsize=1024)
@@ -719,7 +758,8 @@ def _require_typed(
             raise TypeError(
                 f"{subject} computes with :{name}, which may be None, and the result would be "
                 f"NULL; allowed: COALESCE(:{name}, 0) in the statement, or a type without None and "
-                f"with a default, such as `{name}: int = 0`"
+                f"with a default, such as `{name}: int = 0`. If you intend the NULL, write "
+                f"CASE WHEN :{name} IS NULL THEN NULL ELSE ... END"
             )
 
 
@@ -845,6 +885,13 @@ def _protobuf_type(field: "FieldDescriptor") -> Annotation:
     return single | None if is_optional else single
 
 
+def _reason(refuse: str | tuple[str, str] | None) -> str | None:
+    reason = Refuse(*refuse).reason if isinstance(refuse, tuple) else refuse
+    if reason is not None and not (isinstance(reason, str) and reason):
+        raise ValueError(f"refuse: {reason!r}; allowed: a reason, such as 'out_of_stock'")
+    return reason
+
+
 def _row_limits(rows: Rows | None) -> tuple[int, float]:
     match rows:
         case None:
@@ -874,6 +921,35 @@ def _executable(sql: "str | Sql") -> Sql:
     if isinstance(sql, sa.Update | sa.Delete | sa.TextClause):
         return sql
     raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
+
+
+def _with_named_parameters(sql: Sql) -> "SQLCompiler":
+    """Compile a statement with parameters such as `:sku`.
+
+    An upsert selects the dialect of its database, which would print `%s` or `?`, or add casts.
+    """
+    from sqlalchemy import BindTyping
+
+    dialect_class = cast("type[DefaultDialect]", type(sql.compile().dialect))
+    dialect = dialect_class(paramstyle="named")
+    dialect.bind_typing = BindTyping.NONE
+    return sql.compile(dialect=dialect)
+
+
+def _operands(text: str) -> set[str]:
+    """Return the parameters that a statement adds, subtracts or multiplies."""
+    found = _OPERAND.findall(_AROUND_OPERAND.sub(r"\1\2", text))
+    return {left or right for left, right in found}
+
+
+@cache
+def _formats(sql_type: type, value_type: type) -> bool:
+    """Whether a type writes such values itself, as `Uuid` does without hyphens for a CHAR(32)."""
+    from sqlalchemy.types import NullType, Uuid
+
+    if issubclass(value_type, dict | list | tuple):
+        return sql_type is not NullType
+    return issubclass(sql_type, Uuid)
 
 
 def _verb(text: str, whole: str) -> str:
