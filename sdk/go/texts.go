@@ -2,9 +2,13 @@ package trypact
 
 import (
 	"bytes"
+	"encoding"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"reflect"
 	"regexp"
+	"slices"
 )
 
 // An escape sequence in JSON. The group is half of a surrogate pair without its other half.
@@ -20,6 +24,9 @@ var (
 // encode writes a payload or a result. It fails if encoding/json has replaced invalid bytes, which
 // shows as the escape of U+FFFD, because encoding/json does not escape that character itself.
 func encode(value any) ([]byte, error) {
+	if err := checkExported(reflect.TypeOf(value)); err != nil {
+		return nil, err
+	}
 	encoded, err := json.Marshal(value)
 	if replacement := []byte(`\ufffd`); bytes.Contains(encoded, replacement) {
 		for _, escape := range escapes.FindAll(encoded, -1) {
@@ -29,6 +36,39 @@ func encode(value any) ([]byte, error) {
 		}
 	}
 	return encoded, err
+}
+
+// checkExported fails for a struct, or a collection of structs, whose fields are all unexported.
+// encoding/json writes it as {}, and a Cancel would read zeros.
+func checkExported(t reflect.Type) error {
+	for seen := map[reflect.Type]bool{}; t != nil && !seen[t] && !encodesItself(t); t = t.Elem() {
+		seen[t] = true
+		switch t.Kind() {
+		case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+			continue
+		case reflect.Struct:
+			if t.NumField() > 0 && !hasExportedField(t) {
+				return fmt.Errorf("trypact: %s would be empty in JSON; allowed: exported fields, "+
+					"whose names begin with a capital letter", t)
+			}
+		}
+		break
+	}
+	return nil
+}
+
+func encodesItself(t reflect.Type) bool {
+	switch reflect.New(t).Interface().(type) {
+	case json.Marshaler, encoding.TextMarshaler:
+		return true
+	}
+	return false
+}
+
+// hasExportedField also accepts a message of protobuf without fields, which has only internal ones.
+func hasExportedField(t reflect.Type) bool {
+	_, isMessage := reflect.PointerTo(t).MethodByName("ProtoMessage")
+	return isMessage || slices.ContainsFunc(reflect.VisibleFields(t), reflect.StructField.IsExported)
 }
 
 // checkSurrogates fails if encoding/json has read half of a surrogate pair as U+FFFD. The JSON of

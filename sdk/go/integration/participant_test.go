@@ -272,6 +272,22 @@ func TestTextThatJSONWouldAlterFailsItsCall(t *testing.T) {
 	b.expect(half, `200 {"refused": "invalid payload: a string has half of a`)
 }
 
+func TestResultWithoutExportedFieldsFailsItsTry(t *testing.T) {
+	type charge struct{ fee int64 }
+	b := newBank(t, trypact.PostgreSQL)
+	for _, result := range []any{charge{5}, &charge{5}, []charge{{5}}} {
+		b.returns(result, nil)
+		b.expect(b.debit("try"), `500 {"error": "handler_failed"`)
+		b.expectEffects("")
+	}
+	if log := fmt.Sprint(&b.log); !strings.Contains(log, "allowed: exported fields") {
+		t.Error("the remedy is missing:", log)
+	}
+	// A time has no exported field either, but it encodes itself.
+	b.returns([]time.Time{time.Now()}, nil)
+	b.expect(b.debit("try"), "200")
+}
+
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
 	b, soldOut := newBank(t, trypact.PostgreSQL), errors.New("sold out")
 	failure := fmt.Errorf("wrapped: %w", soldOut)
