@@ -175,6 +175,8 @@
         <version>3.6.1</version>
         <configuration>
           <redirectTestOutputToFile>true</redirectTestOutputToFile>
+          <!-- With fewer threads, as on two cores, CompletableFuture avoids the common pool. -->
+          <argLine>-Djava.util.concurrent.ForkJoinPool.common.parallelism=3</argLine>
         </configuration>
       </plugin>
       <plugin>

@@ -1,5 +1,8 @@
 package wallet;
 
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
+import trypact.Client;
 import javax.sql.DataSource;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -10,8 +13,6 @@ import org.springframework.transaction.PlatformTransactionManager;
 import tools.jackson.databind.ObjectMapper;
 import trypact.Participant;
 import trypact.ParticipantServlet;
-import trypact.SpringTransactions;
-import trypact.TransactionGuard;
 
 /** The participant `wallet`. Only this class depends on trypact. */
 @SpringBootApplication
@@ -24,7 +25,7 @@ public class WalletApplication {
   @Bean
   ServletRegistrationBean<?> trypact(
       PlatformTransactionManager tm, DataSource db, ObjectMapper json, Wallet wallet) {
-    var participant = new Participant(new SpringTransactions(tm, db)).mapper(json);
+    var participant = new Participant(Client.builder().mapper(json).build(), new SpringTransactions(tm, db));
     participant.refuseOn(Wallet.InsufficientFunds.class, "INSUFFICIENT_FUNDS");
     participant.tcc(
         "wallet.debit",

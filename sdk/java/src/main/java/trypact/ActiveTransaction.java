@@ -69,7 +69,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Adds a branch whose result is not needed, or a message or notice. */
   public void add(Branch branch) {
-    add(branch, Object.class);
+    add(branch, Void.class);
   }
 
   /**
@@ -77,10 +77,10 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
    *
    * <p>A message or notice has no result, and only the initiator can add one. If it is delivered
    * after a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The branches
-   * in its "after" must then exist.
+   * that it names in {@link Branch#after} must then exist.
    */
   public <R> R add(Branch branch, Class<R> resultType) {
-    ObjectNode body = branch.fields.deepCopy();
+    ObjectNode body = branch.encode(client.payloads);
     if (branch.isDelivery()) {
       addDelivery(body);
       return null;
@@ -97,14 +97,16 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
       // The coordinator would take an equal second branch for a repetition, and run only the first.
       if (!branchIds.add(id) && !failedIds.remove(id)) {
         throw new IllegalArgumentException(
-            "the id " + id + " is in use; set another with(\"id\", ...)");
+            "the id " + id + " is in use; set another with Branch.id");
       }
       unsettled.put(id, "the Try of " + id + " has no result");
     }
     try {
       prepareTry(body);
-      JsonNode answer = client.repeat("PUT", xid, "/branches/" + Client.escape(id), body, "result");
-      R result = Json.result(answer.get("result"), resultType);
+      String path = "/branches/" + CoordinatorHttp.escape(id);
+      JsonNode answer = client.coordinator.repeat("PUT", xid, path, body, "result");
+      JsonNode json = answer.get("result");
+      R result = resultType == Void.class ? null : client.payloads.result(json, resultType);
       synchronized (this) {
         unsettled.remove(id);
       }

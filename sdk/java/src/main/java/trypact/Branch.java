@@ -1,62 +1,123 @@
 package trypact;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import com.fasterxml.jackson.databind.util.RawValue;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.Arrays;
+import java.util.Objects;
+import java.util.function.Consumer;
 
-/** The description of a branch. It is immutable, and its payload is encoded at once. */
+/**
+ * The description of a branch. Each option returns a copy.
+ *
+ * <p>The client's mapper encodes the payload when the branch is added to a transaction. An action
+ * without a payload takes null.
+ */
 public final class Branch {
-  final ObjectNode fields;
+  private final Kind kind;
+  private final Object payload;
+  // The fields of the protocol, except for the payload.
+  private final ObjectNode fields;
 
-  private Branch(ObjectNode fields) {
+  private Branch(Kind kind, Object payload, ObjectNode fields) {
+    this.kind = kind;
+    this.payload = payload;
     this.fields = fields;
   }
 
+  /** Returns a branch that reserves with its Try, and then gets a Confirm or a Cancel. */
   public static Branch tcc(String action, Object payload) {
-    return of("tcc", payload).with("action", action);
+    return of(Kind.TCC, "action", action, payload);
   }
 
+  /** Returns a step that takes effect at once, and is compensated after a Cancel. */
   public static Branch saga(String action, Object payload) {
-    return of("saga", payload).with("action", action);
+    return of(Kind.SAGA, "action", action, payload);
   }
 
+  /** Returns a message, which is delivered after the decision until its handler succeeds. */
   public static Branch message(String action, Object payload) {
-    return of("message", payload).with("action", action);
+    return of(Kind.MESSAGE, "action", action, payload);
   }
 
   /** Returns a message that is given up after a limited number of attempts. */
   public static Branch notice(String action, Object payload) {
-    return of("notice", payload).with("action", action);
+    return of(Kind.NOTICE, "action", action, payload);
   }
 
   /** Returns a message for each subscriber of a topic. */
   public static Branch topic(String topic, Object payload) {
-    return of("message", payload).with("topic", topic);
+    return of(Kind.MESSAGE, "topic", topic, payload);
   }
 
-  /** Returns a copy with another field of the protocol, such as "id", "after" or "pivot". */
-  public Branch with(String field, Object value) {
-    return new Branch(fields.deepCopy().set(field, Json.MAPPER.valueToTree(value)));
+  /** Sets the id, which by default is the last word of the action or the topic. */
+  public Branch id(String id) {
+    return with(copy -> copy.put("id", Objects.requireNonNull(id, "id")));
   }
 
-  /** Returns a message or notice that follows "confirm" (the default), "cancel" or "any". */
-  public Branch on(String decision) {
-    return with("on", decision);
+  /** Runs this branch only after the branches with these ids, and compensates it before them. */
+  public Branch after(String... branchIds) {
+    return with(copy -> Arrays.stream(branchIds).forEach(copy.withArray("after")::add));
   }
 
-  /** Returns a copy whose result is passed to the branches that name it in "after". */
+  /** Makes a saga step the point of no return: its success confirms the transaction. */
+  public Branch pivot() {
+    return with(copy -> copy.put("pivot", true));
+  }
+
+  /** Passes the result of the Try to the branches that name this one in {@link #after}. */
   public Branch shareResult() {
-    return with("share_result", true);
+    return with(copy -> copy.put("share_result", true));
+  }
+
+  /** Sets the decisions after which a message or a notice is delivered; by default CONFIRM. */
+  public Branch on(DeliverOn decisions) {
+    return with(copy -> copy.put("on", decisions.wireName()));
+  }
+
+  /** Delivers a message or a notice no earlier than this time after the decision. */
+  public Branch delay(Duration delay) {
+    return with(copy -> copy.put("delay_ms", Durations.toMillis("delay", delay)));
+  }
+
+  /** Gives up a Try or a notice after this number of failed calls. */
+  public Branch maxAttempts(int attempts) {
+    return with(copy -> copy.put("attempts_max", attempts));
+  }
+
+  /** Gives up a Try or a notice when its calls have failed for this time. */
+  public Branch retryFor(Duration time) {
+    return with(copy -> copy.put("retry_for_ms", Durations.toMillis("retryFor", time)));
   }
 
   boolean isDelivery() {
-    return fields.path("kind").asText().matches("message|notice");
+    return kind == Kind.MESSAGE || kind == Kind.NOTICE;
   }
 
-  /** Returns the default id of a branch: the last word of its action or topic. */
+  /** Returns the branch as the coordinator receives it. */
+  ObjectNode encode(Payloads payloads) {
+    try {
+      return fields.deepCopy().putRawValue("payload", new RawValue(payloads.write(payload)));
+    } catch (IOException | RuntimeException error) {
+      throw new IllegalArgumentException(
+          "the payload of " + verbOf(fields) + " cannot be encoded: " + error.getMessage(), error);
+    }
+  }
+
+  /** Returns the default id of an encoded branch: the last word of its action or topic. */
   static String verbOf(ObjectNode fields) {
     return fields.path(fields.has("topic") ? "topic" : "action").asText().replaceFirst(".*\\.", "");
   }
 
-  private static Branch of(String kind, Object payload) {
-    return new Branch(Json.MAPPER.createObjectNode().put("kind", kind)).with("payload", payload);
+  private Branch with(Consumer<ObjectNode> change) {
+    ObjectNode copy = fields.deepCopy();
+    change.accept(copy);
+    return new Branch(kind, payload, copy);
+  }
+
+  private static Branch of(Kind kind, String field, String name, Object payload) {
+    ObjectNode fields = Json.MAPPER.createObjectNode().put("kind", kind.wireName());
+    return new Branch(kind, payload, fields.put(field, Objects.requireNonNull(name, field)));
   }
 }

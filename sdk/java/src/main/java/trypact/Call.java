@@ -5,7 +5,9 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Instant;
+import java.util.Map;
 import java.util.Objects;
+import trypact.internal.Routines;
 
 /** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
 public final class Call<P> {
@@ -14,8 +16,7 @@ public final class Call<P> {
     private Accepted() {}
   }
 
-  private final String body;
-  private final JsonNode fields;
+  private final CallRequest request;
   private final P payload;
   private final Connection connection;
   private final Payloads payloads;
@@ -24,9 +25,8 @@ public final class Call<P> {
   Instant expiresAt;
   boolean isPending;
 
-  Call(String body, JsonNode fields, P payload, Connection connection, Payloads payloads) {
-    this.body = body;
-    this.fields = fields;
+  Call(CallRequest request, P payload, Connection connection, Payloads payloads) {
+    this.request = request;
     this.payload = payload;
     this.connection = connection;
     this.payloads = payloads;
@@ -42,36 +42,69 @@ public final class Call<P> {
   }
 
   public String xid() {
-    return fields.path("xid").asText();
+    return request.text("xid");
   }
 
   public String branchId() {
-    return fields.path("branch_id").asText();
+    return request.text("branch_id");
   }
 
-  /** Returns the transaction's decision in a message or notice: "confirm" or "cancel". */
-  public String decision() {
-    return fields.path("decision").textValue();
+  /** Returns the name of the action, such as "wallet.debit". */
+  public String action() {
+    return request.text("action");
+  }
+
+  public Kind kind() {
+    return Kind.of(request.text("kind"));
+  }
+
+  public Operation operation() {
+    return Operation.of(request.text("operation"));
+  }
+
+  /** Returns 1 for the first call of this operation, 2 for its first repetition, and so on. */
+  public int attempt() {
+    return request.field("attempt").asInt();
+  }
+
+  /** Returns the transaction's decision, which is UNDECIDED in a Try. */
+  public Decision decision() {
+    return switch (operation()) {
+      case CONFIRM -> Decision.CONFIRM;
+      case CANCEL -> Decision.CANCEL;
+      case DELIVER -> Decision.of(request.text("decision"));
+      default -> Decision.UNDECIDED;
+    };
+  }
+
+  /** Returns the entries that the initiator has added with {@link Transaction#metadata}. */
+  public Map<String, String> metadata() {
+    return request.metadata();
+  }
+
+  /** Returns the name of the token that has started the transaction; "" without tokens. */
+  public String initiator() {
+    return request.text("initiator");
+  }
+
+  /** Returns the initiator's W3C traceparent, or null if it has sent none. */
+  public String traceParent() {
+    return request.traceParent;
   }
 
   /** Returns the name of the branch's database, or null unless the participant has several. */
   public String database() {
-    return fields.path("database").textValue();
+    return request.field("database").textValue();
   }
 
   /** Returns the key with which {@link Participant#complete} ends this call if it is pending. */
   public Key key() {
-    return new Key(xid(), branchId(), fields.path("operation").asText(), database());
-  }
-
-  /** Returns another field of the request, such as "attempt", "metadata" or "traceparent". */
-  public JsonNode field(String name) {
-    return fields.path(name);
+    return new Key(xid(), branchId(), operation(), database());
   }
 
   /** Returns the result of the branch's Try, in a Confirm or Cancel; null if it had none. */
   public <R> R tryResult(Class<R> type) throws SQLException, IOException {
-    return payloads.read(Routines.call(connection, "try_result", body), type);
+    return payloads.read(Routines.call(connection, "try_result", request.forRoutines()), type);
   }
 
   /**
@@ -83,7 +116,7 @@ public final class Call<P> {
     String result = sharedResult(branchId);
     if (result == null) {
       String message =
-          "the call has not received a result of '%s'; that branch needs share_result, a place in"
+          "the call has not received a result of '%s'; that branch needs shareResult(), a place in"
               + " the `after` of '%s', and a successful Try with a result in JSON";
       throw new IOException(message.formatted(branchId, branchId()));
     }
@@ -96,7 +129,7 @@ public final class Call<P> {
   }
 
   private String sharedResult(String branchId) {
-    for (JsonNode shared : fields.path("shared_results")) {
+    for (JsonNode shared : request.field("shared_results")) {
       if (shared.path("branch_id").asText().equals(branchId)) {
         return shared.path("result").asText();
       }

@@ -1,97 +1,136 @@
 package trypact;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-import static java.util.concurrent.TimeUnit.NANOSECONDS;
-
-import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
-import java.net.URI;
-import java.net.URLEncoder;
+import java.net.ProxySelector;
 import java.net.http.HttpClient;
-import java.net.http.HttpRequest;
-import java.net.http.HttpResponse;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
-import java.util.Collections;
-import java.util.List;
-import java.util.Set;
+import java.util.Objects;
 import java.util.UUID;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
-import trypact.TrypactException.Cancelled;
+import javax.net.ssl.SSLContext;
+import trypact.internal.CallerState;
 
-/** Starts transactions. It is thread-safe, and repeats each request with the same xid. */
+/**
+ * The connection to the coordinator, and the application's JSON mapper. It starts transactions, and
+ * each {@link Participant} takes it, so that both ends of a branch use the same mapper.
+ *
+ * <p>It is thread-safe, and repeats each request with the same xid. Create one for the process.
+ */
 public final class Client {
-  private static final long SECOND_NS = 1_000_000_000;
-  // The coordinator answers within 20 s, so after this time the connection is probably dead.
-  private static final long ATTEMPT_NS = 30 * SECOND_NS;
-  private static final Set<String> CANCELLED =
-      Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
-  // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
-  private static final Set<String> FINAL =
-      Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED", "CALL_NOT_JOINED");
-  private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
-  private static final boolean HAS_SPRING =
-      Client.class.getResource("/org/springframework/transaction/TransactionStatus.class") != null;
+  /** The settings of a client. Each has the default of {@link Client#Client()}. */
+  public static final class Builder {
+    private String url = System.getenv().getOrDefault("TRYPACT_URL", "http://127.0.0.1:7080");
+    private Supplier<String> token = tokenOfEnvironment();
+    private Duration deadline = Duration.ofSeconds(60);
+    private Payloads payloads = Json.DEFAULT;
+    // It follows no redirect, which could turn a request into a GET whose 200 confirms nothing.
+    private final HttpClient.Builder http =
+        HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1);
 
-  private final String url;
-  private final Supplier<String> token;
-  private final Duration deadline;
-  private final HttpClient http;
-  private final String traceParent;
+    private Builder() {}
+
+    /** Sets the coordinator's address for HTTP, such as "https://coordinator:7080". */
+    public Builder url(String url) {
+      this.url = Objects.requireNonNull(url, "url");
+      return this;
+    }
+
+    public Builder token(String token) {
+      Objects.requireNonNull(token, "token");
+      this.token = () -> token;
+      return this;
+    }
+
+    /** Reads the token from a file for each request, so that the file can be replaced. */
+    public Builder tokenFile(Path file) {
+      token = tokenIn(Objects.requireNonNull(file, "file"), "the token file");
+      return this;
+    }
+
+    /** Sets for how long a request is repeated before it throws {@link OutcomeUnknown}. */
+    public Builder deadline(Duration deadline) {
+      this.deadline = Duration.ofMillis(Durations.toMillis("deadline", deadline));
+      return this;
+    }
+
+    /**
+     * Converts all payloads and results with a copy of the application's mapper. Its naming
+     * strategy, time zone and modules apply, but numbers stay exact, and a missing one is not 0.
+     *
+     * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile
+     */
+    public Builder mapper(Object mapper) {
+      payloads = Payloads.of(mapper);
+      return this;
+    }
+
+    /** Sets the certificates that the client trusts. */
+    public Builder sslContext(SSLContext context) {
+      http.sslContext(context);
+      return this;
+    }
+
+    public Builder proxy(ProxySelector selector) {
+      http.proxy(selector);
+      return this;
+    }
+
+    /** Throws IllegalArgumentException for an invalid URL. Nothing is sent yet. */
+    public Client build() {
+      return new Client(this);
+    }
+  }
+
+  private static final String URL = "https?://[^/?#@\\s]+(/[^?#\\s]*)?";
+  private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
+
+  final CoordinatorHttp coordinator;
+  final Payloads payloads;
 
   /**
    * Reads TRYPACT_URL (by default that of `trypact dev`), and TRYPACT_TOKEN_FILE or else
-   * TRYPACT_TOKEN; repeats for 60 s. The file is read for each request, so it can be replaced.
+   * TRYPACT_TOKEN. Repeats requests for 60 s, and maps JSON by Jackson's annotations alone.
    */
   public Client() {
-    this(
-        System.getenv().getOrDefault("TRYPACT_URL", "http://127.0.0.1:7080"),
-        Client::tokenOfEnvironment,
-        Duration.ofSeconds(60),
-        HttpClient.newHttpClient(),
-        null);
+    this(builder());
   }
 
-  /** A null token is that of the environment. Each request is repeated until the deadline. */
-  public Client(String url, String token, Duration deadline) {
-    this(url, token, deadline, HttpClient.newHttpClient());
-  }
-
-  /** The HTTP client can set a proxy or the trusted certificates, but must follow no redirects. */
-  public Client(String url, String token, Duration deadline, HttpClient http) {
-    this(url, token == null ? Client::tokenOfEnvironment : () -> token, deadline, http, null);
-  }
-
-  private Client(
-      String url, Supplier<String> token, Duration deadline, HttpClient http, String traceParent) {
-    // A redirect could turn the request into a GET, whose status 200 confirms nothing.
-    if (http.followRedirects() != HttpClient.Redirect.NEVER) {
-      throw new IllegalArgumentException("the HttpClient follows redirects; use Redirect.NEVER");
+  private Client(Builder settings) {
+    if (!settings.url.matches(URL)) {
+      // Without the URL, which may contain a password.
+      throw new IllegalArgumentException(
+          "the coordinator's URL is invalid; allowed: https://HOST[:PORT][/PATH] or http://...");
     }
-    this.url = url.replaceFirst("/+$", "");
-    this.token = token;
-    this.deadline = deadline;
-    this.http = http;
-    this.traceParent = traceParent;
+    String url = settings.url.replaceFirst("/+$", "");
+    coordinator =
+        new CoordinatorHttp(url, settings.token, settings.deadline, settings.http.build(), null);
+    payloads = settings.payloads;
   }
 
-  private static String tokenOfEnvironment() {
+  public static Builder builder() {
+    return new Builder();
+  }
+
+  private static Supplier<String> tokenOfEnvironment() {
     String file = System.getenv().getOrDefault("TRYPACT_TOKEN_FILE", "");
-    try {
-      return file.isEmpty()
-          ? System.getenv().getOrDefault("TRYPACT_TOKEN", "")
-          : Files.readString(Path.of(file));
-    } catch (IOException error) {
-      throw new TrypactException(
-          "", "UNAUTHENTICATED", "TRYPACT_TOKEN_FILE: " + error + "; allowed: a readable file");
-    }
+    return file.isEmpty()
+        ? () -> System.getenv().getOrDefault("TRYPACT_TOKEN", "")
+        : tokenIn(Path.of(file), "TRYPACT_TOKEN_FILE");
+  }
+
+  private static Supplier<String> tokenIn(Path file, String setting) {
+    return () -> {
+      try {
+        return Files.readString(file);
+      } catch (IOException error) {
+        throw new TrypactException(
+            "", "UNAUTHENTICATED", setting + ": " + error + "; allowed: a readable file");
+      }
+    };
   }
 
   /** Returns a transaction with a random xid. Nothing is sent yet. */
@@ -106,7 +145,7 @@ public final class Client {
 
   /** Returns the current state of a transaction. */
   public Outcome get(String xid) {
-    return new Outcome(repeat("GET", xid, "", null, "xid"));
+    return new Outcome(coordinator.repeat("GET", xid, "", null, "xid"), payloads);
   }
 
   /**
@@ -121,7 +160,7 @@ public final class Client {
     }
     String xid = key;
     try {
-      for (int number = 2; get(xid).decision().equals("cancel"); number++) {
+      for (int number = 2; get(xid).decision() == Decision.CANCEL; number++) {
         xid = key + "~" + number;
       }
     } catch (TrypactException error) {
@@ -133,11 +172,11 @@ public final class Client {
   }
 
   /**
-   * Runs a block in the transaction of an incoming request, for a server without {@link
-   * JoiningFilter}. An exception cancels the transaction if the block has added to it. Respond only
-   * after this method has returned.
+   * Runs a block in the transaction of an incoming request, for a server without a filter that uses
+   * {@link IncomingCall}. An exception cancels the transaction if the block has added to it.
+   * Respond only after this method has returned.
    *
-   * <p>If the thread has already joined this call, as behind a JoiningFilter, the block continues
+   * <p>If the thread has already joined this call, as behind such a filter, the block continues
    * that run, and the call ends with the request.
    *
    * @param headers returns the value of a header, or null
@@ -170,14 +209,9 @@ public final class Client {
     }
   }
 
-  /** Whether the thread has an open transaction of Spring. */
-  static boolean isInsideLocalTransaction() {
-    return HAS_SPRING && TransactionSynchronizationManager.isActualTransactionActive();
-  }
-
   /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
   static void warnInsideLocalTransaction() {
-    if (isInsideLocalTransaction() && MAY_WARN.getAndSet(false)) {
+    if (CallerState.CURRENT.isInLocalTransaction() && MAY_WARN.getAndSet(false)) {
       System.getLogger("trypact")
           .log(
               System.Logger.Level.WARNING,
@@ -185,120 +219,5 @@ public final class Client {
                   + " not undo it; commit your own rows first, as in docs/how-to/own-rows.md",
               new Throwable("the decision is requested here"));
     }
-  }
-
-  JsonNode report(String xid, String branchId, JsonNode answer) {
-    String path = "/branches/" + escape(branchId) + "/report";
-    return brief().repeat("POST", xid, path, answer, "accepted");
-  }
-
-  /** Returns a client for a request that only saves time, and should not delay its caller. */
-  Client brief() {
-    Duration brief = Collections.min(List.of(deadline, Duration.ofSeconds(5)));
-    return new Client(url, token, brief, http, null);
-  }
-
-  Client traced(String traceParent) {
-    return new Client(url, token, deadline, http, traceParent);
-  }
-
-  /** Cuts a reason to the coordinator's limit of 1 KiB, without characters that it rejects. */
-  static String shorten(String reason) {
-    String start = reason.substring(0, Math.min(reason.length(), 300));
-    return start.replaceAll("[\\x00\\p{Cs}]", "?");
-  }
-
-  /** Sends a request until it gets a final answer; a successful one has the expected field. */
-  JsonNode repeat(String method, String xid, String path, JsonNode body, String expected) {
-    HttpRequest request = request(method, escape(xid) + path, body);
-    long end = System.nanoTime() + deadline.toNanos();
-    boolean mayHaveRun = false;
-    try {
-      for (long backoff = SECOND_NS / 20; ; backoff = Math.min(2 * backoff, 2 * SECOND_NS)) {
-        long pause = ThreadLocalRandom.current().nextLong(backoff / 2, backoff);
-        Exception last;
-        try {
-          var response = send(request, Math.min(ATTEMPT_NS, end - System.nanoTime()));
-          int status = response.statusCode();
-          String delay = response.headers().firstValue("retry-after").orElse("");
-          pause += delay.matches("\\d{1,6}") ? Long.parseLong(delay) * SECOND_NS : 0;
-          JsonNode answer = parse(response, status < 300 ? "json" : "problem+json");
-          if (status == 200 && answer.has(expected)) {
-            return answer;
-          }
-          if (status < 400 || !answer.has("code")) {
-            throw new IOException("status " + status + " without a final answer");
-          }
-          TrypactException error = errorOf(xid, answer);
-          if (error instanceof Cancelled || FINAL.contains(error.code())) {
-            throw error;
-          }
-          // Waiting for a participant that is down would hold the reservations of other branches.
-          boolean isDown = error.code().equals("PARTICIPANT_UNAVAILABLE");
-          if (isDown || (status < 500 && status != 429 && status != 408)) {
-            throw mayHaveRun && body != null ? new OutcomeUnknown(xid, url, error) : error;
-          }
-          mayHaveRun |= status >= 500;
-          last = error;
-        } catch (IOException | ExecutionException | TimeoutException error) {
-          mayHaveRun = true;
-          last = error;
-        }
-        if (pause >= end - System.nanoTime()) {
-          throw mayHaveRun ? new OutcomeUnknown(xid, url, last) : (TrypactException) last;
-        }
-        NANOSECONDS.sleep(pause);
-      }
-    } catch (InterruptedException error) {
-      Thread.currentThread().interrupt();
-      throw new OutcomeUnknown(xid, url, error);
-    }
-  }
-
-  static String escape(String segment) {
-    return URLEncoder.encode(segment, UTF_8).replace("+", "%20");
-  }
-
-  private HttpRequest request(String method, String path, JsonNode body) {
-    var request = HttpRequest.newBuilder(URI.create(url + "/v1/transactions/" + path));
-    String bearer = token.get().strip();
-    if (!bearer.isEmpty()) {
-      request.header("authorization", "Bearer " + bearer);
-    }
-    if (traceParent != null) {
-      request.header(ActiveTransaction.TRACE_PARENT, traceParent);
-    }
-    if (body != null) {
-      request.header("content-type", "application/json");
-      request.method(method, HttpRequest.BodyPublishers.ofString(body.toString()));
-    }
-    return request.version(HttpClient.Version.HTTP_1_1).build();
-  }
-
-  /** Limits the time of the whole response, whereas a request's timeout ends with the headers. */
-  private HttpResponse<byte[]> send(HttpRequest request, long timeoutNs)
-      throws InterruptedException, ExecutionException, TimeoutException {
-    var response = http.sendAsync(request, HttpResponse.BodyHandlers.ofByteArray());
-    try {
-      return response.get(timeoutNs, NANOSECONDS);
-    } finally {
-      response.cancel(true);
-    }
-  }
-
-  private static JsonNode parse(HttpResponse<byte[]> response, String subtype) throws IOException {
-    String type = response.headers().firstValue("content-type").orElse("");
-    if (!type.startsWith("application/" + subtype)) {
-      throw new IOException("status " + response.statusCode() + " with the content type " + type);
-    }
-    return Json.MAPPER.readTree(response.body());
-  }
-
-  private static TrypactException errorOf(String xid, JsonNode problem) {
-    String code = problem.path("code").asText();
-    String detail = problem.path("detail").asText();
-    return CANCELLED.contains(code)
-        ? new Cancelled(xid, code, detail, problem.path("reason").asText())
-        : new TrypactException(xid, code, detail);
   }
 }

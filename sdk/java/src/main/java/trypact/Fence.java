@@ -1,6 +1,7 @@
 package trypact;
 
 import java.util.concurrent.atomic.AtomicReference;
+import trypact.internal.Routines;
 
 /** Runs the application's transactions, and checks that they keep their contract. */
 final class Fence {
@@ -19,7 +20,7 @@ final class Fence {
   Fence(Transactions transactions) {
     transactions.validate();
     this.transactions = transactions;
-    isBuiltIn = transactions.getClass().getPackage() == Fence.class.getPackage();
+    isBuiltIn = transactions.getClass().getPackageName().matches("trypact(\\.spring)?");
   }
 
   /** Runs the work in a local transaction, and returns only if the work has succeeded. */

@@ -5,7 +5,7 @@ import static java.lang.System.Logger.Level.WARNING;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Objects;
 import java.util.function.UnaryOperator;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
+import trypact.internal.CallerState;
 
 /** The transaction of an incoming call, in the service that has joined it. */
 final class JoinedCall extends ActiveTransaction {
@@ -65,7 +65,7 @@ final class JoinedCall extends ActiveTransaction {
       if (!callerRunId.isEmpty()) {
         body.put("caller_run_id", callerRunId);
       }
-      send(client, body);
+      send(client.coordinator, body);
     } catch (TrypactException error) {
       fail(error.getMessage());
       throw error;
@@ -100,16 +100,16 @@ final class JoinedCall extends ActiveTransaction {
     hasFailed = true;
     try {
       if (mustCancel) {
-        String failure = Client.shorten("in call " + id + ": " + reason);
-        send(client.brief(), Json.MAPPER.createObjectNode().put("failure", failure));
+        String failure = CoordinatorHttp.shorten("in call " + id + ": " + reason);
+        send(client.coordinator.brief(), Json.MAPPER.createObjectNode().put("failure", failure));
       }
     } catch (TrypactException | OutcomeUnknown error) {
       Participant.LOG.log(WARNING, xid() + " could not be rolled back: " + error.getMessage());
     }
   }
 
-  private void send(Client sender, ObjectNode body) {
-    String path = "/calls/" + Client.escape(id) + "/end";
+  private void send(CoordinatorHttp sender, ObjectNode body) {
+    String path = "/calls/" + CoordinatorHttp.escape(id) + "/end";
     sender.repeat("POST", xid(), path, body.put("secret", secret), "ended");
   }
 
@@ -121,8 +121,7 @@ final class JoinedCall extends ActiveTransaction {
   @Override
   void checkCall() {
     super.checkCall();
-    if (Client.isInsideLocalTransaction()
-        && !TransactionSynchronizationManager.isCurrentTransactionReadOnly()) {
+    if (CallerState.CURRENT.isInLocalTransaction() && !CallerState.CURRENT.isReadOnly()) {
       throw reject(INSIDE_LOCAL_TRANSACTION);
     }
   }
@@ -132,7 +131,7 @@ final class JoinedCall extends ActiveTransaction {
 
   @Override
   void prepareTry(ObjectNode body) {
-    if (Client.isInsideLocalTransaction()) {
+    if (CallerState.CURRENT.isInLocalTransaction()) {
       throw new IllegalStateException(INSIDE_LOCAL_TRANSACTION);
     }
     body.put("call_id", id).put("secret", secret);

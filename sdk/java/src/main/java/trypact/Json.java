@@ -9,7 +9,6 @@ import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonMappingException;
-import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.annotation.JsonSerialize;
@@ -40,6 +39,7 @@ final class Json implements Payloads {
     }
   }
 
+  // For the fields of the protocol, and for payloads if the application has no mapper.
   static final ObjectMapper MAPPER =
       exact(
           new ObjectMapper()
@@ -55,15 +55,6 @@ final class Json implements Payloads {
   Json(ObjectMapper original) {
     var checks = new SimpleModule("trypact").setDeserializerModifier(new Checks());
     mapper = exact(original.copy()).registerModule(checks);
-  }
-
-  /** Decodes a result that a client has received, by the rules for a payload. */
-  static <R> R result(JsonNode result, Class<R> type) {
-    try {
-      return DEFAULT.read(String.valueOf(result), type);
-    } catch (IOException error) {
-      throw new IllegalArgumentException("invalid result: " + error.getMessage(), error);
-    }
   }
 
   private static ObjectMapper exact(ObjectMapper mapper) {
@@ -91,8 +82,8 @@ final class Json implements Payloads {
   }
 
   @Override
-  public String write(Object result) throws IOException {
-    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(result));
+  public String write(Object value) throws IOException {
+    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(value));
   }
 
   /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */

@@ -57,8 +57,8 @@ final class Json3 implements Payloads {
   }
 
   @Override
-  public String write(Object result) {
-    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(result));
+  public String write(Object value) {
+    return Payloads.withEscapedSurrogates(mapper.writeValueAsString(value));
   }
 
   /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */

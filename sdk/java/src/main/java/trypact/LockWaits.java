@@ -1,11 +1,11 @@
 package trypact;
 
 import java.time.Duration;
-import java.util.Arrays;
 import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import trypact.internal.Failures;
 
 /**
  * Keeps the calls for a locked row from taking all connections of a database. A waiter is a call
@@ -25,13 +25,25 @@ final class LockWaits {
     }
   }
 
-  /** Runs a call with its "lock_wait" for `trypact_enter`. */
-  interface Limited {
-    String run(String wait) throws Exception;
+  /** The limit for the lock waits of a call, which `trypact_enter` applies. */
+  enum Wait {
+    LONG("long"),
+    SHORT("short");
+
+    final String wireName;
+
+    Wait(String wireName) {
+      this.wireName = wireName;
+    }
   }
 
-  /** The JSON fields that consecutive lock timeouts of one handler have in common. */
-  private record Pattern(Set<String> fields, int timeouts) {}
+  /** Runs a call with its limit. */
+  interface Limited {
+    String run(Wait wait) throws Exception;
+  }
+
+  /** The values of the calls that consecutive lock timeouts of one handler have in common. */
+  private record Pattern(Set<String> values, int timeouts) {}
 
   // Waits are short for this long after a long wait has failed.
   private static final long SHORT_WAITS_NS = 15_000_000_000L;
@@ -39,9 +51,8 @@ final class LockWaits {
   private static final long PROBE_INTERVAL_NS = 5_000_000_000L;
   private static final int RUNNING_MAX = 2;
   private static final int WAITERS_MAX = 50_000;
-  // After so many timeouts, a call with the same fields is a waiter from its first attempt.
+  // After so many timeouts, a call with the same values is a waiter from its first attempt.
   private static final int PATTERN_TIMEOUTS = 10;
-  private static final int PATTERN_CHARS_MAX = 4096;
 
   private final Set<String> waiters = new HashSet<>();
   private final Set<String> running = new HashSet<>();
@@ -49,12 +60,13 @@ final class LockWaits {
   private long shortUntil = System.nanoTime();
   private long probeAt = shortUntil;
 
-  String limit(Envelope call, String body, int attempt, Limited work) throws Exception {
-    String key = String.join(" ", call.xid(), call.branchId(), call.operation());
-    String route = call.action() + " " + call.operation();
+  String limit(CallRequest call, Limited work) throws Exception {
+    String key = String.join(" ", call.text("xid"), call.text("branch_id"), call.text("operation"));
+    String route = call.text("action") + " " + call.text("operation");
+    int attempt = call.field("attempt").asInt();
     Pattern pattern = patterns.get(route);
-    boolean matches = pattern != null && fieldsOf(body).containsAll(pattern.fields);
-    String wait = admit(key, attempt, matches && pattern.timeouts >= PATTERN_TIMEOUTS);
+    boolean matches = pattern != null && call.values().containsAll(pattern.values);
+    Wait wait = admit(key, attempt, matches && pattern.timeouts >= PATTERN_TIMEOUTS);
     try {
       String answer = work.run(wait);
       if (matches) {
@@ -67,9 +79,9 @@ final class LockWaits {
       }
       synchronized (this) {
         if (waiters.add(key)) {
-          patterns.merge(route, new Pattern(fieldsOf(body), 1), LockWaits::common);
+          patterns.merge(route, new Pattern(call.values(), 1), LockWaits::common);
         }
-        shortUntil = wait.equals("long") ? System.nanoTime() + SHORT_WAITS_NS : shortUntil;
+        shortUntil = wait == Wait.LONG ? System.nanoTime() + SHORT_WAITS_NS : shortUntil;
       }
       Participant.LOG.log(System.Logger.Level.WARNING, key + " got no lock: " + error);
       throw new Locked(attempt);
@@ -80,23 +92,17 @@ final class LockWaits {
     }
   }
 
-  /** Splits the start of a body into pieces such as `"sku":"tea"`. */
-  private static Set<String> fieldsOf(String body) {
-    String start = body.substring(0, Math.min(body.length(), PATTERN_CHARS_MAX));
-    return new HashSet<>(Arrays.asList(start.split("[,{}\\[\\]]")));
-  }
-
   private static Pattern common(Pattern old, Pattern added) {
-    added.fields.retainAll(old.fields);
-    return new Pattern(added.fields, old.timeouts + 1);
+    added.values.retainAll(old.values);
+    return new Pattern(added.values, old.timeouts + 1);
   }
 
-  private synchronized String admit(String key, int attempt, boolean resemblesWaiters) {
+  private synchronized Wait admit(String key, int attempt, boolean resemblesWaiters) {
     long now = System.nanoTime();
     if (now - shortUntil >= 0 || waiters.size() >= WAITERS_MAX) {
       waiters.clear();
       patterns.clear();
-      return "long";
+      return Wait.LONG;
     }
     if (resemblesWaiters || waiters.contains(key)) {
       if (running.size() == RUNNING_MAX || !running.add(key)) {
@@ -104,9 +110,9 @@ final class LockWaits {
       }
       if (now - probeAt >= 0) {
         probeAt = now + PROBE_INTERVAL_NS;
-        return "long";
+        return Wait.LONG;
       }
     }
-    return "short";
+    return Wait.SHORT;
   }
 }

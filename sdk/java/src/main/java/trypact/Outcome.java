@@ -1,16 +1,41 @@
 package trypact;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import java.util.ArrayList;
+import java.util.List;
 
 /** A transaction as the coordinator has returned it. */
-public record Outcome(JsonNode fields) {
+public final class Outcome {
+  /**
+   * One branch of the transaction.
+   *
+   * @param reason why the branch was refused; otherwise ""
+   */
+  public record BranchOutcome(
+      String id, Kind kind, String action, BranchState state, String reason) {}
+
+  private final JsonNode fields;
+  private final Payloads payloads;
+
+  Outcome(JsonNode fields, Payloads payloads) {
+    this.fields = fields;
+    this.payloads = payloads;
+  }
+
   public String xid() {
     return fields.path("xid").asText();
   }
 
-  /** Returns the decision: "confirm", "cancel" or "undecided". */
-  public String decision() {
-    return fields.path("decision").asText();
+  public String name() {
+    return fields.path("name").asText();
+  }
+
+  public State state() {
+    return State.of(fields.path("state").asText());
+  }
+
+  public Decision decision() {
+    return Decision.of(fields.path("decision").asText());
   }
 
   /** Returns why the transaction is cancelled, such as the reason of a refusal; otherwise "". */
@@ -18,13 +43,36 @@ public record Outcome(JsonNode fields) {
     return fields.path("reason").asText();
   }
 
-  /** Returns the result of a branch's Try. Throws IllegalArgumentException for an unknown id. */
+  public List<BranchOutcome> branches() {
+    var branches = new ArrayList<BranchOutcome>();
+    for (JsonNode branch : fields.path("branches")) {
+      branches.add(
+          new BranchOutcome(
+              branch.path("id").asText(),
+              Kind.of(branch.path("kind").asText()),
+              branch.path("action").asText(),
+              BranchState.of(branch.path("state").asText()),
+              branch.path("reason").asText()));
+    }
+    return List.copyOf(branches);
+  }
+
+  /**
+   * Returns the result of a branch's Try, as the client's mapper decodes it.
+   *
+   * @throws IllegalArgumentException for an unknown id, or a result that does not fit the type
+   */
   public <R> R result(String branchId, Class<R> type) {
     for (JsonNode branch : fields.path("branches")) {
       if (branch.path("id").asText().equals(branchId)) {
-        return Json.result(branch.get("result"), type);
+        return payloads.result(branch.get("result"), type);
       }
     }
     throw new IllegalArgumentException(xid() + " has no branch " + branchId);
+  }
+
+  @Override
+  public String toString() {
+    return xid() + " is " + state().wireName() + (reason().isEmpty() ? "" : ": " + reason());
   }
 }

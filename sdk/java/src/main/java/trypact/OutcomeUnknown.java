@@ -1,7 +1,5 @@
 package trypact;
 
-import java.util.concurrent.ExecutionException;
-
 /**
  * The transaction may be confirmed, cancelled, open or not started. This is not a {@link
  * TrypactException}, so that code which catches those as failures does not take it for one.
@@ -12,10 +10,7 @@ public final class OutcomeUnknown extends RuntimeException {
   OutcomeUnknown(String xid, String url, Throwable cause) {
     super(
         "the outcome of %s is unknown (the coordinator at %s: %s); repeat the request with this xid"
-            .formatted(
-                xid,
-                url.replaceFirst("//.*@", "//"),
-                cause instanceof ExecutionException ? cause.getCause() : cause),
+            .formatted(xid, url, cause),
         cause);
     this.xid = xid;
   }

@@ -3,40 +3,58 @@ package trypact;
 import static java.lang.System.Logger.Level.ERROR;
 import static java.lang.System.Logger.Level.WARNING;
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static trypact.Operation.CANCEL;
+import static trypact.Operation.CONFIRM;
+import static trypact.Operation.DELIVER;
+import static trypact.Operation.INSPECT;
+import static trypact.Operation.TRY;
 
 import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.BooleanNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
+import java.net.URI;
 import java.sql.Connection;
+import java.time.Duration;
 import java.util.Arrays;
 import java.util.LinkedHashMap;
-import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
 import java.util.function.UnaryOperator;
-import java.util.stream.Stream;
+import trypact.Actions.Route;
+import trypact.internal.Failures;
+import trypact.internal.Interruptions;
+import trypact.internal.Routines;
 
 /**
  * Answers the coordinator's calls: verifies the signature, and runs a handler in one local
- * transaction with the fence. Add all handlers before the first call.
+ * transaction with the fence.
+ *
+ * <p>Add all actions, serve the participant with a {@link ParticipantServer} or a {@link
+ * ParticipantServlet}, and then {@link #register} it.
  */
 public final class Participant {
   /** The HTTP response to a call. The body is JSON, to be sent in UTF-8. */
   public record Response(int status, Map<String, String> headers, String body) {}
 
-  private record Route<P>(Class<P> type, Handler<P> handler) {}
+  /** Has a class of its own, because the coordinator receives only the class of an exception. */
+  @SuppressWarnings("serial")
+  private static final class ResultTooLarge extends IllegalArgumentException {
+    ResultTooLarge(int bytes) {
+      super("the result has %d bytes; allowed: at most %d".formatted(bytes, RESULT_BYTES_MAX));
+    }
+  }
 
   static final int BODY_BYTES_MAX = 2 << 20;
+  private static final int RESULT_BYTES_MAX = 64 << 10;
   static final System.Logger LOG = System.getLogger("trypact");
   private static final String NOT_UNDONE =
       "the Try stays pending, because its refusal would keep its writes: no Cancel follows a pivot"
-          + " or a step after it; allowed: refuse(client, key, reason, undo), with an undo that"
+          + " or a step after it; allowed: refuse(key, reason, undo), with an undo that"
           + " does nothing if there are no writes";
   private static final String OLD_COORDINATOR =
       "branch %s of transaction %s may keep its reservation: the coordinator is older than this"
@@ -51,21 +69,19 @@ public final class Participant {
   private final Map<String, ? extends Transactions> databases;
   private final Function<Call<?>, String> chooser;
   private final Map<String, Fence> fences = new ConcurrentHashMap<>();
-  private final Signatures signatures;
-  private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
+  private final Client client;
+  private final Payloads payloads;
+  private final Signatures signatures = new Signatures();
+  private final Actions actions = new Actions();
   private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
-  private Payloads payloads = Json.DEFAULT;
 
-  /** Reads TRYPACT_SIGNING_SECRET. Without it, logs a warning and rejects all calls. */
-  public Participant(Transactions transactions) {
-    this(transactions, System.getenv("TRYPACT_SIGNING_SECRET"));
-  }
-
-  public Participant(Transactions transactions, String signingSecret) {
-    this.single = new Fence(transactions);
-    this.databases = Map.of();
-    this.chooser = null;
-    this.signatures = new Signatures(signingSecret);
+  /**
+   * Serves one database.
+   *
+   * @param client has the mapper for payloads and results, and sends registrations and reports
+   */
+  public Participant(Client client, Transactions transactions) {
+    this(client, new Fence(transactions), Map.of(), null);
   }
 
   /**
@@ -75,49 +91,83 @@ public final class Participant {
    * @param database returns the name for the first call of a branch, which has no connection yet
    */
   public Participant(
-      Map<String, ? extends Transactions> databases, Function<Call<?>, String> database) {
-    this(databases, database, System.getenv("TRYPACT_SIGNING_SECRET"));
-  }
-
-  public Participant(
+      Client client,
       Map<String, ? extends Transactions> databases,
-      Function<Call<?>, String> database,
-      String signingSecret) {
-    this.single = null;
-    this.databases = databases;
-    this.chooser = Objects.requireNonNull(database);
-    this.signatures = new Signatures(signingSecret);
+      Function<Call<?>, String> database) {
+    this(client, null, databases, Objects.requireNonNull(database));
   }
 
-  /**
-   * Converts payloads and results with a copy of the application's mapper, in which numbers stay
-   * exact and a missing number does not become 0.
-   *
-   * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile
-   */
-  public Participant mapper(Object mapper) {
-    payloads = mapper instanceof ObjectMapper second ? new Json(second) : new Json3(mapper);
-    return this;
+  private Participant(
+      Client client,
+      Fence single,
+      Map<String, ? extends Transactions> databases,
+      Function<Call<?>, String> chooser) {
+    this.client = client;
+    this.payloads = client.payloads;
+    this.single = single;
+    this.databases = databases;
+    this.chooser = chooser;
+    signatures.setSecret(System.getenv("TRYPACT_SIGNING_SECRET"));
   }
 
   /** Adds a tcc action, such as "wallet.debit". The type is Void if it has no payload. */
   public <P> Participant tcc(
       String action, Class<P> type, Handler<P> reserve, Handler<P> confirm, Handler<P> cancel) {
-    return add(action, "tcc", "try", type, reserve)
-        .add(action, "tcc", "confirm", type, confirm)
-        .add(action, "tcc", "cancel", type, cancel);
+    actions.add(action, Kind.TCC, type, Map.of(TRY, reserve, CONFIRM, confirm, CANCEL, cancel));
+    return this;
   }
 
   /** Adds a saga step with its compensation. */
   public <P> Participant saga(
       String action, Class<P> type, Handler<P> step, Handler<P> compensate) {
-    return add(action, "saga", "try", type, step).add(action, "saga", "cancel", type, compensate);
+    actions.add(action, Kind.SAGA, type, Map.of(TRY, step, CANCEL, compensate));
+    return this;
   }
 
   /** Adds an action that receives messages and notices. */
   public <P> Participant message(String action, Class<P> type, Handler<P> deliver) {
-    return add(action, "message", "deliver", type, deliver)
-        .add(action, "notice", "deliver", type, deliver);
+    actions.add(action, Kind.MESSAGE, type, Map.of(DELIVER, deliver));
+    actions.add(action, Kind.NOTICE, type, Map.of(DELIVER, deliver));
+    return this;
+  }
+
+  /**
+   * Delivers the messages of a topic to an action that {@link #message} has added. The token needs
+   * the scope `subscriber:TOPIC`. For a fixed URL, use `trypact participant add --topic` instead.
+   */
+  public Participant subscribe(String action, String topic) {
+    actions.subscribe(action, topic);
+    return this;
+  }
+
+  /**
+   * Sets how long the coordinator waits for an answer of an action before it repeats the call. For
+   * a fixed URL, use `trypact participant add --call-timeout` instead.
+   */
+  public Participant callTimeout(String action, Duration timeout) {
+    actions.setCallTimeout(action, Durations.toMillis("the call timeout", timeout));
+    return this;
+  }
+
+  /**
+   * Sets the secret that `trypact participant add` has printed for a fixed URL; by default that in
+   * TRYPACT_SIGNING_SECRET. An instance that registers itself needs none.
+   */
+  public Participant signingSecret(String secret) {
+    signatures.setSecret(secret);
+    return this;
+  }
+
+  /**
+   * Registers this process as an instance, and sends heartbeats until the result is closed. Call it
+   * once the server listens. While the coordinator is unreachable, the request is repeated in the
+   * background.
+   *
+   * @param url at which the coordinator reaches this process, with the path `/trypact`
+   * @throws TrypactException if the coordinator rejects the URL, the actions or the token
+   */
+  public Registration register(URI url) {
+    return Registration.start(client.coordinator, signatures, url, actions.register());
   }
 
   /** Refuses a Try that throws this exception, so that business code needs no {@link Refusal}. */
@@ -126,20 +176,19 @@ public final class Participant {
     return this;
   }
 
+  private static String requireStorable(String result) {
+    int bytes = result.getBytes(UTF_8).length;
+    if (bytes > RESULT_BYTES_MAX) {
+      throw new ResultTooLarge(bytes);
+    }
+    return result;
+  }
+
   /** Throws if a result reads as a failure, because the operation would count as done. */
   private static void rejectFalse(JsonNode json, String remedy) {
     if (BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
       throw new IllegalArgumentException("the result is false, which is no success; " + remedy);
     }
-  }
-
-  private <P> Participant add(
-      String action, String kind, String operation, Class<P> type, Handler<P> handler) {
-    var route = new Route<>(type, Objects.requireNonNull(handler));
-    if (routes.putIfAbsent(List.of(action, kind, operation), route) != null) {
-      throw new IllegalArgumentException(action + " has " + kind + " handlers already");
-    }
-    return this;
   }
 
   /**
@@ -157,10 +206,14 @@ public final class Participant {
     if (Arrays.equals(bytes, PING)) {
       return error(401, "invalid_signature");
     }
-    JsonNode fields;
+    if (signatures.lacksCallKey() && headers.apply("webhook-signature") != null) {
+      // Without Retry-After, so that the coordinator calls another instance.
+      return error(503, "not_registered");
+    }
+    CallRequest call;
     try {
       signatures.verify(headers, bytes);
-      fields = fieldsBeforePayload(bytes).put("traceparent", headers.apply("traceparent"));
+      call = new CallRequest(bytes, headers.apply("traceparent"));
     } catch (SecurityException error) {
       String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
       LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
@@ -168,15 +221,23 @@ public final class Participant {
     } catch (JsonProcessingException error) {
       return error(400, "invalid_json");
     }
-    var key = Stream.of("action", "kind", "operation").map(n -> fields.path(n).asText()).toList();
-    String subject = String.join(" ", key) + " of " + fields.path("xid").asText();
-    if (!routes.containsKey(key) && !isInspection(fields)) {
+    return respond(call);
+  }
+
+  private Response respond(CallRequest call) {
+    String subject =
+        String.join(" ", call.text("action"), call.text("kind"), call.text("operation"))
+            + " of "
+            + call.text("xid");
+    Route<?> route = actions.routeOf(call);
+    // An Inspect needs no route, because `trypact_enter` answers it.
+    if (route == null && !(call.is(INSPECT) && actions.serves(call.text("participant")))) {
       LOG.log(ERROR, "no handler for " + subject);
       return error(500, "no_handler");
     }
-    var run = new Run(new String(bytes, UTF_8), fields);
+    var run = new Run(call);
     try {
-      String text = run.answer(routes.get(key));
+      String text = run.answer(route);
       JsonNode answer = Json.MAPPER.readTree(text);
       int status = answer.has("pending") ? 202 : answer.has("error") ? 500 : 200;
       return new Response(status, Map.of("content-type", JSON), text);
@@ -206,10 +267,10 @@ public final class Participant {
    * @throws CompletionTooEarly if the handler has not committed yet; repeat the completion later
    * @throws NotPending if the operation is already complete, or its branch was cancelled
    */
-  public void complete(Client client, Key key, Object result, Effect effect) throws Exception {
-    JsonNode json = Json.MAPPER.readTree(payloads.write(result));
+  public void complete(Key key, Object result, Effect effect) throws Exception {
+    JsonNode json = Json.MAPPER.readTree(requireStorable(payloads.write(result)));
     rejectFalse(json, "call refuse instead of complete, or leave the operation pending");
-    finish(client, key, Json.MAPPER.createObjectNode().set("ok", json), effect);
+    finish(key, Json.MAPPER.createObjectNode().set("ok", json), effect);
   }
 
   /**
@@ -218,8 +279,8 @@ public final class Participant {
    *
    * @throws IllegalStateException for the Try of a pivot, which gets no Cancel and stays pending
    */
-  public void refuse(Client client, Key key, String reason) throws Exception {
-    refuse(client, key, reason, null);
+  public void refuse(Key key, String reason) throws Exception {
+    refuse(key, reason, null);
   }
 
   /**
@@ -228,17 +289,18 @@ public final class Participant {
    * @param undo undoes the handler's writes. It runs only if no Cancel does that: for a pivot, and
    *     for any operation but Try.
    */
-  public void refuse(Client client, Key key, String reason, Effect undo) throws Exception {
-    finish(client, key, Json.MAPPER.createObjectNode().put("refused", reason), undo);
+  public void refuse(Key key, String reason, Effect undo) throws Exception {
+    finish(key, Json.MAPPER.createObjectNode().put("refused", reason), undo);
   }
 
-  private void finish(Client client, Key key, ObjectNode answer, Effect effect) throws Exception {
+  private void finish(Key key, ObjectNode answer, Effect effect) throws Exception {
     var call =
         new Envelope(key.xid(), key.branchId(), key.operation(), "", key.database(), Map.of());
-    String[] arguments = {key.xid(), key.branchId(), key.operation(), answer.toString()};
+    String operation = key.operation().wireName();
+    String[] arguments = {key.xid(), key.branchId(), operation, answer.toString()};
     Fence fence = fenceOf(key.database());
     fence.checkRollback(call);
-    boolean isDeclined = answer.has("refused") && key.operation().equals("try");
+    boolean isDeclined = answer.has("refused") && key.operation() == TRY;
     String outcome =
         fence.transact(
             call,
@@ -260,9 +322,14 @@ public final class Participant {
     if (!fence.isBuiltIn) {
       fence.checkCommit(call, "finish", arguments);
     }
+    report(key, answer.put("operation", operation), isDeclined);
+  }
+
+  private void report(Key key, ObjectNode answer, boolean isDeclined) {
     try {
-      answer.put("operation", key.operation());
-      JsonNode reply = client.report(key.xid(), key.branchId(), answer);
+      String path = "/branches/" + CoordinatorHttp.escape(key.branchId()) + "/report";
+      JsonNode reply =
+          client.coordinator.brief().repeat("POST", key.xid(), path, answer, "accepted");
       if (isDeclined && !reply.path("cancels_declined").asBoolean()) {
         LOG.log(WARNING, OLD_COORDINATOR.formatted(key.branchId(), key.xid()));
       }
@@ -300,13 +367,6 @@ public final class Participant {
         name, (key, old) -> old != null && old.transactions == current ? old : new Fence(current));
   }
 
-  /** Whether a call inspects a served participant. It needs no route: `trypact_enter` answers. */
-  private boolean isInspection(JsonNode fields) {
-    String prefix = fields.path("participant").asText() + ".";
-    return fields.path("operation").asText().equals("inspect")
-        && routes.keySet().stream().anyMatch(key -> key.get(0).startsWith(prefix));
-  }
-
   private static Response error(int status, String code) {
     return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
   }
@@ -314,22 +374,6 @@ public final class Participant {
   private static Response error(int status, String code, String exception) {
     var body = Json.MAPPER.createObjectNode().put("error", code).put("exception", exception);
     return new Response(status, Map.of("content-type", JSON), body.toString());
-  }
-
-  /**
-   * Stops before the payload, which is the last field. A payload that Jackson rejects, such as a
-   * number with 1001 digits, must be refused by its Try, and must not block its Cancel.
-   */
-  private static ObjectNode fieldsBeforePayload(byte[] body) throws IOException {
-    ObjectNode fields = Json.MAPPER.createObjectNode();
-    try (var parser = Json.MAPPER.createParser(body)) {
-      parser.nextToken();
-      for (String name; (name = parser.nextFieldName()) != null && !name.equals("payload"); ) {
-        parser.nextToken();
-        fields.set(name, Json.MAPPER.readTree(parser));
-      }
-    }
-    return fields;
   }
 
   private <P> P decode(String body, Class<P> type) throws IOException {
@@ -348,27 +392,25 @@ public final class Participant {
 
   /** The local transactions of one call. */
   private final class Run {
-    private final String body;
-    private final JsonNode fields;
+    private final CallRequest request;
     private boolean hasEntered;
     private Callbacks callbacks = new Callbacks();
 
-    Run(String body, JsonNode fields) {
-      this.body = body;
-      this.fields = fields;
+    Run(CallRequest request) {
+      this.request = request;
     }
 
     String answer(Route<?> route) throws Exception {
-      var call = Envelope.of(fields);
+      Envelope call = request.envelope();
       if (single == null && call.database() == null) {
         return Json.MAPPER.writeValueAsString(
-            isInspection(fields) ? Map.of("databases", databases.keySet()) : choose(route));
+            request.is(INSPECT) ? Map.of("databases", databases.keySet()) : choose(route));
       }
+      String body = request.forRoutines();
       Fence fence = fenceOf(call.database());
       try {
         fence.checkRollback(call);
-        LockWaits.Limited work = wait -> transact(fence, call, route, wait);
-        String answer = fence.lockWaits.limit(call, body, fields.path("attempt").asInt(), work);
+        String answer = fence.lockWaits.limit(request, wait -> transact(fence, call, route, wait));
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
@@ -377,7 +419,7 @@ public final class Participant {
     }
 
     /** Runs the call in a local transaction, and then the callbacks of its handler. */
-    private String transact(Fence fence, Envelope call, Route<?> route, String wait)
+    private String transact(Fence fence, Envelope call, Route<?> route, LockWaits.Wait wait)
         throws Exception {
       try {
         return fence.transact(
@@ -397,10 +439,9 @@ public final class Participant {
      */
     private JsonNode choose(Route<?> route) throws IOException {
       hasEntered = true; // The function fails as a handler does.
-      String operation = fields.path("operation").asText();
       ObjectNode answer = Json.MAPPER.createObjectNode();
       try {
-        var call = new Call<>(body, fields, decode(body, route.type), null, payloads);
+        var call = new Call<>(request, decode(request.body, route.type()), null, payloads);
         String name = Objects.requireNonNullElse(chooser.apply(call), "");
         if (name.isEmpty() || databases.get(name) == null) {
           throw new Refusal("UNKNOWN_DATABASE: no database is named \"" + name + "\"");
@@ -412,7 +453,7 @@ public final class Participant {
         return answer.put("database", name);
       } catch (Refusal refusal) {
         // No Try runs before its database is stored, so this Cancel has nothing to undo.
-        return operation.equals("cancel") && !fields.path("tried").asBoolean()
+        return request.is(CANCEL) && !request.field("tried").asBoolean()
             ? answer.putNull("ok")
             : answer.put("refused", refusal.getMessage()).put("failed", true);
       }
@@ -421,32 +462,30 @@ public final class Participant {
     /** Returns the refusal that `refuseOn` gives a Try for an exception, or that exception. */
     private Exception orRefusal(Exception error) {
       for (var reason : reasons.entrySet()) {
-        if (reason.getKey().isInstance(error) && fields.path("operation").asText().equals("try")) {
+        if (reason.getKey().isInstance(error) && request.is(TRY)) {
           return (Refusal) new Refusal(reason.getValue()).initCause(error);
         }
       }
       return error;
     }
 
-    private <P> String fenced(Fence fence, Route<P> route, Connection db, String wait)
+    private <P> String fenced(Fence fence, Route<P> route, Connection db, LockWaits.Wait wait)
         throws Exception {
-      if (isInspection(fields)) {
+      if (request.is(INSPECT)) {
         Routines.call(db, "require", Routines.VERSION); // so that a ping reports outdated routines
       }
-      String limited = "{\"lock_wait\":\"" + wait + "\"," + body.substring(body.indexOf('{') + 1);
-      String answer = Routines.call(db, "enter", limited);
+      String answer = Routines.call(db, "enter", request.forEntering(wait));
       if (answer != null) {
         return answer;
       }
       hasEntered = true;
-      P payload = decode(body, route.type);
+      P payload = decode(request.body, route.type());
       var interruptions = new Interruptions(db);
       Connection lent = Routines.withoutCommit(interruptions.watched());
-      var call = new Call<>(body, fields, payload, lent, payloads);
+      var call = new Call<>(request, payload, lent, payloads);
       call.callbacks = callbacks;
-      String traceParent = fields.path("traceparent").textValue();
-      try (var bound = new ThreadScope(null, true, traceParent).bind()) {
-        Objects.requireNonNull(route.handler.run(call), "a handler returned null, not call.ok()");
+      try (var bound = new ThreadScope(null, true, request.traceParent).bind()) {
+        Objects.requireNonNull(route.handler().run(call), "a handler returned null, not call.ok()");
         interruptions.checkSuccess();
         fence.transactions.flush();
       } catch (Exception error) {
@@ -456,15 +495,30 @@ public final class Participant {
         }
         throw ending;
       }
-      String result = payloads.write(call.result);
-      rejectFalse(
-          Json.MAPPER.readTree(result),
-          fields.path("operation").asText().equals("try")
-              ? "to refuse, throw new Refusal(reason)"
-              : "to be called again, throw new RetryLater(delay)");
+      String result = resultOf(call);
+      String body = request.forRoutines();
       return call.isPending
           ? Routines.call(db, "pending", body)
           : Routines.call(db, "ok_until", body, result, Objects.toString(call.expiresAt, null));
+    }
+
+    /** Encodes the result of a handler. Throws if it is false, or too large to be stored. */
+    private String resultOf(Call<?> call) throws IOException {
+      String result = payloads.write(call.result);
+      rejectFalse(
+          Json.MAPPER.readTree(result),
+          request.is(TRY)
+              ? "to refuse, throw new Refusal(reason)"
+              : "to be called again, throw new RetryLater(delay)");
+      if (call.isPending || request.is(CONFIRM) || request.is(CANCEL)) {
+        return null; // The fence stores no result for them.
+      }
+      try {
+        return requireStorable(result);
+      } catch (ResultTooLarge error) {
+        // A repeated Try would return the same result, so its initiator gets the reason at once.
+        throw request.is(TRY) ? new Refusal(error.getMessage(), true) : error;
+      }
     }
   }
 }

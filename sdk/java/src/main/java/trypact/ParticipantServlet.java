@@ -10,6 +10,9 @@ import java.io.IOException;
 /**
  * Serves a participant. It is a servlet instead of a controller, so that message converters and
  * controller advice can change neither the signed bytes nor the answer.
+ *
+ * <p>It shares the threads of the application's requests. If these wait for branches of this
+ * participant, use {@link ParticipantServer} instead.
  */
 public class ParticipantServlet extends HttpServlet {
   private final transient Participant participant;

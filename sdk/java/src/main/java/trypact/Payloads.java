@@ -1,5 +1,7 @@
 package trypact;
 
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.IOException;
 import java.lang.reflect.Field;
 import java.math.BigDecimal;
@@ -26,6 +28,21 @@ interface Payloads {
     }
   }
 
+  /** Throws IllegalArgumentException unless the argument is an ObjectMapper of Jackson 2 or 3. */
+  static Payloads of(Object mapper) {
+    if (mapper instanceof ObjectMapper second) {
+      return new Json(second);
+    }
+    for (Class<?> type = mapper.getClass(); type != null; type = type.getSuperclass()) {
+      // By its name, because the application may lack Jackson 3.
+      if (type.getName().equals("tools.jackson.databind.ObjectMapper")) {
+        return new Json3(mapper);
+      }
+    }
+    throw new IllegalArgumentException(
+        "the mapper is a " + mapper.getClass().getName() + "; allowed: an ObjectMapper of Jackson");
+  }
+
   /** Decodes the payload in the body of a call. */
   <P> P payload(String body, Class<P> type) throws IOException;
 
@@ -34,7 +51,17 @@ interface Payloads {
     return payload("{\"payload\":" + result + "}", type);
   }
 
-  String write(Object result) throws IOException;
+  /** Decodes a result that a client has received. Throws IllegalArgumentException otherwise. */
+  default <R> R result(JsonNode result, Class<R> type) {
+    try {
+      return read(String.valueOf(result), type);
+    } catch (IOException error) {
+      throw new IllegalArgumentException("invalid result: " + error.getMessage(), error);
+    }
+  }
+
+  /** Encodes a payload or a result. */
+  String write(Object value) throws IOException;
 
   /** Escapes each half of a surrogate pair, which a driver would send as a question mark. */
   static String withEscapedSurrogates(String json) {

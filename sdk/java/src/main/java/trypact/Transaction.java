@@ -48,7 +48,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
           "",
           "NO_TRANSACTION",
           "this thread has no transaction. The caller needs Transaction.run and a propagating"
-              + " client, this service a JoiningFilter, and another thread transaction.within");
+              + " client, this service a joining filter, and another thread transaction.within");
     }
     scope.transaction().markUsed();
     return scope.transaction();
@@ -105,15 +105,21 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   /** Sets the time after which the coordinator cancels the transaction unless it is decided. */
-  public Transaction timeout(Duration timeout) {
-    return with("timeout_ms", timeout.toMillis());
+  public synchronized Transaction timeout(Duration timeout) {
+    optionsFor("timeout").put("timeout_ms", Durations.toMillis("timeout", timeout));
+    return this;
   }
 
   /** Adds a label, by which operators can search for the transaction. */
-  public Transaction label(String name, String value) {
-    ObjectNode labels =
-        options.get("labels") instanceof ObjectNode old ? old.deepCopy() : options.objectNode();
-    return with("labels", labels.put(name, value));
+  public synchronized Transaction label(String name, String value) {
+    optionsFor("a label").withObject("/labels").put(name, value);
+    return this;
+  }
+
+  /** Adds an entry that each handler receives in {@link Call#metadata}, such as the tenant. */
+  public synchronized Transaction metadata(String name, String value) {
+    optionsFor("metadata").withObject("/metadata").put(name, value);
+    return this;
   }
 
   /** Sets the W3C traceparent; by default that of the request or the handler's call. */
@@ -128,13 +134,11 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     return this;
   }
 
-  /** Sets another field of the protocol, such as "metadata", before the first request. */
-  public synchronized Transaction with(String field, Object value) {
+  private ObjectNode optionsFor(String option) {
     if (isStarted) {
-      throw new IllegalStateException(field + " must be set before the first branch");
+      throw new IllegalStateException(option + " must be set before the first branch");
     }
-    options.set(field, Json.MAPPER.valueToTree(value));
-    return this;
+    return options;
   }
 
   /** Runs the branches as a one-shot transaction, and returns only if it is confirmed. */
@@ -143,8 +147,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       throw new IllegalArgumentException("pass all branches to execute, and at least one");
     }
     Client.warnInsideLocalTransaction();
-    var fields = Arrays.stream(branches).map(branch -> branch.fields).toList();
-    return new Outcome(put(options.deepCopy().putPOJO("branches", fields)));
+    var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();
+    return new Outcome(put(options.deepCopy().putPOJO("branches", fields)), client.payloads);
   }
 
   /**
@@ -175,7 +179,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     start();
     isEnding = true;
     try {
-      return new Outcome(client.repeat("POST", xid(), "/commit", body, "xid"));
+      return new Outcome(
+          client.coordinator.repeat("POST", xid(), "/commit", body, "xid"), client.payloads);
     } catch (TrypactException rejected) {
       isEnding = rejected instanceof Cancelled;
       throw rejected;
@@ -184,7 +189,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
 
   /** Cancels the interactive transaction. */
   public Outcome rollback(String reason) {
-    return rollback(client, reason);
+    return rollback(client.coordinator, reason);
   }
 
   /** Cancels an interactive transaction, unless a commit or a rollback may have decided it. */
@@ -192,15 +197,15 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   public synchronized void close() {
     end();
     if (isStarted && !isEnding) {
-      rollback(client.brief(), rollbackReason);
+      rollback(client.coordinator.brief(), rollbackReason);
     }
   }
 
-  private synchronized Outcome rollback(Client sender, String reason) {
+  private synchronized Outcome rollback(CoordinatorHttp sender, String reason) {
     end();
     isEnding = true;
-    ObjectNode body = Json.MAPPER.createObjectNode().put("reason", Client.shorten(reason));
-    return new Outcome(sender.repeat("POST", xid(), "/rollback", body, "xid"));
+    ObjectNode body = Json.MAPPER.createObjectNode().put("reason", CoordinatorHttp.shorten(reason));
+    return new Outcome(sender.repeat("POST", xid(), "/rollback", body, "xid"), client.payloads);
   }
 
   @Override
@@ -244,6 +249,6 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
                   .formatted(enclosing.xid())
               + " add the branches to Transaction.current(), or call independent() first");
     }
-    return client.traced(traceParent).repeat("PUT", xid(), "", body, "xid");
+    return client.coordinator.traced(traceParent).repeat("PUT", xid(), "", body, "xid");
   }
 }

@@ -3,6 +3,7 @@ package trypact;
 import java.sql.Connection;
 import java.sql.SQLException;
 import javax.sql.DataSource;
+import trypact.internal.Routines;
 
 /** Runs local transactions in the database that has the fence and the business tables. */
 public interface Transactions {
@@ -23,7 +24,7 @@ public interface Transactions {
   /** Throws if the configuration is wrong, so that the service does not start. Must not connect. */
   default void validate() {}
 
-  /** Returns transactions of plain JDBC. With Spring, use {@link SpringTransactions} instead. */
+  /** Returns transactions of plain JDBC. With Spring, use SpringTransactions instead. */
   static Transactions jdbc(DataSource database) {
     if (Routines.routerOf(database) != null) {
       throw new IllegalArgumentException(

@@ -4,7 +4,10 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.zaxxer.hikari.HikariDataSource;
+import java.io.IOException;
 import java.math.BigDecimal;
+import java.net.InetSocketAddress;
+import java.net.URI;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
@@ -12,6 +15,7 @@ import java.time.LocalDateTime;
 import java.time.OffsetDateTime;
 import java.time.temporal.Temporal;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Collections;
 import java.util.HexFormat;
 import java.util.List;
@@ -21,9 +25,12 @@ import java.util.UUID;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
+import trypact.Decision;
 import trypact.Handler;
 import trypact.Key;
+import trypact.Operation;
 import trypact.Participant;
+import trypact.ParticipantServer;
 import trypact.Refusal;
 import trypact.RetryLater;
 import trypact.Transactions;
@@ -103,9 +110,9 @@ public final class Abilities {
   private static Call.Accepted work(Call<Order> call) throws Exception {
     Order order = call.payload();
     write(call, order.cents);
-    var context = List.of(call.field("metadata").path("note"), call.field("traceparent"));
+    var context = Arrays.asList(call.metadata().get("note"), call.traceParent());
     var done = call.result(Map.of("cents", order.cents, "context", context));
-    if (!call.key().operation().equals(order.on) || order.times < call.field("attempt").asInt()) {
+    if (call.operation() != Operation.of(order.on) || order.times < call.attempt()) {
       return done;
     }
     if (!order.sql.isEmpty()) {
@@ -129,7 +136,7 @@ public final class Abilities {
   /** Stores the value of one of the records above, and returns it as the driver reads it. */
   private static <P> Call.Accepted store(Call<P> call, Class<P> type) throws Exception {
     P field = call.payload();
-    if (call.key().operation().equals("try")) {
+    if (call.operation() == Operation.TRY) {
       var echoed = client.transaction("relay").execute(Branch.saga("python.echo", field));
       field = echoed.result("echo", type);
     } else {
@@ -138,7 +145,7 @@ public final class Abilities {
     Object value = type.getMethod("value").invoke(field);
     Object table = type.getMethod("table").invoke(field);
     Object parameter = value instanceof UUID ? value.toString() : value;
-    insert(call, "" + table, call.xid(), call.key().operation(), parameter);
+    insert(call, "" + table, call.xid(), call.operation().wireName(), parameter);
     // MariaDB's driver would shift a local time that the zone of the process skips.
     boolean isLocal = value instanceof LocalDateTime;
     String column = isLocal ? "REPLACE(CONCAT(value, ''), ' ', 'T')" : "value";
@@ -154,11 +161,11 @@ public final class Abilities {
   }
 
   private static Call.Accepted storeResult(Call<ResultField> call) throws Exception {
-    if (call.key().operation().equals("try")) {
+    if (call.operation() == Operation.TRY) {
       return call.result(call.payload().value);
     }
     String json = "" + call.tryResult(JsonNode.class);
-    return insert(call, call.payload().table, call.xid(), call.key().operation(), json);
+    return insert(call, call.payload().table, call.xid(), call.operation().wireName(), json);
   }
 
   private static <P> void serveStore(Participant library, String name, Class<P> type) {
@@ -167,19 +174,19 @@ public final class Abilities {
 
   private static Call.Accepted read(Call<String[]> call) throws Exception {
     for (String step : call.payload()) {
-      if (call.field("decision").asText().equals("cancel") && !call.hasResultOf(step)) {
+      if (call.decision() == Decision.CANCEL && !call.hasResultOf(step)) {
         continue;
       }
       Booking b = call.resultOf(step, Booking.class);
       String text = HexFormat.of().formatHex(b.text.getBytes(UTF_8));
-      insert(call, "received", call.xid(), call.key().operation(), step, b.amount, b.id, text);
+      insert(call, "received", call.xid(), call.operation().wireName(), step, b.amount, b.id, text);
     }
     return call.ok();
   }
 
   private static Call.Accepted initiate(Call<Booking> call) {
     Branch echo = Branch.saga("python.echo", call.payload()).shareResult();
-    Branch read = Branch.saga("library.read", List.of("echo")).with("after", List.of("echo"));
+    Branch read = Branch.saga("library.read", List.of("echo")).after("echo");
     client.transaction("trip", "one-shot").execute(echo, read);
     try (var tx = client.transaction("trip", "interactive")) {
       tx.add(echo, Object.class);
@@ -190,7 +197,7 @@ public final class Abilities {
   }
 
   private static Call.Accepted write(Call<?> call, long cents) throws Exception {
-    return insert(call, "effects", call.xid(), call.key().operation(), "", cents);
+    return insert(call, "effects", call.xid(), call.operation().wireName(), "", cents);
   }
 
   private static Call.Accepted insert(Call<?> call, String table, Object... row) throws Exception {
@@ -213,8 +220,21 @@ public final class Abilities {
         .message(action, type, run);
   }
 
+  private static void serveAsInstance(Participant participant, URI url) throws IOException {
+    var address = new InetSocketAddress(url.getHost(), url.getPort());
+    var server = ParticipantServer.start(participant, address);
+    var registration = participant.register(url);
+    Runnable stop =
+        () -> {
+          registration.close();
+          server.close();
+        };
+    Runtime.getRuntime().addShutdownHook(new Thread(stop));
+    System.out.println("listening on " + server.port());
+  }
+
   public static void main(String[] arguments) throws Exception {
-    client = new Client(arguments[0], null, Duration.ofSeconds(60));
+    client = Client.builder().url(arguments[0]).build();
     var pool = new HikariDataSource();
     pool.setJdbcUrl(System.getProperty("database"));
     pool.setMaximumPoolSize(4);
@@ -222,7 +242,7 @@ public final class Abilities {
     pool.addDataSourceProperty("connectionTimeZone", "UTC");
     pool.addDataSourceProperty("forceConnectionTimeZoneToSession", "true");
     pool.addDataSourceProperty("preserveInstants", "true");
-    var library = new Participant(Transactions.jdbc(pool));
+    var library = new Participant(client, Transactions.jdbc(pool));
     serveStore(library, "decimal", DecimalField.class);
     serveStore(library, "integer", IntegerField.class);
     serveStore(library, "optional", OptionalField.class);
@@ -249,18 +269,24 @@ public final class Abilities {
       verbs.addAll(List.of("added", "renamed", "result"));
     }
     verbs.forEach(verb -> serve(library, verb, Order.class, Abilities::work));
-    var service = new Tenants();
+    if (System.getenv("INSTANCE_URL") != null) {
+      library.callTimeout("library.hurried", Duration.ofMillis(300));
+      library.subscribe("library.work", "order.paid");
+      serveAsInstance(library, URI.create(System.getenv("INSTANCE_URL")));
+      return;
+    }
+    var service = new Tenants(client);
     Shop.mount(service.server, "library", library);
     service.get(
         "complete",
         query -> {
-          var key = new Key(query.get("xid"), "work", query.get("operation"), null);
+          var key = new Key(query.get("xid"), "work", Operation.of(query.get("operation")));
           if (query.containsKey("undo")) {
-            library.refuse(client, key, query.get("refuse"), connection -> true);
+            library.refuse(key, query.get("refuse"), connection -> true);
           } else if (query.containsKey("refuse")) {
-            library.refuse(client, key, query.get("refuse"));
+            library.refuse(key, query.get("refuse"));
           } else {
-            library.complete(client, key, null, connection -> true);
+            library.complete(key, null, connection -> true);
           }
         });
     service.start();

@@ -49,16 +49,19 @@ import org.springframework.web.servlet.view.json.MappingJackson2JsonView;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
-import trypact.JoiningFilter;
+import trypact.Decision;
+import trypact.DeliverOn;
+import trypact.Kind;
 import trypact.OutgoingCall;
 import trypact.Participant;
 import trypact.ParticipantServlet;
-import trypact.PropagatingCapability;
-import trypact.PropagatingInterceptor;
 import trypact.Refusal;
-import trypact.SpringTransactions;
 import trypact.Transaction;
-import trypact.TransactionGuard;
+import trypact.feign.PropagatingCapability;
+import trypact.spring.JoiningFilter;
+import trypact.spring.PropagatingInterceptor;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /** Runs the scripts of tests/sdk/languages/abilities/initiators.py in Spring MVC. */
 @RestController
@@ -266,9 +269,26 @@ public class Initiator {
   }
 
   private static Branch branch(JsonNode fields) {
-    Branch branch = Branch.tcc(fields.get("action").asText(), null);
+    String action = fields.get("action").asText();
+    JsonNode payload = fields.get("payload");
+    Branch branch =
+        switch (Kind.of(fields.path("kind").asText("tcc"))) {
+          case TCC -> Branch.tcc(action, payload);
+          case SAGA -> Branch.saga(action, payload);
+          case MESSAGE -> Branch.message(action, payload);
+          case NOTICE -> Branch.notice(action, payload);
+        };
     for (var field : fields.properties()) {
-      branch = branch.with(field.getKey(), field.getValue());
+      JsonNode value = field.getValue();
+      branch =
+          switch (field.getKey()) {
+            case "action", "payload", "kind" -> branch;
+            case "id" -> branch.id(value.asText());
+            case "on" -> branch.on(DeliverOn.of(value.asText()));
+            case "after" -> branch.after(JSON.convertValue(value, String[].class));
+            case "delay_ms" -> branch.delay(Duration.ofMillis(value.asLong()));
+            default -> throw new IllegalArgumentException("unknown option " + field.getKey());
+          };
     }
     return branch;
   }
@@ -339,7 +359,7 @@ public class Initiator {
         .executeWithoutResult(
             local -> {
               JDBC.queryForList(LOCK_BASKET, step.get("basket").asInt());
-              if (!CLIENT.get(xid).decision().equals("cancel")) {
+              if (CLIENT.get(xid).decision() != Decision.CANCEL) {
                 JDBC.update("INSERT INTO orders VALUES (?, 'pending') ON CONFLICT DO NOTHING", xid);
               }
               step.path("steps").forEach(Initiator::pause);
@@ -348,7 +368,8 @@ public class Initiator {
 
   private static Call.Accepted settle(Call<Integer> call) {
     JDBC.queryForList(LOCK_BASKET, call.payload());
-    JDBC.update("UPDATE orders SET status = ? WHERE xid = ?", call.decision(), call.xid());
+    JDBC.update(
+        "UPDATE orders SET status = ? WHERE xid = ?", call.decision().wireName(), call.xid());
     return call.ok();
   }
 
@@ -368,7 +389,7 @@ public class Initiator {
   public static void main(String[] arguments) throws Exception {
     POOL.setJdbcUrl(System.getProperty("database"));
     TEMPLATE.getInterceptors().add(new PropagatingInterceptor());
-    var shop = new Participant(new SpringTransactions(MANAGER, POOL));
+    var shop = new Participant(CLIENT, new SpringTransactions(MANAGER, POOL));
     shop.message("shop.settle", Integer.class, Initiator::settle);
     shop.saga("shop.relay", String.class, Initiator::relay, Call::ok);
     var application = new AnnotationConfigWebApplicationContext();

@@ -19,8 +19,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import trypact.Call;
 import trypact.Envelope;
 import trypact.Participant;
-import trypact.SpringTransactions;
 import trypact.Transactions;
+import trypact.spring.SpringTransactions;
 
 /** The actions of tests/sdk/languages/test_locks.py: the README's mistake, and its two repairs. */
 public class Locks {
@@ -149,7 +149,7 @@ public class Locks {
   }
 
   private void serve(HttpServer server, String route, Transactions transactions, Step step) {
-    var wallet = new Participant(transactions);
+    var wallet = new Participant(Shop.CLIENT, transactions);
     wallet.refuseOn(InsufficientFunds.class, "INSUFFICIENT_FUNDS");
     wallet.saga(
         "wallet.debit",

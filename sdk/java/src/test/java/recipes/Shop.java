@@ -41,15 +41,19 @@ import trypact.Client;
 import trypact.Envelope;
 import trypact.Participant;
 import trypact.Refusal;
-import trypact.SpringTransactions;
-import trypact.TransactionGuard;
 import trypact.Transactions;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /**
  * The participant of tests/sdk/languages/test_transactions.py. It has a route for each recipe, each
  * attribute of a transactional method, and each wrong way to open a transaction.
  */
 public final class Shop {
+  // No coordinator runs beside the services that use this client.
+  static final Client CLIENT =
+      Client.builder().url("http://127.0.0.1:1").deadline(Duration.ZERO).build();
+
   @Configuration
   @EnableTransactionManagement
   @Import({TransactionGuard.class, Stocks.class, Locks.class, Locks.Accounts.class})
@@ -124,21 +128,25 @@ public final class Shop {
     shop.serveCaughtErrors();
     shop.beans.getBean(Locks.class).serve(shop.server);
     for (String way : List.of("no-transaction", "no-work", "no-commit", "swallowed-error", "own")) {
-      shop.serve(way, new Participant(shop.handwritten(way)), Shop::update);
+      shop.serve(way, new Participant(CLIENT, shop.handwritten(way)), Shop::update);
     }
-    shop.serve("ignored-commit", new Participant(shop.handwritten("ignored-commit")), Shop::update);
+    shop.serve(
+        "ignored-commit",
+        new Participant(CLIENT, shop.handwritten("ignored-commit")),
+        Shop::update);
     shop.server.setExecutor(Executors.newCachedThreadPool());
     shop.server.start();
     System.out.println("listening on " + address);
   }
 
   private void serveRecipes() {
-    var participant = new Participant(Transactions.jdbc(db));
+    var participant = new Participant(CLIENT, Transactions.jdbc(db));
     serve("jdbc", participant, Shop::update);
     serve("template", stocks::template);
     serve("jpa", stocks::jpa);
     serve("mybatis", stocks::mybatis);
-    serve("handler-on-pool", new Participant(Transactions.jdbc(db)), (c, m) -> stocks.jpa(m));
+    serve(
+        "handler-on-pool", new Participant(CLIENT, Transactions.jdbc(db)), (c, m) -> stocks.jpa(m));
   }
 
   private void serveIsolation() {
@@ -151,11 +159,11 @@ public final class Shop {
     var both = new Phaser(2);
     serve(
         "race",
-        new Participant(transactions),
+        new Participant(CLIENT, transactions),
         (c, m) -> stocks.serializable(m, both::arriveAndAwaitAdvance));
     serve(
         "declared-isolation",
-        new Participant(transactions),
+        new Participant(CLIENT, transactions),
         (c, m) -> stocks.serializable(m, () -> {}));
     serve("isolation", m -> stocks.serializable(m, () -> {}));
     serve("caught-isolation", m -> ignore(() -> stocks.serializable(m, () -> {})));
@@ -204,7 +212,7 @@ public final class Shop {
     var second = beans.getBean("second", PlatformTransactionManager.class);
     serve(
         "nested",
-        new Participant(new SpringTransactions(second, db)),
+        new Participant(CLIENT, new SpringTransactions(second, db)),
         (c, m) -> {
           ignore(() -> stocks.nested(() -> writeAndThrow(m)));
           stocks.nested(() -> jdbc.update(m.sql()));
@@ -213,8 +221,7 @@ public final class Shop {
 
   /** Stands for a controller, in which the guard permits everything. */
   private void serveDecisions() {
-    var client = new Client("http://127.0.0.1:1", null, Duration.ZERO);
-    Runnable decide = () -> ignore(() -> client.transaction("pay").execute(Branch.tcc("a.b", 1)));
+    Runnable decide = () -> ignore(() -> CLIENT.transaction("pay").execute(Branch.tcc("a.b", 1)));
     server.createContext(
         "/decide",
         exchange -> {
@@ -235,7 +242,7 @@ public final class Shop {
       public <T> T run(Envelope call, Work<T> work) throws Exception {
         System.out.printf(
             "transaction for %s %s %s %s%n",
-            call.xid(), call.action(), call.operation(), call.metadata().get("tenant"));
+            call.xid(), call.action(), call.operation().wireName(), call.metadata().get("tenant"));
         try (Connection connection = db.getConnection()) {
           connection.setAutoCommit(way.equals("no-transaction"));
           T result = null;
@@ -335,7 +342,7 @@ public final class Shop {
   }
 
   private void serveCatching(String name, Transactions transactions, Work<Call<Line>> helper) {
-    var shop = new Participant(transactions);
+    var shop = new Participant(CLIENT, transactions);
     shop.tcc(
         "shop.reserve",
         Line.class,
@@ -356,7 +363,10 @@ public final class Shop {
   }
 
   private void serve(String name, Work<Move> method) {
-    serve(name, new Participant(new SpringTransactions(tm, db)), (c, move) -> method.run(move));
+    serve(
+        name,
+        new Participant(CLIENT, new SpringTransactions(tm, db)),
+        (c, move) -> method.run(move));
   }
 
   private void serve(String name, Participant shop, Write write) {

@@ -8,7 +8,6 @@ import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.net.URI;
-import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
@@ -33,11 +32,12 @@ import trypact.Call;
 import trypact.Client;
 import trypact.Handler;
 import trypact.Key;
+import trypact.Operation;
 import trypact.Participant;
 import trypact.Refusal;
-import trypact.SpringTransactions;
-import trypact.TransactionGuard;
 import trypact.Transactions;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /**
  * The participant of test_java_tenants.py, and `bank` of Abilities. Its router falls back to "a".
@@ -52,7 +52,10 @@ public final class Tenants extends AbstractRoutingDataSource {
   private final Map<String, String> moved = new ConcurrentHashMap<>();
   final HttpServer server;
 
-  Tenants() throws IOException {
+  private final Client client;
+
+  Tenants(Client client) throws IOException {
+    this.client = client;
     System.setProperty("sun.net.httpserver.nodelay", "true");
     var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
     server = HttpServer.create(address, 0);
@@ -66,16 +69,16 @@ public final class Tenants extends AbstractRoutingDataSource {
   }
 
   public static void main(String[] arguments) throws Exception {
-    new Tenants().start();
+    new Tenants(Shop.CLIENT).start();
   }
 
   void start() {
     var tm = TransactionGuard.of(new DataSourceTransactionManager(this));
     var tenants = new SpringTransactions(tm, this).tenants(TENANT::set, TENANT::remove);
-    serve("trypact", new Participant(tenants, this::choose), call -> debit(tm, this, call));
+    serve("trypact", new Participant(client, tenants, this::choose), call -> debit(tm, this, call));
     serve(
         "jdbc",
-        new Participant(plain, this::choose),
+        new Participant(client, plain, this::choose),
         call -> insert(new SingleConnectionDataSource(call.connection(), true), call));
     get("add", query -> add(query.get("name"), URI.create(query.get("url"))));
     get("move", query -> moved.put(query.get("tenant"), query.get("name")));
@@ -86,7 +89,7 @@ public final class Tenants extends AbstractRoutingDataSource {
   }
 
   private String choose(Call<?> call) {
-    String tenant = call.field("metadata").path("tenant").asText();
+    String tenant = call.metadata().getOrDefault("tenant", "");
     return switch (tenant) {
       case "" -> ((Debit) call.payload()).as;
       case "refuse" -> throw new Refusal("CLOSED");
@@ -122,23 +125,23 @@ public final class Tenants extends AbstractRoutingDataSource {
     var tm =
         TransactionGuard.of(name.contains("jpa") ? jpa(db) : new DataSourceTransactionManager(db));
     var tenants = new SpringTransactions(tm, db).tenants(TENANT::set, TENANT::remove);
-    var participant =
-        new Participant(tenants, call -> call.field("metadata").path("tenant").asText());
+    var participant = new Participant(client, tenants, call -> call.metadata().get("tenant"));
     Work<Call<Debit>> debit = call -> debit(tm, db, call);
     serve(name + "/tenants", participant, debit);
     serve(
-        name + "/replicas", new Participant(new SpringTransactions(tm, db).withReplicas()), debit);
+        name + "/replicas",
+        new Participant(client, new SpringTransactions(tm, db).withReplicas()),
+        debit);
     var ignored = new SpringTransactions(tm, db).tenants(key -> {}, () -> {});
-    serve(name + "/wrong-setter", new Participant(ignored, this::choose), debit);
-    get(name + "/no-function", query -> new Participant(new SpringTransactions(tm, db)));
+    serve(name + "/wrong-setter", new Participant(client, ignored, this::choose), debit);
+    get(name + "/no-function", query -> new Participant(client, new SpringTransactions(tm, db)));
     get(name + "/jdbc", query -> Transactions.jdbc(db));
-    var client = new Client("http://127.0.0.1:1", null, Duration.ZERO);
     get(
         name + "/complete",
         query -> {
           TENANT.set("a");
-          var key = new Key(query.get("xid"), "b", "try", query.get("database"));
-          participant.complete(client, key, 1, c -> true);
+          var key = new Key(query.get("xid"), "b", Operation.TRY, query.get("database"));
+          participant.complete(key, 1, c -> true);
           if (!"a".equals(TENANT.get())) {
             throw new IllegalStateException("the controller has lost its tenant");
           }
@@ -185,7 +188,7 @@ public final class Tenants extends AbstractRoutingDataSource {
         .update(
             "INSERT INTO effects VALUES (?, ?, ?, ?)",
             call.xid(),
-            call.field("operation").asText(),
+            call.operation().wireName(),
             name,
             call.payload().cents);
   }

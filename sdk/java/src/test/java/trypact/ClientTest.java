@@ -20,9 +20,12 @@ import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
@@ -51,20 +54,21 @@ class ClientTest {
   private static String proxy;
 
   private final String xid = Database.id();
-  private final Client client = new Client(proxy, null, Duration.ofSeconds(60));
+  private final Client client =
+      Client.builder().url(proxy).deadline(Duration.ofSeconds(60)).build();
 
   @BeforeAll
   static void serveParticipantAndProxy() throws IOException {
     database = Database.all().get(0);
-    bank = new Participant(Transactions.jdbc(database.pool));
+    int port = Integer.parseInt(System.getenv("PORT"));
+    proxy = "http://127.0.0.1:" + port;
+    bank = new Participant(Client.builder().url(proxy).build(), Transactions.jdbc(database.pool));
     bank.tcc(
         "bank.debit",
         Debit.class,
         Database.accepting(ClientTest::reserve),
         Database::write,
         Call::ok);
-    int port = Integer.parseInt(System.getenv("PORT"));
-    proxy = "http://127.0.0.1:" + port;
     server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 0);
     server.setExecutor(Executors.newCachedThreadPool());
     server.createContext(
@@ -174,7 +178,8 @@ class ClientTest {
 
   @Test
   void eachOutcomeHasItsOwnResultOrException() {
-    var unreachable = new Client("http://127.0.0.1:1", null, Duration.ofMillis(200));
+    var unreachable =
+        Client.builder().url("http://127.0.0.1:1").deadline(Duration.ofMillis(200)).build();
     var debit = new Debit(AMOUNT, "ok");
     assertEquals("not known yet; repeat with the xid " + xid, pay(unreachable, xid, debit));
     assertEquals("paid", pay(client, xid, debit));
@@ -201,14 +206,58 @@ class ClientTest {
     FAULTS.addAll(List.of(ClientTest::loseResponse, problem(401, "UNAUTHENTICATED")));
     assertEquals(
         xid, assertThrows(OutcomeUnknown.class, () -> transaction.execute(debit("ok"))).xid());
-    assertEquals("confirm", transaction.execute(debit("ok")).decision());
+    assertEquals(Decision.CONFIRM, transaction.execute(debit("ok")).decision());
   }
 
   @Test
-  void httpClientThatFollowsRedirectsIsRejected() {
-    var following = HttpClient.newBuilder().followRedirects(HttpClient.Redirect.NORMAL).build();
-    assertThrows(
-        IllegalArgumentException.class, () -> new Client(proxy, null, Duration.ZERO, following));
+  void redirectIsNotFollowedBecauseAGetWouldConfirmNothing() {
+    client.transaction("pay", xid).execute(debit("ok"));
+    FAULTS.add(
+        exchange -> {
+          exchange.getResponseHeaders().set("location", "/v1/transactions/" + xid);
+          respond(exchange, 303, "application/json", "{}");
+        });
+    assertThrows(Cancelled.class, () -> client.transaction("pay").execute(debit("refuse")));
+  }
+
+  @Test
+  void branchesAreAddedWhileTheCommonPoolIsExhausted() throws Exception {
+    int threads = ForkJoinPool.getCommonPoolParallelism();
+    var blocked = new CountDownLatch(threads);
+    var released = new CountDownLatch(1);
+    for (int i = 0; i < threads; i++) {
+      ForkJoinPool.commonPool()
+          .submit(
+              () -> {
+                blocked.countDown();
+                return released.await(2, TimeUnit.MINUTES);
+              });
+    }
+    blocked.await();
+    try {
+      var hurried = Client.builder().url(proxy).deadline(Duration.ofSeconds(20)).build();
+      hurried.transaction("pay", xid).execute(debit("ok"));
+    } finally {
+      released.countDown();
+    }
+    assertEquals("1 CONFIRMED", database.state(xid));
+  }
+
+  @Test
+  void outcomeAndOptionsAreTyped() {
+    Branch second = debit("ok").id("second").after("debit").maxAttempts(3);
+    Outcome outcome =
+        client
+            .transaction("pay", xid)
+            .metadata("tenant", "north")
+            .label("shop", "tea")
+            .execute(debit("ok"), second.retryFor(Duration.ofMinutes(1)));
+
+    assertEquals(State.CONFIRMED, outcome.state());
+    assertEquals(
+        new Outcome.BranchOutcome("second", Kind.TCC, "bank.debit", BranchState.CONFIRMED, ""),
+        outcome.branches().get(1));
+    assertThrows(IllegalArgumentException.class, () -> second.delay(Duration.ofSeconds(-1)));
   }
 
   @Test
@@ -224,7 +273,10 @@ class ClientTest {
               });
       new Thread(accepted).start();
       var hurried =
-          new Client("http://127.0.0.1:" + silent.getLocalPort(), null, Duration.ofMillis(500));
+          Client.builder()
+              .url("http://127.0.0.1:" + silent.getLocalPort())
+              .deadline(Duration.ofMillis(500))
+              .build();
       var unknown =
           assertThrows(OutcomeUnknown.class, () -> hurried.transaction("pay").execute(debit("ok")));
       assertTrue(unknown.getMessage().contains("127.0.0.1:" + silent.getLocalPort()));
@@ -233,10 +285,10 @@ class ClientTest {
 
   @Test
   void interactiveTransactionConfirmsEachBranch() {
-    try (var transaction = client.transaction("pay", xid).with("timeout_ms", 120_000)) {
+    try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(2))) {
       assertEquals(AMOUNT, transaction.add(debit("ok"), BigDecimal.class));
       assertThrows(IllegalArgumentException.class, () -> transaction.add(debit("ok"), Void.class));
-      transaction.add(debit("ok").with("id", "second"), Object.class);
+      transaction.add(debit("ok").id("second"), Object.class);
       FAULTS.add(ClientTest::loseResponse);
       transaction.commit();
     }
@@ -263,8 +315,7 @@ class ClientTest {
             outer -> {
               var inner = client.transaction("pay", xid);
               assertThrows(IllegalStateException.class, () -> inner.execute(debit("ok")));
-              assertThrows(
-                  IllegalStateException.class, () -> inner.add(debit("ok").with("id", "b")));
+              assertThrows(IllegalStateException.class, () -> inner.add(debit("ok").id("b")));
               return client.transaction("pay", xid).independent().execute(debit("ok"));
             });
     assertEquals("1 CONFIRMED", database.state(xid));
@@ -272,7 +323,7 @@ class ClientTest {
 
   @Test
   void completionIsReported() throws Exception {
-    var transaction = new Client().transaction("pay", xid).with("timeout_ms", 120_000);
+    var transaction = new Client().transaction("pay", xid).timeout(Duration.ofMinutes(2));
     var running = new FutureTask<>(() -> transaction.execute(debit("pend")));
     new Thread(running).start();
     assertEquals(xid, PENDING.take());
@@ -283,7 +334,7 @@ class ClientTest {
           exchange.close();
         });
 
-    bank.complete(client, new Key(xid, "debit", "try"), 7, db -> Database.write(db, xid));
+    bank.complete(new Key(xid, "debit", Operation.TRY), 7, db -> Database.write(db, xid));
 
     assertEquals(200, reports.take().statusCode());
     assertEquals(7, running.get().result("debit", Integer.class));

@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.time.Instant;
 import java.util.Arrays;
 import java.util.List;
@@ -18,6 +19,8 @@ import java.util.UUID;
 final class Database {
   static final String VARIABLE = "TRYPACT_TEST_DATABASES";
   static final String SECRET = "whsec_dGhlIHNlY3JldCBvZiB0aGUgdGVzdHM=";
+  private static final Client UNREACHABLE =
+      Client.builder().url("http://127.0.0.1:1").deadline(Duration.ZERO).build();
   private static List<Database> all;
   final HikariDataSource pool = new HikariDataSource();
   private final String url;
@@ -82,6 +85,11 @@ final class Database {
         + query("SELECT status FROM trypact_fence" + where);
   }
 
+  /** Returns a participant whose reports are lost. */
+  static Participant participant(Transactions transactions) {
+    return new Participant(UNREACHABLE, transactions).signingSecret(SECRET);
+  }
+
   static <P> Handler<P> accepting(Work<Call<P>> handler) {
     return call -> {
       handler.run(call);
@@ -103,7 +111,7 @@ final class Database {
 
   static Participant.Response send(Participant participant, byte[] body) throws IOException {
     String now = Long.toString(Instant.now().getEpochSecond());
-    String signature = "v1,b2xk " + new Signatures(SECRET).sign("id", now, body);
+    String signature = "v1,b2xk " + Signatures.sign(Signatures.keyOf(SECRET), "id", now, body);
     var headers =
         Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
     return participant.handle(headers::get, new ByteArrayInputStream(body));

@@ -12,7 +12,6 @@ import com.alibaba.druid.proxy.jdbc.ConnectionProxy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Savepoint;
-import java.time.Duration;
 import java.util.List;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedTest;
@@ -21,12 +20,13 @@ import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /** Sends each statement of the library through Druid's pool with its filter `wall`. */
 @EnabledIfEnvironmentVariable(named = DruidTest.VARIABLE, matches = ".+")
 class DruidTest {
   static final String VARIABLE = "TRYPACT_TEST_DRUID";
-  private static final Client UNREACHABLE = new Client("http://127.0.0.1:1", null, Duration.ZERO);
   private static final String OK = "200 {'ok':null}";
 
   /** Behaves as Connector/J 8.0.28 and older. */
@@ -65,10 +65,10 @@ class DruidTest {
             };
           };
       var participant =
-          new Participant(new SpringTransactions(manager, pool), Database.SECRET)
+          Database.participant(new SpringTransactions(manager, pool))
               .tcc("a.b", String.class, handler, handler, handler);
       String xid = Database.id();
-      var key = new Key(xid, "b", "try");
+      var key = new Key(xid, "b", Operation.TRY);
       Effect broken =
           db -> {
             rollBack(db);
@@ -80,8 +80,8 @@ class DruidTest {
         assertEquals(database.query("SELECT @@innodb_lock_wait_timeout"), lockWait(pool));
       }
       assertEquals("202 {'pending':true}", call(participant, xid, "try", "\"pend\""));
-      assertThrows(SQLException.class, () -> participant.complete(UNREACHABLE, key, null, broken));
-      participant.complete(UNREACHABLE, key, null, db -> write(db, xid));
+      assertThrows(SQLException.class, () -> participant.complete(key, null, broken));
+      participant.complete(key, null, db -> write(db, xid));
       assertEquals("500", call(participant, xid, "confirm", "\"break\"").substring(0, 3));
       assertEquals(OK, call(participant, xid, "confirm", "\"\""));
       assertEquals("3 CONFIRMED", database.state(xid));

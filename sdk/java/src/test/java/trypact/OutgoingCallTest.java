@@ -12,10 +12,7 @@ import feign.InvocationHandlerFactory;
 import feign.RequestLine;
 import java.io.IOException;
 import java.net.InetSocketAddress;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.time.Duration;
-import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -26,18 +23,18 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
-import javax.tools.ToolProvider;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
-import org.junit.jupiter.api.io.TempDir;
 import org.springframework.http.HttpMethod;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
+import trypact.feign.PropagatingCapability;
+import trypact.spring.PropagatingInterceptor;
 
 /** Needs a coordinator at TRYPACT_URL. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -439,18 +436,5 @@ class OutgoingCallTest {
             };
     Service service = feign().invocationHandlerFactory(late).target(Service.class, url);
     assertCannotCommit(REPLACED, service::pay);
-  }
-
-  @Test
-  void builtInClientsCompileInAnotherPackage(@TempDir Path folder) throws IOException {
-    var arguments = new ArrayList<>(List.of("-proc:none", "-d", folder.toString()));
-    for (String name :
-        List.of("PropagatingInterceptor.java", "PropagatingCapability.java", "BodyWatcher.java")) {
-      String source = Files.readString(Path.of("src/main/java/trypact", name));
-      String moved = source.replace("package trypact;", "package other; import trypact.*;");
-      arguments.add(Files.writeString(folder.resolve(name), moved).toString());
-    }
-    var compiler = ToolProvider.getSystemJavaCompiler();
-    assertEquals(0, compiler.run(null, null, null, arguments.toArray(String[]::new)));
   }
 }

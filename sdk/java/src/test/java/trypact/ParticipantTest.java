@@ -32,6 +32,8 @@ import org.junit.jupiter.params.provider.Arguments;
 import org.junit.jupiter.params.provider.MethodSource;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.SingleConnectionDataSource;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /** Runs on each database, with plain JDBC and with Spring's transactions. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -44,7 +46,6 @@ class ParticipantTest {
 
   private static final String OK = "200 {'ok':null}";
   private static final String FAILED = "500 {'error':'handler_failed'}";
-  private static final Client UNREACHABLE = new Client("http://127.0.0.1:1", null, Duration.ZERO);
   private final String xid = Database.id();
   private final Database database;
   private final Transactions transactions;
@@ -67,7 +68,7 @@ class ParticipantTest {
   }
 
   private <P> Participant participant(Class<P> type, Work<Call<P>> handler) {
-    return new Participant(transactions, SECRET)
+    return Database.participant(transactions)
         .tcc("a.b", type, accepting(handler), accepting(handler), accepting(handler));
   }
 
@@ -93,7 +94,7 @@ class ParticipantTest {
             + "\"text\":\"é€😀\"}";
     List<Exact> seen = new ArrayList<>();
     var participant =
-        new Participant(transactions, SECRET)
+        Database.participant(transactions)
             .tcc(
                 "a.b",
                 Exact.class,
@@ -111,7 +112,10 @@ class ParticipantTest {
   void mapperOfTheApplicationReadsPayloadsAndWritesResults() throws Exception {
     var mapper =
         new ObjectMapper().setPropertyNamingStrategy(PropertyNamingStrategies.UPPER_CAMEL_CASE);
-    var participant = participant(Debit.class, call -> call.result(call.payload())).mapper(mapper);
+    var participant =
+        new Participant(Client.builder().mapper(mapper).build(), transactions)
+            .signingSecret(SECRET)
+            .tcc("a.b", Debit.class, call -> call.result(call.payload()), Call::ok, Call::ok);
     assertEquals("200 {'ok':{'Cents':5}}", call(participant, xid, "try", "{\"Cents\": 5}"));
     assertEquals(new Debit(0), mapper.readValue("{}", Debit.class), "the original is unchanged");
   }
@@ -119,7 +123,7 @@ class ParticipantTest {
   @Test
   void sagasMessagesAndNoticesRunOnce() throws Exception {
     var participant =
-        new Participant(transactions, SECRET)
+        Database.participant(transactions)
             .saga("a.b", Void.class, Database::write, Database::write)
             .message("a.b", Void.class, Database::write);
     for (String step : List.of("saga try", "saga cancel", "message deliver", "notice deliver")) {
@@ -145,8 +149,7 @@ class ParticipantTest {
   @Test
   void tryThatReturnsNullFails() throws Exception {
     var participant =
-        new Participant(transactions, SECRET)
-            .tcc("a.b", Void.class, call -> null, Call::ok, Call::ok);
+        Database.participant(transactions).tcc("a.b", Void.class, call -> null, Call::ok, Call::ok);
     assertEquals(FAILED, call(participant, xid, "try", "null"));
     assertEquals("0 null", database.state(xid));
   }
@@ -159,7 +162,7 @@ class ParticipantTest {
           return call.result(false);
         };
     var participant =
-        new Participant(transactions, SECRET)
+        Database.participant(transactions)
             .tcc("a.b", Void.class, Call::ok, failing, failing)
             .message("a.b", Void.class, failing);
     assertEquals(OK, call(participant, xid, "try", "null"));
@@ -169,6 +172,14 @@ class ParticipantTest {
     byte[] message = Database.body(xid + "m", "message", "deliver", "null");
     assertEquals(500, Database.send(participant, message).status());
     assertEquals("0 null", database.state(xid + "m"));
+  }
+
+  @Test
+  void resultThatIsTooLargeFailsATryWithTheReason() throws Exception {
+    String answer = tryWith(call -> call.result("界".repeat(30_000)));
+    assertTrue(answer.contains("'theresulthas90002bytes;allowed:atmost65536'"), answer);
+    assertTrue(answer.contains("'failed':true"), answer);
+    assertEquals("0 REFUSED", database.state(xid));
   }
 
   @Test
@@ -206,7 +217,6 @@ class ParticipantTest {
             call -> call.connection().setAutoCommit(true),
             call -> call.result(false),
             call -> call.result(Map.of("ok", false)),
-            call -> call.result("x".repeat(70_000)),
             call -> {
               query(call.connection(), "ROLLBACK");
               write(call);
@@ -276,7 +286,7 @@ class ParticipantTest {
         };
     Work<Call<Void>> write = Database::write;
     var participant =
-        new Participant(dying, SECRET)
+        Database.participant(dying)
             .tcc("a.b", Void.class, accepting(write), accepting(write), accepting(write));
 
     assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
@@ -323,7 +333,7 @@ class ParticipantTest {
         for (String answer : handlers.keySet()) {
           var handler = handlers.get(answer);
           var participant =
-              new Participant(own, SECRET)
+              Database.participant(own)
                   .tcc(
                       "a.b",
                       Void.class,
@@ -378,29 +388,28 @@ class ParticipantTest {
           return call.pending();
         };
     var participant =
-        new Participant(transactions, SECRET)
+        Database.participant(transactions)
             .tcc("a.b", Void.class, waiting, Database::write, Database::write);
     Effect undo = connection -> write(connection, xid);
     assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
 
-    participant.refuse(UNREACHABLE, keys.get(0), "NO", undo);
+    participant.refuse(keys.get(0), "NO", undo);
 
     assertEquals("200 {'refused':'NO'}", call(participant, xid, "try", "null"));
     assertEquals(OK, call(participant, xid, "cancel", "null"));
-    assertThrows(
-        NotPending.Cancelled.class, () -> participant.refuse(UNREACHABLE, keys.get(0), "NO", undo));
+    assertThrows(NotPending.Cancelled.class, () -> participant.refuse(keys.get(0), "NO", undo));
     assertEquals("1 CANCELLED", database.state(xid));
   }
 
   @Test
   void refusalOfPendingConfirmRunsItsUndo() throws Exception {
     var participant =
-        new Participant(transactions, SECRET)
+        Database.participant(transactions)
             .tcc("a.b", Void.class, Call::ok, Call::pending, Database::write);
     call(participant, xid, "try", "null");
     assertEquals("202 {'pending':true}", call(participant, xid, "confirm", "null"));
 
-    participant.refuse(UNREACHABLE, new Key(xid, "b", "confirm"), "NO", db -> write(db, xid));
+    participant.refuse(new Key(xid, "b", Operation.CONFIRM), "NO", db -> write(db, xid));
 
     assertEquals("1 TRIED", database.state(xid));
   }
@@ -414,24 +423,18 @@ class ParticipantTest {
           catchAbortingError(connection);
           return write(connection, xid);
         };
-    var key = new Key(xid, "b", "try");
-    assertThrows(CompletionTooEarly.class, () -> participant.complete(UNREACHABLE, key, 7, effect));
+    var key = new Key(xid, "b", Operation.TRY);
+    assertThrows(CompletionTooEarly.class, () -> participant.complete(key, 7, effect));
     assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
 
-    assertThrows(SQLException.class, () -> participant.complete(UNREACHABLE, key, 7, aborted));
+    assertThrows(SQLException.class, () -> participant.complete(key, 7, aborted));
+    assertThrows(IllegalArgumentException.class, () -> participant.complete(key, false, effect));
     assertThrows(
-        IllegalArgumentException.class,
-        () -> participant.complete(UNREACHABLE, key, false, effect));
-    assertThrows(
-        IllegalStateException.class,
-        () -> participant.complete(UNREACHABLE, key, 7, db -> !write(db, xid)));
+        IllegalStateException.class, () -> participant.complete(key, 7, db -> !write(db, xid)));
     assertEquals("0 TRY_PENDING", database.state(xid));
-    participant.complete(UNREACHABLE, key, 7, effect);
-    assertThrows(
-        NotPending.AlreadyCompleted.class, () -> participant.complete(UNREACHABLE, key, 8, effect));
-    assertThrows(
-        NotPending.AlreadyCompleted.class,
-        () -> participant.refuse(UNREACHABLE, key, "NO", effect));
+    participant.complete(key, 7, effect);
+    assertThrows(NotPending.AlreadyCompleted.class, () -> participant.complete(key, 8, effect));
+    assertThrows(NotPending.AlreadyCompleted.class, () -> participant.refuse(key, "NO", effect));
 
     assertEquals("200 {'ok':7}", call(participant, xid, "try", "null"));
     assertEquals("1 TRIED", database.state(xid));
@@ -445,7 +448,7 @@ class ParticipantTest {
     var secrets = Map.of(now, "another", now - 900, SECRET, now + 900, SECRET);
     for (var entry : secrets.entrySet()) {
       String time = entry.getKey().toString();
-      String signature = new Signatures(entry.getValue()).sign("id", time, body);
+      String signature = Signatures.sign(Signatures.keyOf(entry.getValue()), "id", time, body);
       var headers =
           Map.of("webhook-id", "id", "webhook-timestamp", time, "webhook-signature", signature);
       assertEquals(401, participant.handle(headers::get, new ByteArrayInputStream(body)).status());
@@ -455,8 +458,12 @@ class ParticipantTest {
     assertEquals(400, Database.send(participant, new byte[] {'{'}).status());
     assertEquals("0 null", database.state(xid));
     for (String secret : new String[] {null, "", "whsec_"}) {
-      assertEquals(401, Database.send(new Participant(transactions, secret), body).status());
+      assertEquals(
+          401,
+          Database.send(Database.participant(transactions).signingSecret(secret), body).status());
     }
-    assertThrows(IllegalArgumentException.class, () -> new Participant(transactions, "whsec_!"));
+    assertThrows(
+        IllegalArgumentException.class,
+        () -> Database.participant(transactions).signingSecret("whsec_!"));
   }
 }

@@ -33,6 +33,8 @@ import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.interceptor.TransactionInterceptor;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
 
 /** Business code with @Transactional, JdbcTemplate, JPA and MyBatis joins the fence. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -107,7 +109,7 @@ class SpringTransactionsTest {
   }
 
   private Participant participant(DataSource pool, Work<Call<Void>> handler) {
-    return new Participant(new SpringTransactions(setup.manager, pool), Database.SECRET)
+    return Database.participant(new SpringTransactions(setup.manager, pool))
         .tcc(
             "a.b",
             Void.class,

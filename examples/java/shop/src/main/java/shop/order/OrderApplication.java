@@ -1,5 +1,8 @@
 package shop.order;
 
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
+import trypact.feign.PropagatingCapability;
 import javax.sql.DataSource;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.web.servlet.ServletRegistrationBean;
@@ -10,9 +13,6 @@ import org.springframework.transaction.PlatformTransactionManager;
 import trypact.Client;
 import trypact.Participant;
 import trypact.ParticipantServlet;
-import trypact.PropagatingCapability;
-import trypact.SpringTransactions;
-import trypact.TransactionGuard;
 
 /** Starts the transactions, and is the participant `order`, which receives their decisions. */
 @SpringBootApplication
@@ -21,8 +21,8 @@ import trypact.TransactionGuard;
 public class OrderApplication {
   @Bean
   ServletRegistrationBean<?> trypact(
-      PlatformTransactionManager tm, DataSource db, OrderService orders) {
-    var participant = new Participant(new SpringTransactions(tm, db));
+      Client client, PlatformTransactionManager tm, DataSource db, OrderService orders) {
+    var participant = new Participant(client, new SpringTransactions(tm, db));
     participant.message("order.settle", Order.class, orders::settle);
     return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");
   }

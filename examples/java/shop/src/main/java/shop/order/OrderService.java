@@ -1,5 +1,7 @@
 package shop.order;
 
+import trypact.Decision;
+import trypact.DeliverOn;
 import feign.FeignException;
 import java.time.Duration;
 import org.springframework.stereotype.Service;
@@ -11,8 +13,8 @@ import trypact.TrypactException;
 
 @Service
 class OrderService {
-  /** The decision is "confirm", "cancel", or "undecided" if the request must be repeated. */
-  record Result(String decision, String reason) {}
+  /** The decision is UNDECIDED if the request must be repeated. */
+  record Result(Decision decision, String reason) {}
 
   private final Client client;
   private final OrderMapper orders;
@@ -30,10 +32,10 @@ class OrderService {
     try {
       return transaction.run(
           tx -> {
-            tx.add(Branch.message("order.settle", order).on("any"));
+            tx.add(Branch.message("order.settle", order).on(DeliverOn.ANY));
             orders.save(xid, order, "pending");
             storage.sell(order.user(), order.item(), order.count());
-            return new Result("confirm", "");
+            return new Result(Decision.CONFIRM, "");
           });
     } catch (FeignException | TrypactException.Cancelled failed) {
       var outcome = client.get(xid);
@@ -42,7 +44,7 @@ class OrderService {
   }
 
   Call.Accepted settle(Call<Order> call) {
-    String status = call.decision().equals("confirm") ? "placed" : "cancelled";
+    String status = call.decision() == Decision.CONFIRM ? "placed" : "cancelled";
     orders.save(call.xid(), call.payload(), status);
     return call.ok();
   }

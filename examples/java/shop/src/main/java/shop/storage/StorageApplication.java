@@ -1,5 +1,8 @@
 package shop.storage;
 
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
+import trypact.spring.JoiningFilter;
 import javax.sql.DataSource;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.web.servlet.ServletRegistrationBean;
@@ -7,11 +10,8 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.transaction.PlatformTransactionManager;
 import trypact.Client;
-import trypact.JoiningFilter;
 import trypact.Participant;
 import trypact.ParticipantServlet;
-import trypact.SpringTransactions;
-import trypact.TransactionGuard;
 
 /** Joins the transactions of its callers, and is the participant `storage`. */
 @SpringBootApplication
@@ -19,8 +19,8 @@ import trypact.TransactionGuard;
 public class StorageApplication {
   @Bean
   ServletRegistrationBean<?> trypact(
-      PlatformTransactionManager tm, DataSource db, StorageService storage) {
-    var participant = new Participant(new SpringTransactions(tm, db));
+      Client client, PlatformTransactionManager tm, DataSource db, StorageService storage) {
+    var participant = new Participant(client, new SpringTransactions(tm, db));
     participant.tcc(
         "storage.hold", StorageService.Line.class, storage::hold, storage::ship, storage::release);
     return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");

@@ -5,7 +5,7 @@ import org.springframework.stereotype.Service;
 import org.springframework.web.client.RestClient;
 import trypact.Branch;
 import trypact.Call;
-import trypact.PropagatingInterceptor;
+import trypact.spring.PropagatingInterceptor;
 import trypact.Refusal;
 import trypact.Transaction;
 

@@ -1,4 +1,4 @@
-package trypact;
+package trypact.internal;
 
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
@@ -11,7 +11,7 @@ import java.sql.Statement;
  * Finds the deadlocks, lock timeouts and lost connections that a handler has caught. Its answer
  * does not count then, because it may refuse although the stock is there.
  */
-final class Interruptions {
+public final class Interruptions {
   // The shortest limits of trypact_enter. A lock that fails sooner was requested with NOWAIT.
   private static final long POSTGRES_WAIT_MIN_NS = 100_000_000L;
   private static final long MYSQL_WAIT_MIN_NS = 1_000_000_000L;
@@ -22,17 +22,17 @@ final class Interruptions {
   private volatile long unseenSince = System.nanoTime();
   private volatile SQLException caught;
 
-  Interruptions(Connection connection) {
+  public Interruptions(Connection connection) {
     this.connection = connection;
   }
 
   /** Returns a view of the connection whose statements report their errors to this object. */
-  Connection watched() {
+  public Connection watched() {
     return watch(Connection.class, connection);
   }
 
   /** Throws the error that a handler has caught before it returned. */
-  void checkSuccess() throws SQLException {
+  public void checkSuccess() throws SQLException {
     // After any other error, the next routine fails.
     if (caught == null && System.nanoTime() - unseenSince >= MYSQL_WAIT_MIN_NS) {
       readLastError();
@@ -43,7 +43,7 @@ final class Interruptions {
   }
 
   /** Throws the error that a handler has caught before it refused. */
-  void checkRefusal() throws SQLException {
+  public void checkRefusal() throws SQLException {
     readLastError();
     if (caught == null && !Routines.isPostgres(connection)) {
       // The handler can have run further statements since a deadlock.
@@ -63,7 +63,7 @@ final class Interruptions {
    * Returns the caught error, or null. It also finds an error of the last statement that has not
    * passed through {@link #watched}, as those of Spring do not.
    */
-  SQLException readLastError() {
+  public SQLException readLastError() {
     try {
       if (caught == null && Routines.isPostgres(connection)) {
         // The driver's exception has the error that has aborted the transaction as its cause.

@@ -1,28 +1,30 @@
-package trypact;
+package trypact.internal;
 
 import java.io.FilterInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.util.function.UnaryOperator;
+import trypact.OutgoingCall;
+import trypact.Transaction;
 
 /**
  * Takes back the success of a call if the body of its response fails or ends early, because the
  * application then sees an error. It passes all bytes and exceptions on unchanged.
  */
-final class BodyWatcher {
+public final class BodyWatcher {
   private final OutgoingCall call;
   private final long expectedBytes;
   // For all streams, because some clients return a new stream over the same connection each time.
   private long receivedBytes;
 
   /** The `headers` are those of the response, and `method` is that of the request. */
-  BodyWatcher(OutgoingCall call, String method, int status, UnaryOperator<String> headers) {
+  public BodyWatcher(OutgoingCall call, String method, int status, UnaryOperator<String> headers) {
     this.call = call;
     this.expectedBytes = expectedBytes(method, status, headers);
   }
 
   /** An error status needs no watcher, because it is a failure with any body. */
-  static boolean isNeeded(OutgoingCall call, int status) {
+  public static boolean isNeeded(OutgoingCall call, int status) {
     return call.isInTransaction() && status < 400;
   }
 
@@ -37,7 +39,7 @@ final class BodyWatcher {
   }
 
   /** Opens the body, and returns a stream that watches it. */
-  InputStream open(Transaction.Code<InputStream, IOException> body) throws IOException {
+  public InputStream open(Transaction.Code<InputStream, IOException> body) throws IOException {
     return new WatchedStream(watch(body));
   }
 

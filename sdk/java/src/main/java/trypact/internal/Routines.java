@@ -1,4 +1,4 @@
-package trypact;
+package trypact.internal;
 
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Proxy;
@@ -11,12 +11,12 @@ import java.util.Collections;
 import javax.sql.DataSource;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
-final class Routines {
+public final class Routines {
   // The oldest version of the routines with which all features of this library work.
-  static final String VERSION = "3";
+  public static final String VERSION = "3";
 
   @SuppressWarnings("serial")
-  static final class Outdated extends SQLException {
+  public static final class Outdated extends SQLException {
     Outdated(SQLException cause) {
       super("the routines are missing or outdated; see `trypact fence sql`", cause);
     }
@@ -24,12 +24,12 @@ final class Routines {
 
   private Routines() {}
 
-  static boolean isPostgres(Connection connection) throws SQLException {
+  public static boolean isPostgres(Connection connection) throws SQLException {
     return connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
   }
 
   /** Returns Spring's router, even behind proxies, or null. Spring need not be installed. */
-  static Object routerOf(DataSource database) {
+  public static Object routerOf(DataSource database) {
     try {
       var type =
           Class.forName("org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource");
@@ -39,7 +39,8 @@ final class Routines {
     }
   }
 
-  static String call(Connection connection, String name, String... values) throws SQLException {
+  public static String call(Connection connection, String name, String... values)
+      throws SQLException {
     String marks = String.join(", ", Collections.nCopies(values.length, "?"));
     String sql =
         (isPostgres(connection) ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
@@ -60,14 +61,14 @@ final class Routines {
   }
 
   /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */
-  static Savepoint mark(Connection connection) throws SQLException {
+  public static Savepoint mark(Connection connection) throws SQLException {
     return connection.setSavepoint("trypact_handler");
   }
 
   /**
    * Throws if the transaction has ended since {@link #mark}, because that removes the savepoint.
    */
-  static void requireUnbroken(Connection connection, Savepoint mark) throws SQLException {
+  public static void requireUnbroken(Connection connection, Savepoint mark) throws SQLException {
     if (isPostgres(connection)) {
       connection.releaseSavepoint(mark);
       return;
@@ -79,7 +80,7 @@ final class Routines {
   }
 
   /** Undoes the limit that `trypact_enter` sets on MySQL, where it outlasts a rollback. */
-  static void restoreLockWait(Connection connection, Throwable failure) {
+  public static void restoreLockWait(Connection connection, Throwable failure) {
     try (var statement = connection.createStatement()) {
       if (!isPostgres(connection)) {
         statement.execute(
@@ -91,7 +92,7 @@ final class Routines {
     }
   }
 
-  static Connection withoutCommit(Connection connection) {
+  public static Connection withoutCommit(Connection connection) {
     return (Connection)
         Proxy.newProxyInstance(
             Routines.class.getClassLoader(),

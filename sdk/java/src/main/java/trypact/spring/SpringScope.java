@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import static org.springframework.transaction.TransactionDefinition.ISOLATION_DEFAULT;
 import static org.springframework.transaction.TransactionDefinition.ISOLATION_SERIALIZABLE;
@@ -17,6 +17,10 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.interceptor.TransactionAttribute;
+import trypact.Refusal;
+import trypact.Transactions;
+import trypact.internal.Interruptions;
+import trypact.internal.Routines;
 
 /**
  * The fence's transaction on one thread. A transactional method that would mean something else in

@@ -1,4 +1,4 @@
-package trypact;
+package trypact.internal;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;

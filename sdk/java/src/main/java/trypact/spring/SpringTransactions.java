@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -15,6 +15,10 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import trypact.Envelope;
+import trypact.Participant;
+import trypact.Transactions;
+import trypact.internal.Routines;
 
 /**
  * Local transactions of the application's transaction manager, which JdbcTemplate, JPA, MyBatis and
@@ -68,8 +72,8 @@ public final class SpringTransactions implements Transactions {
     if (!hasReplicas && Routines.routerOf(database) != null) {
       throw new IllegalArgumentException(
           "a routing DataSource connects before a handler can select its tenant; use"
-              + " new Participant(transactions.tenants(TENANT::set, TENANT::remove), call -> name),"
-              + " or transactions.withReplicas() if it only separates reads from writes");
+              + " new Participant(client, transactions.tenants(TENANT::set, TENANT::remove),"
+              + " call -> name), or transactions.withReplicas() if it only separates reads from writes");
     }
   }
 

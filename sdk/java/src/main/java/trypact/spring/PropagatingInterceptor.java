@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import java.io.IOException;
 import java.io.InputStream;
@@ -11,6 +11,9 @@ import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
+import trypact.OutgoingCall;
+import trypact.Transaction;
+import trypact.internal.BodyWatcher;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of a RestClient or a

@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;

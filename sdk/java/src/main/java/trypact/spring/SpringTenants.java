@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import java.lang.reflect.Method;
 import java.util.AbstractMap;
@@ -8,6 +8,9 @@ import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.util.ReflectionUtils;
+import trypact.Envelope;
+import trypact.Transactions;
+import trypact.internal.Routines;
 
 /** A live view of a router's targets, whose transactions select their tenant before they begin. */
 final class SpringTenants<K> extends AbstractMap<String, Transactions> {

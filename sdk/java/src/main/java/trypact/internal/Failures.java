@@ -1,4 +1,4 @@
-package trypact;
+package trypact.internal;
 
 import java.io.EOFException;
 import java.io.InterruptedIOException;
@@ -14,12 +14,14 @@ import java.util.Set;
 import java.util.concurrent.TimeoutException;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
+import trypact.Refusal;
+import trypact.RetryLater;
 
 /**
  * Selects the code of a failed call. An outage, a deadlock or a timeout is not reported as a
  * failure of the handler, because the coordinator gives a Try up after a few of those.
  */
-final class Failures {
+public final class Failures {
   // A lost connection, and PostgreSQL's end of a session: idle for too long, or terminated.
   private static final String LOST_STATES = "(08|25P03|57P).*";
   // Read-only server, deadlock or serialization, resources, lock, timeout.
@@ -41,7 +43,7 @@ final class Failures {
 
   private Failures() {}
 
-  static String code(Throwable error) {
+  public static String code(Throwable error) {
     if (causes(error).anyMatch(cause -> hasState(cause, LOST_STATES))) {
       return "database_unavailable";
     }
@@ -49,7 +51,7 @@ final class Failures {
   }
 
   /** Returns the classes of an exception and of its causes, with a database's codes. */
-  static String classes(Throwable error) {
+  public static String classes(Throwable error) {
     return causes(error).flatMap(Failures::names).distinct().collect(Collectors.joining(":"));
   }
 
@@ -62,22 +64,22 @@ final class Failures {
   }
 
   /** Whether a routine or a table does not exist. MySQL reports 1370 without the right to call. */
-  static boolean isMissing(SQLException error) {
+  public static boolean isMissing(SQLException error) {
     return hasState(error, "42883|42P01") || hasNumber(error, Set.of(1305, 1146, 1370));
   }
 
-  static boolean lacksRoutines(Throwable error) {
+  public static boolean lacksRoutines(Throwable error) {
     return causes(error).anyMatch(Routines.Outdated.class::isInstance);
   }
 
   /** Whether a lock timeout has caused an error that is not the handler's own answer. */
-  static boolean isLockTimeout(Throwable error) {
+  public static boolean isLockTimeout(Throwable error) {
     return !(error instanceof Refusal || error instanceof RetryLater)
         && causes(error).anyMatch(c -> hasState(c, "55P03") || hasNumber(c, Set.of(1205, 3572)));
   }
 
   /** Whether a lock has failed because of NOWAIT. MariaDB reports that like a lock timeout. */
-  static boolean isNowait(Throwable error) {
+  public static boolean isNowait(Throwable error) {
     return causes(error).anyMatch(c -> hasNumber(c, Set.of(3572)) || isPostgresNowait(c));
   }
 
@@ -98,7 +100,7 @@ final class Failures {
   }
 
   /** Whether a concurrent transaction or a lost connection has ended the transaction. */
-  static boolean isConflictOrLoss(Throwable error) {
+  public static boolean isConflictOrLoss(Throwable error) {
     return causes(error)
         .anyMatch(
             cause ->

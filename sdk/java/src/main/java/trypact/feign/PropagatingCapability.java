@@ -1,4 +1,4 @@
-package trypact;
+package trypact.feign;
 
 import feign.Capability;
 import feign.InvocationHandlerFactory;
@@ -20,6 +20,9 @@ import java.util.Objects;
 import java.util.TreeMap;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
+import trypact.OutgoingCall;
+import trypact.Transaction;
+import trypact.internal.BodyWatcher;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of Feign, with the checks

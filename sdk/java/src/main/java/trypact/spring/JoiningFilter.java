@@ -1,4 +1,4 @@
-package trypact;
+package trypact.spring;
 
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.RequestDispatcher;
@@ -11,6 +11,10 @@ import java.util.Objects;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.util.ContentCachingResponseWrapper;
 import org.springframework.web.util.WebUtils;
+import trypact.Client;
+import trypact.IncomingCall;
+import trypact.Transaction;
+import trypact.TrypactException;
 
 /**
  * Makes the transaction of each request the {@link Transaction#current} one. Declare it as a bean.
@@ -30,9 +34,9 @@ public class JoiningFilter extends OncePerRequestFilter {
 
   /** Holds the response back, because the caller may commit only after the end of the call. */
   private static final class HeldResponse extends ContentCachingResponseWrapper {
-    final JoinedCall call;
+    final IncomingCall call;
 
-    HeldResponse(HttpServletResponse response, JoinedCall call) {
+    HeldResponse(HttpServletResponse response, IncomingCall call) {
       super(response);
       this.call = call;
     }
@@ -73,28 +77,31 @@ public class JoiningFilter extends OncePerRequestFilter {
       HttpServletRequest request, HttpServletResponse response, FilterChain chain)
       throws ServletException, IOException {
     HeldResponse held = WebUtils.getNativeResponse(response, HeldResponse.class);
-    JoinedCall call;
+    IncomingCall call;
     try {
-      call = held == null ? JoinedCall.of(client, request::getHeader) : held.call;
+      call = held == null ? IncomingCall.of(client, request::getHeader) : held.call;
     } catch (TrypactException malformed) {
       response.sendError(HttpServletResponse.SC_BAD_REQUEST, malformed.getMessage());
       return;
     }
-    if (held == null && call != null) {
-      response = held = new HeldResponse(response, call);
+    if (!call.isInTransaction()) {
+      try (var bound = call.bind()) {
+        chain.doFilter(request, response);
+      }
+      return;
     }
-    String traceParent = request.getHeader(ActiveTransaction.TRACE_PARENT);
-    try (var bound = new ThreadScope(call, false, traceParent).bind()) {
-      chain.doFilter(call == null ? request : new WatchedRequest(request), response);
-      if (call != null && !isAsyncStarted(request)) {
+    if (held == null) {
+      held = new HeldResponse(response, call);
+      response = held;
+    }
+    try (var bound = call.bind()) {
+      chain.doFilter(new WatchedRequest(request), response);
+      if (!isAsyncStarted(request)) {
         end(held, request.getAttribute(HANDLED_EXCEPTION));
       }
     } catch (ServletException | IOException | RuntimeException error) {
-      if (call == null) {
-        throw error;
-      }
       Throwable cause = error instanceof ServletException ? error.getCause() : error;
-      call.fail(String.valueOf(cause == null ? error : cause));
+      call.endWithException(cause == null ? error : cause);
       if (!(cause instanceof TrypactException.Cancelled cancelled)) {
         throw error;
       }
@@ -106,14 +113,12 @@ public class JoiningFilter extends OncePerRequestFilter {
   private static void end(HeldResponse response, Object exception) throws IOException {
     int status = response.getStatus();
     if (status >= 400) {
-      response.call.failWithErrorStatus(Objects.toString(exception, "the status " + status));
+      response.call.endWithErrorResponse(Objects.toString(exception, "the status " + status));
     } else if (exception != null) {
       // The caller sees a success, and `Client.join` on another thread may have left a receipt.
-      response.call.cancel(exception.toString());
-    } else if (response.call.isUsed()) {
-      response.call.complete();
+      response.call.endWithHiddenFailure(exception.toString());
     } else {
-      response.call.end();
+      response.call.endWithSuccess();
     }
     response.copyBodyToResponse();
   }

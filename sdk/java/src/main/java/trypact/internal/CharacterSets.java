@@ -1,4 +1,4 @@
-package trypact;
+package trypact.internal;
 
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -17,9 +17,6 @@ final class CharacterSets {
   // The driver always connects with UTF8.
   private static final String UNICODE_ON_POSTGRESQL = "SELECT getdatabaseencoding() = 'UTF8'";
 
-  // A key with its quotes and colon cannot occur within a string.
-  private static final Pattern UNREAD_FIELDS = Pattern.compile("\"(metadata|payload)\":");
-  private static final Pattern INSPECTION = Pattern.compile("\"operation\": ?\"inspect\"");
   private static final String REFUSAL = "{\"refused\"";
   private static final String ESCAPE = "\\u";
   // An escape in a stored reason, whose backslash JSON has doubled.
@@ -31,7 +28,7 @@ final class CharacterSets {
 
   private CharacterSets() {}
 
-  /** Returns what a routine receives: a call without its payload, and texts that can be stored. */
+  /** Returns what a routine receives: texts that the connection and the database can store. */
   static String[] arguments(Connection connection, String routine, String[] values)
       throws SQLException {
     boolean isFinish = routine.equals("finish");
@@ -41,8 +38,7 @@ final class CharacterSets {
         continue;
       }
       // Only a reason can have a NUL, which PostgreSQL rejects.
-      String text =
-          (i == 0 && !isFinish ? withoutPayload(values[i]) : values[i]).replace('\0', '?');
+      String text = values[i].replace('\0', '?');
       boolean fits = text.chars().allMatch(unit -> unit < 0x80) || isUnicode(connection);
       // `trypact_finish` decodes a reason, which must stay escaped.
       sent[i] =
@@ -62,15 +58,6 @@ final class CharacterSets {
     return STORED_ESCAPE
         .matcher(answer)
         .replaceAll(found -> Matcher.quoteReplacement(found.group().replace(DOUBLED, ESCAPE)));
-  }
-
-  private static String withoutPayload(String body) {
-    Matcher unread = UNREAD_FIELDS.matcher(body);
-    if (!unread.find()) {
-      return body;
-    }
-    String head = body.substring(0, unread.start());
-    return INSPECTION.matcher(head).find() ? body : head + "\"payload\":null}";
   }
 
   private static String escaped(String text, String prefix) {

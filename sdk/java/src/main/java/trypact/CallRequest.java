@@ -1,0 +1,117 @@
+package trypact;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonStreamContext;
+import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+
+/**
+ * The body of a request of the coordinator, with all fields decoded but the payload.
+ *
+ * <p>The payload is the last field, and is decoded only for a handler. A payload that Jackson
+ * rejects, such as a number with 1001 digits, must be refused by its Try, and must not block its
+ * Cancel.
+ */
+final class CallRequest {
+  // The routines do not read these, and a connection's character set may lack their characters.
+  private static final List<String> NOT_FOR_ROUTINES = List.of("metadata", "shared_results");
+  private static final int VALUES_MAX = 200;
+  private static final int VALUE_CHARS_MAX = 200;
+
+  final String body;
+  final String traceParent;
+  private final ObjectNode fields = Json.MAPPER.createObjectNode();
+
+  CallRequest(byte[] bytes, String traceParent) throws IOException {
+    this.body = new String(bytes, UTF_8);
+    this.traceParent = traceParent;
+    try (var parser = Json.MAPPER.createParser(bytes)) {
+      parser.nextToken();
+      for (String name; (name = parser.nextFieldName()) != null && !name.equals("payload"); ) {
+        parser.nextToken();
+        fields.set(name, Json.MAPPER.readTree(parser));
+      }
+    }
+  }
+
+  JsonNode field(String name) {
+    return fields.path(name);
+  }
+
+  /** Returns a text field, or "" if the request lacks it. */
+  String text(String name) {
+    return fields.path(name).asText("");
+  }
+
+  boolean is(Operation operation) {
+    return text("operation").equals(operation.wireName());
+  }
+
+  Map<String, String> metadata() {
+    var metadata = new HashMap<String, String>();
+    for (var entry : fields.path("metadata").properties()) {
+      metadata.put(entry.getKey(), entry.getValue().asText());
+    }
+    return Map.copyOf(metadata);
+  }
+
+  Envelope envelope() {
+    return new Envelope(
+        text("xid"),
+        text("branch_id"),
+        Operation.of(text("operation")),
+        text("action"),
+        fields.path("database").textValue(),
+        metadata());
+  }
+
+  /** Returns the argument CALL of the fence's routines. */
+  String forRoutines() {
+    return readByRoutines().toString();
+  }
+
+  /** Returns the argument of `trypact_enter`, which selects the limit for lock waits. */
+  String forEntering(LockWaits.Wait wait) {
+    return readByRoutines().put("lock_wait", wait.wireName).toString();
+  }
+
+  private ObjectNode readByRoutines() {
+    return Json.MAPPER.createObjectNode().<ObjectNode>setAll(fields).without(NOT_FOR_ROUTINES);
+  }
+
+  /**
+   * Returns the first values in the metadata and the payload, each with its path, such as
+   * "payload.lines.sku=tea". A path has no indexes, because the order of lines makes no difference.
+   */
+  Set<String> values() {
+    var values = new HashSet<String>();
+    try (JsonParser parser = Json.MAPPER.createParser(body)) {
+      for (JsonToken token; values.size() < VALUES_MAX && (token = parser.nextToken()) != null; ) {
+        String path = token.isScalarValue() ? pathOf(parser.getParsingContext()) : "";
+        boolean isOfCaller = path.startsWith(".metadata") || path.startsWith(".payload");
+        if (isOfCaller && parser.getTextLength() <= VALUE_CHARS_MAX) {
+          values.add(path.substring(1) + "=" + parser.getText());
+        }
+      }
+    } catch (IOException undecodable) {
+      // The values before the fault are as good for a comparison.
+    }
+    return values;
+  }
+
+  private static String pathOf(JsonStreamContext context) {
+    if (context.inRoot()) {
+      return "";
+    }
+    return pathOf(context.getParent()) + (context.inObject() ? "." + context.getCurrentName() : "");
+  }
+}

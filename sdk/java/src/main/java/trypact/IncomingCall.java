@@ -1,0 +1,93 @@
+package trypact;
+
+import java.util.function.UnaryOperator;
+
+/**
+ * Receives the caller's transaction in a filter of any server, as {@link OutgoingCall} sends it.
+ *
+ * <p>The filter runs the request inside {@link #bind}, and then calls exactly one of the methods
+ * that end the call, before the caller can see the response. All of them do nothing if the request
+ * carries no transaction.
+ *
+ * <p>Unlike with {@link Client#join}, the request joins only if its code uses the transaction.
+ * After any other request the caller cannot commit, because the route may have written rows that no
+ * Cancel undoes.
+ */
+public final class IncomingCall {
+  /** Restores the previous state of the thread. */
+  public interface Binding extends AutoCloseable {
+    @Override
+    void close();
+  }
+
+  // Null if the request carries no transaction.
+  private final JoinedCall joined;
+  private final String traceParent;
+
+  private IncomingCall(JoinedCall joined, String traceParent) {
+    this.joined = joined;
+    this.traceParent = traceParent;
+  }
+
+  /**
+   * Reads the `trypact-*` headers and the `traceparent` of a request. Nothing is sent yet.
+   *
+   * @param headers returns the value of a header, or null
+   * @throws TrypactException INVALID_ARGUMENT if the request has only some of the headers
+   */
+  public static IncomingCall of(Client client, UnaryOperator<String> headers) {
+    String traceParent = headers.apply(ActiveTransaction.TRACE_PARENT);
+    return new IncomingCall(JoinedCall.of(client, headers), traceParent);
+  }
+
+  public boolean isInTransaction() {
+    return joined != null;
+  }
+
+  /** Makes the transaction the {@link Transaction#current} one of this thread, or else none. */
+  public Binding bind() {
+    return new ThreadScope(joined, false, traceParent).bind()::close;
+  }
+
+  /**
+   * Ends a request that has succeeded. If its code has used the transaction, the coordinator stores
+   * the evidence that the caller needs for its commit.
+   *
+   * @throws TrypactException if the call cannot succeed; respond with an error then
+   * @throws OutcomeUnknown if the coordinator has not answered; respond with an error then too
+   */
+  public void endWithSuccess() {
+    if (joined != null && joined.isUsed()) {
+      joined.complete();
+    } else if (joined != null) {
+      joined.end();
+    }
+  }
+
+  /**
+   * Ends a request whose response is an error. That cancels the transaction if the request has
+   * added a branch in this service.
+   */
+  public void endWithErrorResponse(String reason) {
+    if (joined != null) {
+      joined.failWithErrorStatus(reason);
+    }
+  }
+
+  /**
+   * Ends a request whose exception leaves the filter, so that its response is not known. That also
+   * cancels the transaction if the request has called a further service.
+   */
+  public void endWithException(Throwable error) {
+    if (joined != null) {
+      joined.fail(error.toString());
+    }
+  }
+
+  /** Ends a request that has failed although its response is a success. That always cancels. */
+  public void endWithHiddenFailure(String reason) {
+    if (joined != null) {
+      joined.cancel(reason);
+    }
+  }
+}

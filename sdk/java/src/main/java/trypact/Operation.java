@@ -1,0 +1,25 @@
+package trypact;
+
+import com.fasterxml.jackson.annotation.JsonValue;
+import java.util.Locale;
+
+/** An operation that the coordinator calls at a participant. */
+public enum Operation {
+  TRY,
+  CONFIRM,
+  CANCEL,
+  DELIVER,
+  /** Reads or cleans the fence. It runs no handler, so only {@link Transactions} receives it. */
+  INSPECT;
+
+  /** Returns the name in the protocol and in JSON, which is in lower case. */
+  @JsonValue
+  public String wireName() {
+    return name().toLowerCase(Locale.ROOT);
+  }
+
+  /** Returns the constant with a {@link #wireName}. Throws IllegalArgumentException otherwise. */
+  public static Operation of(String wireName) {
+    return valueOf(wireName.toUpperCase(Locale.ROOT));
+  }
+}

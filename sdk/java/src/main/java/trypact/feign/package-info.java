@@ -1,0 +1,2 @@
+/** Propagates transactions in the calls of Feign. */
+package trypact.feign;
