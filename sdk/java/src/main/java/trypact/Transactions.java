@@ -3,7 +3,7 @@ package trypact;
 import java.sql.Connection;
 import java.sql.SQLException;
 import javax.sql.DataSource;
-import trypact.internal.Routines;
+import trypact.internal.Router;
 
 /** Runs local transactions in the database that has the fence and the business tables. */
 public interface Transactions {
@@ -26,7 +26,7 @@ public interface Transactions {
 
   /** Returns transactions of plain JDBC. With Spring, use SpringTransactions instead. */
   static Transactions jdbc(DataSource database) {
-    if (Routines.routerOf(database) != null) {
+    if (Router.of(database) != null) {
       throw new IllegalArgumentException(
           "a routing DataSource would use its default for all calls; pass the pool of each database, or use SpringTransactions");
     }

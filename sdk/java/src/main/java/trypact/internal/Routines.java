@@ -8,7 +8,6 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.util.Collections;
-import javax.sql.DataSource;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 public final class Routines {
@@ -26,17 +25,6 @@ public final class Routines {
 
   public static boolean isPostgres(Connection connection) throws SQLException {
     return connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
-  }
-
-  /** Returns Spring's router, even behind proxies, or null. Spring need not be installed. */
-  public static Object routerOf(DataSource database) {
-    try {
-      var type =
-          Class.forName("org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource");
-      return database.isWrapperFor(type) ? database.unwrap(type) : null;
-    } catch (ClassNotFoundException | SQLException | UnsupportedOperationException noRouter) {
-      return null;
-    }
   }
 
   public static String call(Connection connection, String name, String... values)

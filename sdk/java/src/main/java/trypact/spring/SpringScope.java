@@ -9,9 +9,9 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Objects;
 import java.util.concurrent.Callable;
-import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
@@ -33,20 +33,25 @@ final class SpringScope {
       "SELECT 'rows', sum(n_tup_ins + n_tup_upd + n_tup_del) FROM pg_stat_xact_user_tables";
   private static final String MYSQL_WRITES =
       "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace)'";
+  private static final String READ_ONLY =
+      "is readOnly, but has changed a row or an entity, which the fence would commit; remove the"
+          + " change or readOnly";
   private static final String USE_DEFINITION =
       "; return it for this action from the third argument of SpringTransactions";
-  static final String OTHER_TENANT =
-      "has selected another tenant than call.database(), or none; select it only in the function of Participant, and use a branch for each tenant";
 
-  /** An outermost method, which would have a transaction of its own under a controller. */
-  private record Method(TransactionDefinition definition, Object status, long writesBefore) {}
+  /**
+   * An outermost method, which would have a transaction of its own under a controller.
+   *
+   * @param ifWritten why the method must change no row; null if it may
+   */
+  private record Method(
+      TransactionDefinition definition, Object status, String ifWritten, long writesBefore) {}
 
   private final PlatformTransactionManager manager;
   private final TransactionDefinition definition;
   private final TransactionStatus status;
   private final Connection connection;
-  // Whether a routing DataSource still selects the database of the connection.
-  private final BooleanSupplier isSelected;
+  private final RouterCheck routing;
   private final Interruptions interruptions;
   private Method running;
   private TransactionDefinition lastCommitted;
@@ -59,14 +64,19 @@ final class SpringScope {
       PlatformTransactionManager manager,
       TransactionDefinition definition,
       TransactionStatus status,
-      Connection connection,
-      BooleanSupplier isSelected) {
+      ConnectionHolder holder,
+      RouterCheck routing) {
     this.manager = targetOf(manager);
     this.definition = definition;
     this.status = status;
-    this.connection = connection;
-    this.isSelected = isSelected;
+    this.connection = holder.getConnection();
+    this.routing = routing;
     interruptions = new Interruptions(connection);
+    routing.watch(
+        holder,
+        () -> {
+          throw reject(running == null ? definition : running.definition, routing.problem());
+        });
   }
 
   <T> T run(Transactions.Work<T> work) throws Exception {
@@ -144,19 +154,21 @@ final class SpringScope {
       separate = Objects.requireNonNullElse(separate, begun);
       return begun;
     }
-    if (running == null && !isSelected.getAsBoolean()) {
-      throw reject(wanted, OTHER_TENANT);
+    boolean isElsewhere = routing.selectsOtherDatabase();
+    if (isElsewhere && !routing.permitsQueries()) {
+      throw reject(wanted, routing.problem());
     }
     if (running != null || propagation == TransactionDefinition.PROPAGATION_SUPPORTS) {
       return call.proceed(); // This method begins no transaction under a controller either.
     }
     checkAttributes(wanted);
+    String ifWritten = wanted.isReadOnly() ? READ_ONLY : isElsewhere ? routing.problem() : null;
     long writes = 0;
-    if (wanted.isReadOnly()) {
+    if (ifWritten != null) {
       status.flush();
       writes = countWrites();
     }
-    running = new Method(wanted, call.proceed(), writes);
+    running = new Method(wanted, call.proceed(), ifWritten, writes);
     lastCommitted = null;
     return running.status;
   }
@@ -208,11 +220,8 @@ final class SpringScope {
   /** Flushes as a commit would, so that later SQL reads the writes, and violations arise here. */
   private void commitMethod() throws SQLException {
     status.flush();
-    if (running.definition.isReadOnly() && countWrites() != running.writesBefore) {
-      throw reject(
-          running.definition,
-          "is readOnly, but has changed a row or an entity, which"
-              + " the fence would commit; remove the change or readOnly");
+    if (running.ifWritten != null && countWrites() != running.writesBefore) {
+      throw reject(running.definition, running.ifWritten);
     }
     lastCommitted = running.definition;
   }

@@ -5,7 +5,6 @@ import java.sql.SQLException;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
-import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import javax.sql.DataSource;
@@ -18,6 +17,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import trypact.Envelope;
 import trypact.Participant;
 import trypact.Transactions;
+import trypact.internal.Router;
 import trypact.internal.Routines;
 
 /**
@@ -28,6 +28,8 @@ public final class SpringTransactions implements Transactions {
   private final PlatformTransactionManager manager;
   private final DataSource database;
   private final Function<Envelope, TransactionDefinition> definitions;
+  // Null unless the DataSource selects among several.
+  private final Router router;
   private boolean hasReplicas;
 
   /** Throws IllegalArgumentException unless the application has the {@link TransactionGuard}. */
@@ -48,20 +50,25 @@ public final class SpringTransactions implements Transactions {
     this.manager = manager;
     this.database = database;
     this.definitions = definitions;
+    this.router = Router.of(database);
   }
 
   /**
-   * Returns the current targets of an AbstractRoutingDataSource by their lookup keys, as the
-   * databases of a {@link Participant}.
+   * Returns the current targets of a routing DataSource by their lookup keys, as the databases of a
+   * {@link Participant}. It supports Spring's AbstractRoutingDataSource, and the
+   * DynamicRoutingDataSource behind the annotation DS of MyBatis-Plus.
    *
    * @param select sets the router's lookup key for this thread
    * @param clear removes that key
    */
   public <K> Map<String, Transactions> tenants(Consumer<K> select, Runnable clear) {
-    return new SpringTenants<>(this, database, select, clear);
+    return new SpringTenants<>(this, router, select, clear);
   }
 
-  /** Permits a routing DataSource whose targets are one database and its read replicas. */
+  /**
+   * Permits a routing DataSource whose targets are one database and its read replicas. Handlers run
+   * their queries on the primary, and fail if they write while another target is selected.
+   */
   public SpringTransactions withReplicas() {
     hasReplicas = true;
     return this;
@@ -69,9 +76,9 @@ public final class SpringTransactions implements Transactions {
 
   @Override
   public void validate() {
-    if (!hasReplicas && Routines.routerOf(database) != null) {
+    if (!hasReplicas && router != null) {
       throw new IllegalArgumentException(
-          "a routing DataSource connects before a handler can select its tenant; use"
+          "a routing DataSource connects before a handler can select its database; use"
               + " new Participant(client, transactions.tenants(TENANT::set, TENANT::remove),"
               + " call -> name), or transactions.withReplicas() if it only separates reads from writes");
     }
@@ -89,10 +96,11 @@ public final class SpringTransactions implements Transactions {
   @Override
   public <T> T run(Envelope call, Work<T> work) throws Exception {
     validate(); // The application's own Transactions may wrap this object.
-    return run(call, () -> true, work);
+    return runSelected(call, work);
   }
 
-  <T> T run(Envelope call, BooleanSupplier isSelected, Work<T> work) throws Exception {
+  /** Runs the work in the database that the router selects now. */
+  <T> T runSelected(Envelope call, Work<T> work) throws Exception {
     if (TransactionSynchronizationManager.isActualTransactionActive()
         || SpringScope.CURRENT.get() != null) {
       throw new IllegalStateException(
@@ -110,9 +118,10 @@ public final class SpringTransactions implements Transactions {
         throw new IllegalStateException(
             "the transaction manager does not manage this DataSource; pass the one that it uses");
       }
-      result =
-          new SpringScope(manager, definition, status, held.getConnection(), isSelected).run(work);
-      guardListeners(held.getConnection());
+      Connection connection = held.getConnection();
+      var routing = new RouterCheck(router, hasReplicas);
+      result = new SpringScope(manager, definition, status, held, routing).run(work);
+      guardListeners(connection);
     } catch (Throwable error) {
       try {
         manager.rollback(status);
