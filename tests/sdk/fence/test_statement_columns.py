@@ -4,8 +4,6 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
-from itertools import count
-from types import SimpleNamespace
 from typing import Annotated, Any
 
 import pytest
@@ -16,14 +14,13 @@ from trypact.call import Ok, Refused
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import SqlAlchemyFence
 
+from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on
 from tests.support.calls import answer_one
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 DRIVERS = (*SERVERS, "psycopg", "asyncpg", "mariadb+asyncmy", "django postgresql", "django mariadb")
-NOTHING = statement("UPDATE stock SET sold = sold WHERE sku = 'a'")
 ACCOUNT = sa.table("account", *map(sa.column, ("id", "free", "cents", "fee")))
-VERBS = (f"verb{number}" for number in count())
 
 
 @dataclass
@@ -61,13 +58,6 @@ def create_account(inventory: Inventory) -> None:
         " fee NUMERIC(12, 4), rough DOUBLE PRECISION)"
     )
     inventory.sql("INSERT INTO account VALUES (1, 10, 1000, 1, 0)")
-
-
-def declare(inventory: Inventory, request: Any, try_: Any = NOTHING, cancel: Any = NOTHING) -> str:
-    verb = next(VERBS)
-    handlers = SimpleNamespace(try_=try_, confirm=NOTHING, cancel=cancel)
-    inventory.participant.tcc(verb, request=request)(handlers)
-    return verb
 
 
 def reason_of_try(inventory: Inventory, cancel: Any, xid: str = "Order", **options: Any) -> str:

@@ -14,8 +14,8 @@ import sqlalchemy as sa
 from trypact import Places, statement
 from trypact.call import Ok, Refused
 
+from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on
-from tests.sdk.fence.test_statement_columns import declare
 
 POSTGRESQL = ("postgresql",)
 MYSQL = ("mysql", "mariadb")

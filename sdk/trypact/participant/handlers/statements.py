@@ -11,8 +11,6 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import cache, cached_property, lru_cache
-from inspect import getattr_static
-from types import GenericAlias
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -22,7 +20,6 @@ from typing import (
     cast,
     get_args,
     get_origin,
-    get_type_hints,
 )
 from uuid import UUID
 
@@ -36,6 +33,7 @@ from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
+from trypact.participant.handlers.attribute_types import attribute_types
 from trypact.participant.handlers.column_checks import (
     Catalog,
     CheckedStatement,
@@ -45,6 +43,7 @@ from trypact.participant.handlers.column_checks import (
     inexact_ids,
 )
 from trypact.participant.handlers.column_values import ColumnValues, times_in
+from trypact.participant.handlers.key_parameters import parameters_by_column, probable_key
 from trypact.participant.handlers.null_operands import null_operands
 from trypact.participant.handlers.sql_expressions import ParsedStatement, parse_statement
 from trypact.payload import decode, encode
@@ -54,12 +53,10 @@ from trypact.payload.places import (
     allows_null,
     alternatives,
     decimal_places,
-    field_types,
 )
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import FieldDescriptor
     from sqlalchemy import BindParameter, Delete, Insert, TextClause, Update
     from sqlalchemy.engine.default import DefaultDialect
     from sqlalchemy.sql.compiler import SQLCompiler
@@ -98,14 +95,6 @@ _ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 _SHARED_CLOCK = re.compile(
     r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
 )
-_WHERE = re.compile(r"\bWHERE\b", re.IGNORECASE)
-# "column = :parameter", in both orders.
-_PARAMETER = r":(?P<name>\w+)"
-_EQUALITIES = (
-    re.compile(rf"(?P<column>\w+)\s*=\s*{_PARAMETER}"),
-    re.compile(rf"{_PARAMETER}\S*\s*=\s*(?:\w+\.)?(?P<column>\w+)"),
-)
-_INSERTED = re.compile(r"(?is)\s*INSERT\b[^(]*?(?:\(([^()]*)\)\s*)?\b(?:VALUES\s*\(|SELECT\b)(.*)")
 _VARIABLE = re.compile(r"(?<![@\w])@(\w+)")
 _MISSING = object()
 _COLLECTIONS = (list, tuple, set, frozenset, Sequence)
@@ -516,11 +505,11 @@ class Statement:
             table = table_name(target, connection.dialect, connection.schemas)
         columns = connection.backend.read_columns(connection.send, table)
         ranks = {name.lower(): rank for name, rank in columns.items()}
-        names = _equalities(_WHERE.split(self._text, maxsplit=1)[-1], self.parameters)
-        names |= _inserted(self._text, list(ranks), self.parameters)
+        names = parameters_by_column(self._text, list(ranks), self.parameters)
         key = sorted((rank, column) for column in names if (rank := ranks.get(column)))
         named = tuple(names[column] for _, column in key if names[column] not in _OF_CALL)
-        self._row_key = named or _row_key(self._text, self.parameters)
+        of_request = [name for name in self.parameters if name not in _OF_CALL]
+        self._row_key = named or probable_key(self._text, of_request)
         self._key_read_at = time.monotonic()
 
 
@@ -772,7 +761,7 @@ def _declared(
     `source` is the type of the request or of the Try's result; for a `dict`, that of its value.
     """
     if name.startswith(_TRY_PREFIX):
-        type_ = _attributes(source).get(name.removeprefix(_TRY_PREFIX), source)
+        type_ = attribute_types(source).get(name.removeprefix(_TRY_PREFIX), source)
     else:
         type_ = _parameter_types(one, source).get(name, object)
     types = alternatives(type_)
@@ -836,53 +825,15 @@ def _sort_key(value: object, backend: "Backend") -> tuple[bool, float | Decimal 
 @lru_cache(maxsize=1024)
 def _parameter_types(one: Statement, request: Annotation) -> dict[str, Annotation]:
     """Return the types of the values that a request provides; `each` only if it names a list."""
-    fields = _attributes(request)
+    fields = attribute_types(request)
     lists = alternatives(fields.pop(one.each or "", object))
     if one.each and all(get_origin(each) in _COLLECTIONS for each, _ in lists):
         element = get_args(lists[0][0])[0]
         places = lists[0][1]
         if places is not None:
             element = Annotated[element, Places(places)]
-        fields |= {one.each: element} | _attributes(element)
+        fields |= {one.each: element} | attribute_types(element)
     return fields | dict.fromkeys(_OF_CALL, str)
-
-
-def _attributes(type_: Annotation) -> dict[str, Annotation]:
-    """Return the types of the attributes of a model, or of a union of models; else nothing."""
-    fields: dict[str, Annotation] = {}
-    for model in (get_origin(each) or each for each, _ in alternatives(type_)):
-        if not (declared := _model_attributes(model)):
-            return {}
-        fields |= declared
-    return fields
-
-
-@cache
-def _model_attributes(model: Annotation) -> dict[str, Annotation]:
-    if hasattr(model, "DESCRIPTOR"):
-        return {field.name: _protobuf_type(field) for field in model.DESCRIPTOR.fields}
-    if not (isinstance(model, type) and field_types(model)) or issubclass(model, dict):
-        return {}
-    # A property computes its value from the checked fields.
-    return {name: _property_type(model, name) for name in dir(model)} | field_types(model)
-
-
-def _property_type(model: type, name: str) -> Annotation:
-    hints: dict[str, Annotation] = {}
-    with suppress(AttributeError, NameError):
-        hints = get_type_hints(getattr_static(model, name).fget, include_extras=True)
-    return hints.get("return", property)
-
-
-def _protobuf_type(field: "FieldDescriptor") -> Annotation:
-    from google.protobuf.message_factory import GetMessageClass
-
-    scalar = float if field.cpp_type in (field.CPPTYPE_DOUBLE, field.CPPTYPE_FLOAT) else str | int
-    single = GetMessageClass(field.message_type) if field.message_type else scalar
-    if field.is_repeated:
-        return GenericAlias(list, single)
-    is_optional = field.has_presence and not (field.has_default_value or field.message_type)
-    return single | None if is_optional else single
 
 
 def _reason(refuse: str | tuple[str, str] | None) -> str | None:
@@ -1001,48 +952,6 @@ def _parser(type_: "TypeEngine[object]") -> Callable[[str], object] | None:
     if wanted not in (date, datetime, Decimal, UUID):
         return None
     return lambda text: decode(encode(text), wanted)
-
-
-def _row_key(text: str, parameters: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the parameters that probably select the row, in the order of their columns."""
-    named = [name for name in parameters if name not in _OF_CALL]
-    before, *where = _WHERE.split(text, maxsplit=1)
-    if not where:
-        # A unique key of an INSERT is usually among its first columns.
-        return tuple(named)
-    assigned = set(re.findall(_PARAMETER, before))
-    selecting = [name for name in named if name not in assigned]
-    columns = _equalities(where[0], selecting)
-    return tuple(columns[column] for column in sorted(columns)) or tuple(selecting)
-
-
-def _inserted(text: str, columns: list[str], parameters: Sequence[str]) -> dict[str, str]:
-    """Return the columns that an INSERT fills from one of the parameters, and its name."""
-    if not (found := _INSERTED.match(text)):
-        return {}
-    row = found[2]
-    # The commas within parentheses separate no values.
-    while inner := re.search(r"\(([^()]*)\)", row):
-        row = row.replace(inner[0], f" {inner[1].replace(',', ' ')} ")
-    values = re.split(r"(?i)\)|(?<!:)\b(?:FROM|WHERE)\b", row)[0].split(",")
-    return {
-        column.lower(): name
-        for column, value in zip(
-            re.findall(r"\w+", found[1] or "") or columns, values, strict=False
-        )
-        for name in re.findall(_PARAMETER, value)[:1]
-        if name in parameters
-    }
-
-
-def _equalities(condition: str, parameters: Sequence[str]) -> dict[str, str]:
-    """Return the columns that a condition compares with one of the parameters, and its name."""
-    return {
-        found["column"].lower(): found["name"]
-        for pattern in _EQUALITIES
-        for found in pattern.finditer(condition)
-        if found["name"] in parameters
-    }
 
 
 def _field(source: Any, name: str, what: str) -> Any:
