@@ -5,11 +5,14 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log"
 	"net"
 	"net/http"
 	"os"
+	"os/signal"
+	"syscall"
 	"time"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -35,7 +38,7 @@ func hold(ctx context.Context, tx *sql.Tx, call trypact.Call[Use]) (any, error) 
 	err := tx.QueryRowContext(ctx, `UPDATE limits SET free = free - $1, held = held + $1
 		WHERE account = $2 AND free >= $1 RETURNING free`,
 		call.Payload.Cents, call.Payload.Account).Scan(&free)
-	if err == sql.ErrNoRows {
+	if errors.Is(err, sql.ErrNoRows) {
 		return nil, trypact.Refuse("OVER_DAILY_LIMIT")
 	}
 	return map[string]int64{"free": free}, err
@@ -58,42 +61,68 @@ func show(db *sql.DB) http.HandlerFunc {
 		var free, held int64
 		err := db.QueryRowContext(r.Context(), `SELECT free, held FROM limits WHERE account = $1`,
 			r.PathValue("account")).Scan(&free, &held)
-		if err == sql.ErrNoRows {
+		if errors.Is(err, sql.ErrNoRows) {
 			http.NotFound(w, r)
-		} else if err != nil {
+			return
+		}
+		if err != nil {
 			log.Print(err)
 			http.Error(w, "the database is unavailable", http.StatusServiceUnavailable)
-		} else {
-			w.Header().Set("Content-Type", "application/json")
-			fmt.Fprintf(w, `{"free":%d,"held":%d}`+"\n", free, held)
+			return
 		}
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprintf(w, `{"free":%d,"held":%d}`+"\n", free, held)
 	}
 }
 
-func main() {
+func run() error {
 	db, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
+	defer db.Close()
 	db.SetMaxOpenConns(10)
 	db.SetMaxIdleConns(10)
 	if _, err := db.Exec(schema); err != nil {
-		log.Fatal(err)
+		return err
 	}
 	http.Handle("GET /limits/{account}", show(db))
 
-	secret := os.Getenv("TRYPACT_SIGNING_SECRET")
+	secret := os.Getenv("TRYPACT_SIGNING_SECRET") // empty, unless the service has a fixed URL
 	limits, err := trypact.NewParticipant(db, trypact.PostgreSQL, secret)
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
 	trypact.TCC(limits, "limits.use", hold, use, release)
 	http.Handle("/trypact", limits)
 
-	listener, err := net.Listen("tcp", "127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "8082"))
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	address := "127.0.0.1:" + cmp.Or(os.Getenv("PORT"), "8082")
+	listener, err := net.Listen("tcp", address)
 	if err != nil {
+		return err
+	}
+	log.Printf("limits is listening on %s", address)
+	server := &http.Server{ReadTimeout: 30 * time.Second}
+	go func() {
+		log.Print(server.Serve(listener))
+		stop()
+	}()
+
+	if secret != "" {
+		<-ctx.Done()
+		return server.Shutdown(context.Background())
+	}
+	// Register returns when ctx has ended, and the instance has deregistered.
+	if err := limits.Register(ctx, "http://"+address+"/trypact"); err != nil {
+		return err
+	}
+	return server.Shutdown(context.Background())
+}
+
+func main() {
+	if err := run(); err != nil {
 		log.Fatal(err)
 	}
-	log.Printf("limits is listening on %s", listener.Addr())
-	log.Fatal((&http.Server{ReadTimeout: 30 * time.Second}).Serve(listener))
 }

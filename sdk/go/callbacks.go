@@ -29,7 +29,8 @@ func (c *callbacks) run(logger *slog.Logger) {
 	}
 	c.mutex.Lock()
 	waiting := c.waiting
-	c.waiting, c.hasEnded = nil, true
+	c.waiting = nil
+	c.hasEnded = true
 	c.mutex.Unlock()
 	for i := len(waiting) - 1; i >= 0; i-- {
 		if err := recovered(waiting[i]); err != nil {

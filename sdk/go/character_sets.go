@@ -2,6 +2,7 @@ package trypact
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"regexp"
 	"strings"
@@ -18,59 +19,69 @@ const (
 )
 
 var (
-	// A key with its quotes and colon cannot occur within a string.
-	unreadFields = regexp.MustCompile(`"(metadata|payload)":`)
-	inspection   = regexp.MustCompile(`"operation": ?"inspect"`)
-	nonASCII     = regexp.MustCompile(`[^\x00-\x7f]`)
-	refusalJSON  = regexp.MustCompile(`^\{"(refused|failed)"`)
-	// An escaped character in a stored reason, with the backslashes that JSON has doubled.
+	nonASCII = regexp.MustCompile(`[^\x00-\x7f]`)
+	// An escaped character in a stored reason: a surrogate pair, or a unit that is no surrogate.
 	storedEscape = regexp.MustCompile(
-		`\\\\ud[89ab][0-9a-f]{2}\\\\ud[c-f][0-9a-f]{2}|\\\\u[0-9a-ce-f][0-9a-f]{3}|\\\\ud[0-7][0-9a-f]{2}|\\.`)
+		`\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|\\u[0-9a-ce-f][0-9a-f]{3}|\\ud[0-7][0-9a-f]{2}`)
 )
 
-// withoutPayload returns the fields of a call that the routines read.
-func withoutPayload(body string) string {
-	at := unreadFields.FindStringIndex(body)
-	if at == nil || inspection.MatchString(body[:at[0]]) {
-		return body
+// argument returns the text that a routine receives for a completion, a result or a string.
+func (c Conn) argument(ctx context.Context, value any) (string, error) {
+	switch value := value.(type) {
+	case completion:
+		return c.completionArgument(ctx, value)
+	case json.RawMessage:
+		result, err := c.storable(ctx, string(value))
+		if err == nil && len(result) > resultBytesMax {
+			return "", resultTooLarge(len(result))
+		}
+		return result, err
 	}
-	return body[:at[0]] + `"payload":null}`
+	return c.storable(ctx, value.(string))
 }
 
-// arguments returns what a routine receives. On a connection that lacks some characters, such as
-// MySQL's utf8 or latin1, results and reasons are stored in ASCII with the escapes of JSON.
-func (c Conn) arguments(ctx context.Context, routine string, args []any) ([]any, error) {
-	sent := make([]any, len(args))
-	for i, arg := range args {
-		// Only a reason can have a NUL, which PostgreSQL rejects.
-		text := strings.ReplaceAll(strings.ToValidUTF8(arg.(string), "?"), "\x00", "?")
-		if i == 0 && routine != "trypact_finish" {
-			text = withoutPayload(text)
+func (c Conn) completionArgument(ctx context.Context, answer completion) (string, error) {
+	if answer.Refused != nil {
+		reason, err := c.storable(ctx, *answer.Refused)
+		if err != nil {
+			return "", err
 		}
-		if nonASCII.MatchString(text) {
-			if isUnicode, err := c.isUnicode(ctx); err != nil {
-				return nil, err
-			} else if !isUnicode {
-				// trypact_finish decodes a reason, which must stay escaped.
-				text = escaped(text, routine == "trypact_finish" && refusalJSON.MatchString(text))
-			}
-		}
-		sent[i] = text
+		answer.Refused = &reason
+		return jsonOf(answer)
 	}
-	return sent, nil
+	result, err := c.argument(ctx, answer.Ok)
+	if err != nil {
+		return "", err
+	}
+	answer.Ok = json.RawMessage(result)
+	return jsonOf(answer)
 }
 
-// withReason returns an answer with the characters that arguments has escaped in its reason.
-func (c Conn) withReason(ctx context.Context, routine, answer string) (string, error) {
-	isRefusal := routine != "trypact_try_result" && refusalJSON.MatchString(answer)
-	if !isRefusal || !strings.Contains(answer, `\\u`) {
+// storable returns a text that passes through the connection. If that lacks some characters, as
+// MySQL's utf8 and latin1 do, the text is in ASCII with the escapes of JSON.
+func (c Conn) storable(ctx context.Context, text string) (string, error) {
+	// Only a reason can have a NUL, which PostgreSQL rejects.
+	text = strings.ReplaceAll(strings.ToValidUTF8(text, "?"), "\x00", "?")
+	if !nonASCII.MatchString(text) {
+		return text, nil
+	}
+	if isUnicode, err := c.isUnicode(ctx); isUnicode || err != nil {
+		return text, err
+	}
+	return nonASCII.ReplaceAllStringFunc(text, escape), nil
+}
+
+// withReason returns an answer with the characters that storable has escaped in its reason.
+func (c Conn) withReason(ctx context.Context, answer string) (string, error) {
+	var refusal wireRefusal
+	if json.Unmarshal([]byte(answer), &refusal) != nil || !storedEscape.MatchString(refusal.Reason) {
 		return answer, nil
-	} else if isUnicode, err := c.isUnicode(ctx); isUnicode || err != nil {
+	}
+	if isUnicode, err := c.isUnicode(ctx); isUnicode || err != nil {
 		return answer, err
 	}
-	return storedEscape.ReplaceAllStringFunc(answer, func(escape string) string {
-		return strings.ReplaceAll(escape, `\\u`, `\u`)
-	}), nil
+	refusal.Reason = storedEscape.ReplaceAllStringFunc(refusal.Reason, unescape)
+	return jsonOf(refusal)
 }
 
 func (c Conn) isUnicode(ctx context.Context) (bool, error) {
@@ -82,15 +93,14 @@ func (c Conn) isUnicode(ctx context.Context) (bool, error) {
 	return answer == "yes", err
 }
 
-func escaped(text string, twice bool) string {
-	format := `\u%04x`
-	if twice {
-		format = `\` + format
+func escape(character string) (escaped string) {
+	for _, unit := range utf16.Encode([]rune(character)) {
+		escaped += fmt.Sprintf(`\u%04x`, unit)
 	}
-	return nonASCII.ReplaceAllStringFunc(text, func(character string) (escape string) {
-		for _, unit := range utf16.Encode([]rune(character)) {
-			escape += fmt.Sprintf(format, unit)
-		}
-		return escape
-	})
+	return escaped
+}
+
+func unescape(escaped string) (character string) {
+	_ = json.Unmarshal([]byte(`"`+escaped+`"`), &character) // storedEscape matches only valid escapes
+	return character
 }

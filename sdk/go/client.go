@@ -11,6 +11,7 @@ import (
 	"io"
 	mathrand "math/rand"
 	"mime"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -37,19 +38,31 @@ type Client struct {
 	URL       string // the coordinator's HTTP address
 	Token     string
 	TokenFile string       // read for each request if Token is empty, so that it can be replaced
-	HTTP      *http.Client // nil for http.DefaultClient, with more idle connections
+	HTTP      *http.Client // nil for connections of the library's own, without a limit
 }
 
-// The standard transport keeps two idle connections, so most concurrent requests would open a new
-// one. It is copied at the first request, after the application has configured it.
-var (
-	standardTransport, _ = http.DefaultTransport.(*http.Transport)
-	keepingTransport     = sync.OnceValue(func() *http.Transport {
-		transport := standardTransport.Clone()
-		transport.MaxIdleConns, transport.MaxIdleConnsPerHost = 1024, 1024
-		return transport
-	})
-)
+// ownTransport shares no connections and no limits with the application, whose requests could
+// otherwise delay a commit or a heartbeat. It takes only the proxy and the TLS settings of
+// http.DefaultTransport, at the first request, when the application has configured them.
+var ownTransport = sync.OnceValue(func() *http.Transport {
+	transport := &http.Transport{
+		Proxy:               http.ProxyFromEnvironment,
+		DialContext:         (&net.Dialer{Timeout: 30 * time.Second}).DialContext,
+		ForceAttemptHTTP2:   true,
+		TLSHandshakeTimeout: 10 * time.Second,
+		IdleConnTimeout:     90 * time.Second,
+		// With the default of two, most concurrent requests would open a new connection.
+		MaxIdleConnsPerHost: 1024,
+	}
+	for _, candidate := range []http.RoundTripper{standardTransport, http.DefaultTransport} {
+		if configured, isPlain := candidate.(*http.Transport); isPlain {
+			copied := configured.Clone()
+			transport.Proxy = copied.Proxy
+			transport.TLSClientConfig = copied.TLSClientConfig
+		}
+	}
+	return transport
+})
 
 // NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and for
 // TRYPACT_TOKEN_FILE or else TRYPACT_TOKEN.
@@ -66,50 +79,80 @@ func NewClient() *Client {
 
 // Request describes a transaction.
 type Request struct {
-	Xid       string            `json:"-"` // the idempotency key; generated if empty
-	Name      string            `json:"name"`
-	Branches  []Branch          `json:"branches,omitempty"`
-	TimeoutMs int64             `json:"timeout_ms,omitempty"`
-	Labels    map[string]string `json:"labels,omitempty"`
-	Metadata  map[string]string `json:"metadata,omitempty"`
-	// The W3C traceparent for the participants; by default that of the joined or handled call.
-	TraceParent string `json:"-"`
-	// Permits this transaction inside the one of the context, whose rollback will not undo it.
-	Independent bool `json:"-"`
+	// Xid is the idempotency key. It is generated if it is empty.
+	Xid string
+	// Name is the type of the transaction, such as "order".
+	Name string
+	// Branches are those of [Client.Execute]. An interactive transaction starts without any.
+	Branches []Branch
+	// Timeout is the time until an undecided transaction is cancelled; 0 for the coordinator's default.
+	Timeout time.Duration
+	// Labels let an operator find the transaction.
+	Labels map[string]string
+	// Metadata is passed to each handler.
+	Metadata map[string]string
+	// TraceParent is the W3C traceparent for the handlers; by default that of the joined or handled call.
+	TraceParent string
+	// Independent permits this transaction inside that of the context, whose rollback will not undo it.
+	Independent bool
 }
 
 // Branch describes a branch, which needs an Action or a Topic.
 type Branch struct {
-	Action      string   `json:"action,omitempty"`
-	Topic       string   `json:"topic,omitempty"`
-	Payload     any      `json:"payload,omitempty"`
-	ID          string   `json:"id,omitempty"`   // by default the verb of the action
-	Kind        string   `json:"kind,omitempty"` // tcc (the default), saga, message or notice
-	After       []string `json:"after,omitempty"`
-	On          string   `json:"on,omitempty"`
-	DelayMs     int64    `json:"delay_ms,omitempty"`
-	Pivot       bool     `json:"pivot,omitempty"`
-	AttemptsMax int      `json:"attempts_max,omitempty"`
-	RetryForMs  int64    `json:"retry_for_ms,omitempty"`
-	ShareResult bool     `json:"share_result,omitempty"` // with branches that have this one in After
+	// Action is the participant and the verb, such as "limits.use".
+	Action string
+	// Topic publishes a message to all subscribers.
+	Topic string
+	// Payload is encoded with encoding/json.
+	Payload any
+	// ID is unique in the transaction, and by default the verb of the action.
+	ID string
+	// Kind is by default [KindTCC], but [KindMessage] with a Topic and in [Interactive.Send].
+	Kind Kind
+	// After has the ids of the branches that must succeed first.
+	After []string
+	// On selects the decisions after which a message or notice is delivered; by default [OnConfirm].
+	On Trigger
+	// Delay postpones a message or notice after the decision.
+	Delay time.Duration
+	// Pivot marks the saga step that cannot be compensated, so that its answer is the decision.
+	Pivot bool
+	// AttemptsMax is the number of failed calls after which a Try or a notice is given up.
+	AttemptsMax int
+	// RetryFor is the same limit as a time, counted from the first failed call.
+	RetryFor time.Duration
+	// ShareResult passes the result of the Try to the branches that have this one in After.
+	ShareResult bool
 }
 
 // Transaction is the state of a transaction.
 type Transaction struct {
-	Xid, Name, State, Decision, Reason string
-	RefusedBranchID                    string `json:"refused_branch_id"`
-	FailedBranchID                     string `json:"failed_branch_id"`
-	Branches                           []struct {
-		ID, Kind, Action, State, Reason string
-		Result                          json.RawMessage
-	}
+	Xid             string
+	Name            string
+	State           State
+	Decision        Decision
+	Reason          string // of a Cancel
+	RefusedBranchID string // the branch whose refusal has caused the Cancel, if any
+	FailedBranchID  string // the branch whose failure has caused the Cancel, if any
+	Branches        []BranchOutcome
+}
+
+// BranchOutcome is the state of a branch. [Transaction.Result] decodes its result.
+type BranchOutcome struct {
+	ID     string
+	Kind   Kind
+	Action string
+	State  BranchState
+	Reason string // of a refusal or a failure
+
+	result json.RawMessage
 }
 
 // Result decodes the result of a branch's Try, and checks its numbers like those of a payload.
 func (t *Transaction) Result(branchID string, into any) error {
 	for _, branch := range t.Branches {
 		if branch.ID == branchID {
-			return decode(branch.Result, into)
+			return decode(branch.result, into)
 		}
 	}
 	return fmt.Errorf("trypact: %s has no branch %q", t.Xid, branchID)
@@ -149,12 +192,24 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if err != nil {
 		return nil, err
 	}
-	return c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
+	body, err := request.toWire()
+	if err != nil {
+		return nil, err
+	}
+	for _, branch := range request.Branches {
+		if branch.isDelivery() {
+			continue
+		}
+		if err := checkOwnActions(ctx, branch.Action); err != nil {
+			return nil, err
+		}
+	}
+	return c.transaction(ctx, http.MethodPut, orNewXid(request.Xid), "", body)
 }
 
 // Get returns the state of a transaction.
 func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
-	return c.transaction(ctx, "GET", xid, "", nil)
+	return c.transaction(ctx, http.MethodGet, xid, "", nil)
 }
 
 // Attempt returns the xid for an operation that may be tried again after a Cancel: the first of key,
@@ -165,13 +220,16 @@ func (c *Client) Attempt(ctx context.Context, key string) (string, error) {
 		return "", fmt.Errorf(
 			"trypact: %s is the xid of an attempt; allowed: a key that does not end in ~NUMBER", key)
 	}
-	for xid, number := key, 2; ; xid, number = fmt.Sprintf("%s~%d", key, number), number+1 {
+	xid := key
+	for next := 2; ; next++ {
 		found, err := c.Get(ctx, xid)
 		if problem, _ := err.(*Error); problem != nil && problem.Code == "UNKNOWN_TRANSACTION" {
 			return xid, nil
-		} else if err != nil || found.Decision != "cancel" {
+		}
+		if err != nil || found.Decision != DecisionCancel {
 			return xid, err
 		}
+		xid = fmt.Sprintf("%s~%d", key, next)
 	}
 }
 
@@ -194,12 +252,16 @@ func branchPath(id string) string { return "/branches/" + url.PathEscape(id) }
 
 func (c *Client) transaction(
 	ctx context.Context, method, xid, path string, request any,
-) (transaction *Transaction, err error) {
+) (*Transaction, error) {
 	body, err := c.send(ctx, method, xid, path, request, "decision")
-	if err == nil {
-		err = json.Unmarshal(body, &transaction)
+	if err != nil {
+		return nil, err
 	}
-	return transaction, err
+	var transaction wireTransaction
+	if err := json.Unmarshal(body, &transaction); err != nil {
+		return nil, err
+	}
+	return transaction.toTransaction(), nil
 }
 
 // send repeats a request until its outcome is known. The body of a success has the field `field`.
@@ -238,29 +300,43 @@ func (c *Client) send(
 			mayHaveEffect = true
 		case problem.Status == 408, problem.Status == 429:
 		case problem.Transaction != nil, problem.Status == 409, problem.Status == 410,
-			problem.Status == 422, !mayHaveEffect, method == "GET":
+			problem.Status == 422, !mayHaveEffect, method == http.MethodGet:
 			return nil, problem
 		default:
 			// A rejection, for example of an expired token, does not undo an earlier attempt.
 			return nil, unknown(err)
 		}
-		select {
-		case <-time.After(retryAfter + time.Duration(mathrand.Int63n(int64(backoff)))):
-		case <-ctx.Done():
-			if mayHaveEffect {
-				err = unknown(err)
-			}
-			return nil, err
+		if sleep(ctx, retryAfter+time.Duration(mathrand.Int63n(int64(backoff)))) {
+			continue
 		}
+		if mayHaveEffect {
+			return nil, unknown(err)
+		}
+		return nil, err
 	}
 }
+
+// sleep returns false if the context ends first.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	timer := time.NewTimer(duration)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+var errCoordinatorURL = errors.New("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST")
 
 func (c *Client) newRequest(method, path string, value any) (*http.Request, error) {
 	var body []byte
 	var err error
-	if method == "PUT" { // it has payloads, whereas the text of a reason may be altered
+	switch {
+	case method == http.MethodPut: // its ids and metadata must arrive exactly, whereas a reason may be altered
 		body, err = encode(value)
-	} else if value != nil {
+	case value != nil:
 		body, err = json.Marshal(value)
 	}
 	if err != nil {
@@ -269,7 +345,7 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 	address := strings.TrimRight(c.URL, "/") + path
 	request, err := http.NewRequest(method, address, bytes.NewReader(body))
 	if err != nil || !strings.HasPrefix(address, "http") {
-		return nil, errors.New("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST")
+		return nil, errCoordinatorURL
 	}
 	request.Header.Set("Content-Type", "application/json")
 	token := []byte(c.Token)
@@ -284,7 +360,8 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 	return request, nil
 }
 
-// attempt returns the body of a success, or an error and the time before the next attempt.
+// attempt returns the body of a success, or an error and the time before the next attempt. A
+// success has the field `field`, unless that is empty.
 func (c *Client) attempt(
 	ctx context.Context, request *http.Request, field string,
 ) ([]byte, time.Duration, error) {
@@ -292,11 +369,9 @@ func (c *Client) attempt(
 	defer cancel()
 	request = request.Clone(ctx)
 	request.Body, _ = request.GetBody()
-	client := *http.DefaultClient
+	client := http.Client{Transport: ownTransport()}
 	if c.HTTP != nil {
 		client = *c.HTTP
-	} else if client.Transport == nil && http.DefaultTransport == standardTransport {
-		client.Transport = keepingTransport()
 	}
 	// A redirect could turn the request into a GET, whose status 200 confirms nothing.
 	client.CheckRedirect = func(*http.Request, []*http.Request) error {
@@ -315,17 +390,18 @@ func (c *Client) attempt(
 	retryAfter := time.Duration(seconds) * time.Second
 	contentType, _, _ := mime.ParseMediaType(response.Header.Get("Content-Type"))
 	var fields map[string]json.RawMessage
-	var problem Error
 	switch {
 	case response.StatusCode == http.StatusAccepted:
 		return nil, retryAfter, errors.New("the transaction is still open")
 	case response.StatusCode == http.StatusOK && contentType == "application/json" &&
 		json.Unmarshal(body, &fields) == nil && fields[field] != nil:
 		return body, 0, nil
-	case contentType == "application/problem+json" &&
-		json.Unmarshal(body, &problem) == nil && problem.Code != "":
-		problem.Status = response.StatusCode
-		return nil, retryAfter, &problem
+	case field == "" && response.StatusCode < http.StatusMultipleChoices:
+		return body, 0, nil
+	case contentType == "application/problem+json":
+		if problem := decodeProblem(response.StatusCode, body); problem != nil {
+			return nil, retryAfter, problem
+		}
 	}
 	return nil, retryAfter, fmt.Errorf("status %d, not from a coordinator", response.StatusCode)
 }

@@ -2,7 +2,6 @@ package trypact
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"regexp"
@@ -15,7 +14,7 @@ var databaseName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
 // Databases has a database for each tenant or shard, each with the routines of the fence. The zero
 // value is empty, and its methods may be called while a participant serves requests.
 type Databases[Tx any] struct {
-	fences sync.Map // *fence[Tx] by name; the single database of a participant has the empty name
+	byName sync.Map // of *database[Tx]; the single database of a participant has the empty name
 }
 
 // Set adds or replaces a database, without connecting to it. It fails if the name is malformed.
@@ -23,23 +22,16 @@ func (d *Databases[Tx]) Set(name string, transactions Transactions[Tx]) error {
 	if !databaseName.MatchString(name) {
 		return fmt.Errorf("trypact: the database name %q does not match %s", name, databaseName)
 	}
-	d.fences.Store(name, &fence[Tx]{transactions: transactions})
+	d.byName.Store(name, &database[Tx]{transactions: transactions})
 	return nil
 }
 
 // Delete removes a database. Its open branches wait until it is added again.
-func (d *Databases[Tx]) Delete(name string) { d.fences.Delete(name) }
-
-func (d *Databases[Tx]) fence(name string) (*fence[Tx], error) {
-	if found, isKnown := d.fences.Load(name); isKnown {
-		return found.(*fence[Tx]), nil
-	}
-	return nil, fmt.Errorf("%w: this instance has no database named %q", errDatabase, name)
-}
+func (d *Databases[Tx]) Delete(name string) { d.byName.Delete(name) }
 
 func (d *Databases[Tx]) names() []string {
 	names := []string{}
-	d.fences.Range(func(name, _ any) bool {
+	d.byName.Range(func(name, _ any) bool {
 		names = append(names, name.(string))
 		return true
 	})
@@ -69,23 +61,20 @@ func NewParticipantOf[Tx, P any](
 }
 
 // choose answers a request that names no database yet, and opens no transaction.
-func (p *Participant[Tx]) choose(ctx context.Context, call Envelope, isTried bool) (string, error) {
-	if call.Operation == "inspect" {
+func (p *Participant[Tx]) choose(ctx context.Context, call incomingCall) (string, error) {
+	if call.Operation == OperationInspect {
 		return jsonOf(map[string]any{"databases": p.databases.names()})
 	}
-	name, err := p.database(ctx, call)
-	refusal := &Refusal{Reason: fmt.Sprintf("UNKNOWN_DATABASE: no database is named %.80q", name)}
-	if _, isKnown := p.databases.fences.Load(name); isKnown && err == nil {
+	name, err := p.database(ctx, call.Envelope)
+	if _, isKnown := p.databases.byName.Load(name); isKnown && err == nil {
 		return jsonOf(map[string]any{"database": name})
-	} else if err != nil && !errors.As(p.orRefusal(err), &refusal) {
+	}
+	refusal := &Refusal{Reason: fmt.Sprintf("UNKNOWN_DATABASE: no database is named %.80q", name)}
+	if err != nil && !errors.As(p.orRefusal(err), &refusal) {
 		return "", err
-	} else if call.Operation == "cancel" && !isTried {
+	}
+	if call.Operation == OperationCancel && !call.isTried {
 		return `{"ok": null}`, nil // a Try runs only after the coordinator has stored a name
 	}
-	return jsonOf(Refusal{Reason: refusal.Reason, Failed: true})
-}
-
-func jsonOf(answer any) (string, error) {
-	encoded, err := json.Marshal(answer)
-	return string(encoded), err
+	return jsonOf(wireRefusal{Reason: refusal.Reason, Failed: true})
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"time"
 
 	"trypact.example/trypact"
 )
@@ -22,6 +23,28 @@ func ExampleTryOf() {
 	stock.RefuseOn(ErrOutOfStock, "OUT_OF_STOCK")
 	trypact.TCC(stock, "stock.reserve",
 		trypact.TryOf(Reserve), trypact.HandlerOf(Ship), trypact.HandlerOf(Restock))
+}
+
+var (
+	hold                trypact.TryHandler[*sql.Tx, int64]
+	use, release, count trypact.Handler[*sql.Tx, int64]
+	limits              *trypact.Participant[*sql.Tx]
+)
+
+func ExampleActionOption() {
+	trypact.TCC(limits, "limits.use", hold, use, release, trypact.WithCallTimeout(20*time.Second))
+	trypact.Message(limits, "limits.count", count, trypact.WithTopic("order.paid"))
+}
+
+func ExampleBranch() {
+	trip := map[string]string{"traveller": "ada"}
+	branches := []trypact.Branch{
+		{Action: "flights.book", ID: "flight", Kind: trypact.KindSaga, Payload: trip, ShareResult: true},
+		{Action: "cards.charge", Kind: trypact.KindSaga, Payload: trip, After: []string{"flight"}, Pivot: true},
+		{Action: "mail.remind", Kind: trypact.KindMessage, Payload: trip, Delay: 24 * time.Hour},
+		{Action: "mail.regret", Kind: trypact.KindNotice, Payload: trip, On: trypact.OnCancel},
+	}
+	fmt.Println(trypact.NewClient().Execute(context.Background(), trypact.Request{Name: "trip", Branches: branches}))
 }
 
 func ExampleClient_Execute() {
@@ -49,7 +72,7 @@ func ExampleClient_Execute() {
 func ExampleClient_Run() {
 	ctx, client := context.Background(), trypact.NewClient()
 	services := &http.Client{Transport: trypact.Transport{}}
-	order := trypact.Request{Xid: "order-17", Name: "order", TimeoutMs: 10_000}
+	order := trypact.Request{Xid: "order-17", Name: "order", Timeout: 10 * time.Second}
 	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
 		request, _ := http.NewRequestWithContext(ctx, "POST", "http://storage/sales", nil)
 		response, err := services.Do(request)

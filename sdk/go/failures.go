@@ -46,8 +46,9 @@ func classes(err error) (names []string) {
 	for _, cause := range causes(err) {
 		name, _, _ := strings.Cut(strings.TrimLeft(fmt.Sprintf("%T", cause), "*"), "[")
 		if cause == sql.ErrNoRows {
-			names = append(names, "sql.ErrNoRows")
-		} else if !strings.HasPrefix(name, "errors.") && !strings.HasPrefix(name, "fmt.") {
+			name = "sql.ErrNoRows"
+		}
+		if !strings.HasPrefix(name, "errors.") && !strings.HasPrefix(name, "fmt.") {
 			names = append(names, name)
 		}
 		if code := databaseCode(cause); code != "" {
@@ -116,7 +117,8 @@ func causes(err error) []error {
 func databaseCode(err error) string {
 	if cause, hasState := err.(interface{ SQLState() string }); hasState {
 		return cause.SQLState()
-	} else if value := reflect.Indirect(reflect.ValueOf(err)); value.Kind() == reflect.Struct {
+	}
+	if value := reflect.Indirect(reflect.ValueOf(err)); value.Kind() == reflect.Struct {
 		if number := value.FieldByName("Number"); number.Kind() == reflect.Uint16 {
 			return fmt.Sprint(number.Uint())
 		}

@@ -17,29 +17,38 @@ var (
 	errDatabase  = errors.New("the database is unavailable")
 	errRoutines  = errors.New("the routines are missing or outdated; see `trypact fence sql`")
 	errProbe     = errors.New("trypact checks that this error is returned")
-	errSwallowed = errors.New("Transactions must call work, and return its error after a rollback")
-	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work, " +
-		"and return the error of the commit")
+	errSwallowed = errors.New("the function Transactions must call work, and return its error after a rollback")
+	errNoCommit  = errors.New("the function Transactions has returned nil without a commit; " +
+		"commit after work, and return the error of the commit")
 )
 
 // call returns the text that a routine of the fence returns, or "" for NULL.
 func (c Conn) call(ctx context.Context, routine string, args ...any) (string, error) {
-	verb, marks := "SELECT", []string{"$1", "$2", "$3", "$4"}
+	verb := "SELECT"
+	marks := []string{"$1", "$2", "$3", "$4"}
 	if c.dialect == MySQL {
-		verb, marks = "CALL", []string{"?", "?", "?", "?"}
+		verb = "CALL"
+		marks = []string{"?", "?", "?", "?"}
 	}
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
-	args, err := c.arguments(ctx, routine, args)
-	if err != nil {
-		return "", err
+	sent := make([]any, len(args))
+	for i, value := range args {
+		var err error
+		if sent[i], err = c.argument(ctx, value); err != nil {
+			return "", err
+		}
 	}
-	text, err := c.query(ctx, query, args...)
+	text, err := c.query(ctx, query, sent...)
 	if isMissing(err) {
 		return "", fmt.Errorf("%w: %w", errRoutines, err)
-	} else if err != nil {
+	}
+	if err != nil {
 		return "", fmt.Errorf("%s, a routine of the scripts in trypact.SQL: %w", routine, err)
 	}
-	return c.withReason(ctx, routine, text)
+	if routine == "trypact_try_result" { // the handler's own JSON, and no answer
+		return text, nil
+	}
+	return c.withReason(ctx, text)
 }
 
 func (c Conn) exec(ctx context.Context, statement string) error {
@@ -53,28 +62,47 @@ func (c Conn) exec(ctx context.Context, statement string) error {
 func (c Conn) unbroken(ctx context.Context, work func() error) error {
 	if err := c.exec(ctx, "SAVEPOINT trypact_work"); err != nil {
 		return err
-	} else if err := work(); err != nil {
+	}
+	if err := work(); err != nil {
 		return err
-	} else if err := c.exec(ctx, "RELEASE SAVEPOINT trypact_work"); err != nil {
+	}
+	if err := c.exec(ctx, "RELEASE SAVEPOINT trypact_work"); err != nil {
 		return fmt.Errorf("the transaction has ended early; "+
 			"do not commit, roll back, change the schema or ignore an SQL error in it: %w", err)
 	}
 	return nil
 }
 
-// fence runs the application's transactions, and checks that they keep their contract.
-type fence[Tx any] struct {
+// database is the state that all participants of one database share.
+type database[Tx any] struct {
 	transactions Transactions[Tx]
 	isBuiltIn    bool        // transactions is known to report a failed commit
 	isVerified   atomic.Bool // a call has passed checkRollback
 	lockWaits    lockWaits
 }
 
+// fence runs the application's transactions for a participant, and checks that they keep their
+// contract.
+type fence[Tx any] struct {
+	*database[Tx]
+	pool *pool
+}
+
+func (p *Participant[Tx]) fence(name string) (fence[Tx], error) {
+	found, isKnown := p.databases.byName.Load(name)
+	if !isKnown {
+		return fence[Tx]{}, fmt.Errorf("%w: this instance has no database named %q", errDatabase, name)
+	}
+	return fence[Tx]{found.(*database[Tx]), p.pool}, nil
+}
+
 // transact runs work in a local transaction, and returns nil only if work has succeeded.
-func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
+func (f fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
+	defer f.pool.count(&f.pool.requested)()
 	var hasSucceeded bool
 	var failure error
 	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
+		defer f.pool.count(&f.pool.running)()
 		if failure = recovering(work, tx, conn); failure != nil {
 			failure = fmt.Errorf("%w", failure) // errors.Is needs a comparable value
 			if conn.dialect == MySQL {
@@ -85,7 +113,9 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 		return failure
 	})
 	switch {
-	case err == nil && !hasSucceeded:
+	case err == nil && hasSucceeded:
+		return nil
+	case err == nil:
 		return errSwallowed
 	case errors.Is(err, failure):
 		return errors.Unwrap(failure)
@@ -97,14 +127,27 @@ func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) 
 	return fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
 }
 
+// refuse stores a refusal after the rollback of its handler, and returns the answer.
+func (f fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refusal) (answer string, err error) {
+	routine := "trypact_refuse"
+	if refusal.Failed {
+		routine = "trypact_fail"
+	}
+	err = f.transact(ctx, call.Envelope, func(_ Tx, conn Conn) (err error) {
+		answer, err = conn.call(ctx, routine, call.argument, refusal.Reason)
+		return err
+	})
+	return answer, err
+}
+
 // checkRollback fails unless work gets an open transaction, and its error is returned.
-func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
+func (f fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 	if f.isVerified.Load() {
 		return nil
 	}
 	err := f.transact(ctx, call, func(_ Tx, conn Conn) error {
 		if err := conn.unbroken(ctx, func() error { return nil }); err != nil {
-			return fmt.Errorf("Transactions must begin a transaction, "+
+			return fmt.Errorf("the function Transactions must begin a transaction, "+
 				"and pass its method to ConnOf, not the pool's: %w", err)
 		}
 		return errProbe
@@ -118,13 +161,14 @@ func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 
 // checkCommit repeats a routine in a new transaction, and returns what it finds stored. Each commit
 // needs this, because a function that drops the commit's error works until a commit fails.
-func (f *fence[Tx]) checkCommit(
+func (f fence[Tx]) checkCommit(
 	ctx context.Context, call Envelope, routine string, args ...any,
 ) (stored string, err error) {
 	err = f.transact(ctx, call, func(_ Tx, conn Conn) (err error) {
 		if stored, err = conn.call(ctx, routine, args...); err != nil {
 			return fmt.Errorf("checking that Transactions has committed: %w", err)
-		} else if stored == "" || stored == "completed" || stored == "cancel_follows" {
+		}
+		if stored == "" || stored == "completed" || stored == "cancel_follows" {
 			return errNoCommit
 		}
 		return nil

@@ -11,23 +11,23 @@ import (
 
 // Key identifies an operation. Store it to [Participant.Complete] a pending operation.
 type Key struct {
-	Xid       string `json:"xid"`
-	BranchID  string `json:"branch_id"`
-	Operation string `json:"operation"`          // try, confirm, cancel or deliver
-	Database  string `json:"database,omitempty"` // the name in [Databases], or empty
+	Xid       string    `json:"xid"`
+	BranchID  string    `json:"branch_id"`
+	Operation Operation `json:"operation"`
+	Database  string    `json:"database,omitempty"` // the name in [Databases], or empty
 }
 
 // Call is a call of the coordinator, with a payload of type P.
 type Call[P any] struct {
 	Key
 	Action      string
-	Kind        string // tcc, saga, message or notice
-	Attempt     int    // 1 for the first call of this operation
-	Decision    string // for a Deliver, confirm or cancel
-	Initiator   string // the name of the token that started the transaction
+	Kind        Kind
+	Attempt     int      // 1 for the first call of this operation
+	Decision    Decision // only in a Deliver
+	Initiator   string   // the name of the token that started the transaction
 	Metadata    map[string]string
-	TraceParent string `json:"-"`
-	Payload     P      `json:"-"`
+	TraceParent string
+	Payload     P
 
 	tryResult     func() (string, error)
 	sharedResults []sharedResult
@@ -86,13 +86,14 @@ func (c Call[P]) TryResult(into any) error {
 // [ErrPending] are the errors with another meaning.
 type Handler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) error
 
-// A TryHandler is a [Handler] that also returns a result, of at most 64 KiB as JSON.
+// A TryHandler is a [Handler] that also returns a result, of at most 64 KiB as JSON. A larger
+// result fails the branch.
 type TryHandler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) (any, error)
 
 // Refusal is the error of a handler that refuses its call. Refusing a Try cancels the transaction.
 type Refusal struct {
-	Reason string `json:"refused"`
-	Failed bool   `json:"failed,omitempty"` // the reason is a technical one
+	Reason string
+	Failed bool // the reason is a technical one
 }
 
 func (r *Refusal) Error() string { return "refused: " + r.Reason }
@@ -146,44 +147,6 @@ func (p *Participant[Tx]) orRefusal(err error) error {
 	return err
 }
 
-// TCC serves an action such as "limits.use": try reserves, confirm uses, and cancel releases.
-func TCC[Tx, P any](
-	p *Participant[Tx], action string, try TryHandler[Tx, P], confirm, cancel Handler[Tx, P],
-) {
-	serve(p, route{action, "tcc", "try"}, try)
-	serve(p, route{action, "tcc", "confirm"}, withoutResult(confirm))
-	serve(p, route{action, "tcc", "cancel"}, withoutResult(cancel))
-}
-
-// Saga serves an action whose try has its effect at once, and whose cancel compensates the effect.
-func Saga[Tx, P any](
-	p *Participant[Tx], action string, try TryHandler[Tx, P], cancel Handler[Tx, P],
-) {
-	serve(p, route{action, "saga", "try"}, try)
-	serve(p, route{action, "saga", "cancel"}, withoutResult(cancel))
-}
-
-// Message serves an action that receives messages or notices after the decision.
-func Message[Tx, P any](p *Participant[Tx], action string, deliver Handler[Tx, P]) {
-	serve(p, route{action, "message", "deliver"}, withoutResult(deliver))
-	serve(p, route{action, "notice", "deliver"}, withoutResult(deliver))
-}
-
-type route struct{ action, kind, operation string }
-
-func serve[Tx, P any](p *Participant[Tx], at route, handler TryHandler[Tx, P]) {
-	if p.handlers[at] != nil {
-		panic(fmt.Sprintf("trypact: %s has two %s handlers", at.action, at.kind))
-	}
-	p.handlers[at] = func(ctx context.Context, tx Tx, raw Envelope) (any, error) {
-		call, err := decodeCall[P](raw)
-		if err != nil {
-			return nil, err
-		}
-		return handler(ctx, tx, call)
-	}
-}
-
 func decodeCall[P any](raw Envelope) (Call[P], error) {
 	var payload P
 	if err := decode(raw.Payload, &payload); err != nil {
@@ -191,8 +154,18 @@ func decodeCall[P any](raw Envelope) (Call[P], error) {
 		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
 	}
 	return Call[P]{
-		raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
-		raw.TraceParent, payload, raw.tryResult, raw.sharedResults, raw.callbacks,
+		Key:           raw.Key,
+		Action:        raw.Action,
+		Kind:          raw.Kind,
+		Attempt:       raw.Attempt,
+		Decision:      raw.Decision,
+		Initiator:     raw.Initiator,
+		Metadata:      raw.Metadata,
+		TraceParent:   raw.TraceParent,
+		Payload:       payload,
+		tryResult:     raw.tryResult,
+		sharedResults: raw.sharedResults,
+		callbacks:     raw.callbacks,
 	}, nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -23,11 +24,12 @@ type ActiveTransaction struct {
 	secret      string
 	traceParent string
 
-	mutex     sync.Mutex
-	branchIDs []string
-	calls     map[string]*OutgoingCall
-	unsettled map[string]error // each Try without a result
-	hasEnded  bool
+	mutex      sync.Mutex
+	branchIDs  []string
+	tccActions []string // whose Confirm the commit waits for
+	calls      map[string]*OutgoingCall
+	unsettled  map[string]error // each Try without a result
+	hasEnded   bool
 }
 
 func newActiveTransaction(client *Client, xid, traceParent string) ActiveTransaction {
@@ -44,8 +46,8 @@ func newActiveTransaction(client *Client, xid, traceParent string) ActiveTransac
 // Interactive is the transaction of an initiator, whose branches are added one by one.
 type Interactive struct {
 	ActiveTransaction
-	request    Request
-	deliveries []Branch
+	request    wireRequest
+	deliveries []wireBranch
 }
 
 var (
@@ -89,11 +91,15 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 	if err != nil {
 		return nil, err
 	}
+	begin, err := request.toWire()
+	if err != nil {
+		return nil, err
+	}
 	t := &Interactive{
 		ActiveTransaction: newActiveTransaction(c, orNewXid(request.Xid), scopeOf(ctx).traceParent),
-		request:           request,
+		request:           begin,
 	}
-	body, err := c.send(ctx, "PUT", t.Xid, "", request, "decision")
+	body, err := c.send(ctx, http.MethodPut, t.Xid, "", begin, "decision")
 	if err != nil {
 		return nil, err
 	}
@@ -104,35 +110,27 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 // branch can be tried again only after an error.
 func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) (err error) {
 	id := t.prefix() + branch.defaultID()
-	body := struct {
-		Branch
-		CallID string `json:"call_id,omitempty"`
-		Secret string `json:"secret,omitempty"`
-	}{Branch: branch}
-	body.ID, body.After = "", nil
+	if err := t.whileOpen(func() error { return t.addTry(id, branch) }); err != nil {
+		return err
+	}
+	defer func() { t.settle(id, err) }()
+	body, err := branch.toWire()
+	if err != nil {
+		return err
+	}
+	body.ID = ""
+	body.After = nil
 	for _, earlier := range branch.After {
 		body.After = append(body.After, t.prefix()+earlier)
 	}
 	if t.callID != "" {
-		body.CallID, body.Secret = t.callID, t.secret
+		body.CallID = t.callID
+		body.Secret = t.secret
 	}
-	err = t.whileOpen(func() error {
-		if branch.isDelivery() {
-			return errors.New("trypact: a message or notice has no Try; the initiator adds it with Send")
-		} else if !t.hasBranch(id) {
-			t.branchIDs = append(t.branchIDs, id)
-		} else if failure := t.unsettled[id]; failure == nil || failure == errNoResult {
-			// The coordinator would take an equal branch for a repetition, and run only the first.
-			return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
-		}
-		t.unsettled[id] = errNoResult
-		return nil
-	})
-	if err != nil {
+	if err := checkOwnActions(ctx, branch.Action); err != nil {
 		return err
 	}
-	defer func() { t.settle(id, err) }()
-	response, err := t.client.send(ctx, "PUT", t.Xid, branchPath(id), body, "result")
+	response, err := t.client.send(ctx, http.MethodPut, t.Xid, branchPath(id), body, "result")
 	if err != nil || result == nil {
 		return err
 	}
@@ -143,33 +141,51 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 	return decode(answer.Result, result)
 }
 
-// Send adds a message, or a branch of the kind "notice", which is delivered after the decision. If
-// it follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The
-// branches in its After must then exist.
+// addTry records a Try that has no result yet. It needs the mutex.
+func (t *ActiveTransaction) addTry(id string, branch Branch) error {
+	if branch.isDelivery() {
+		return errors.New("trypact: a message or notice has no Try; the initiator adds it with Send")
+	}
+	if failure := t.unsettled[id]; t.hasBranch(id) && (failure == nil || failure == errNoResult) {
+		// The coordinator would take an equal branch for a repetition, and run only the first.
+		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
+	}
+	if !t.hasBranch(id) {
+		t.branchIDs = append(t.branchIDs, id)
+	}
+	if branch.Kind != KindSaga {
+		t.tccActions = append(t.tccActions, branch.Action)
+	}
+	t.unsettled[id] = errNoResult
+	return nil
+}
+
+// Send adds a message, or a branch of [KindNotice], which is delivered after the decision. If it
+// follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The branches
+// in its After must then exist.
 func (t *Interactive) Send(ctx context.Context, message Branch) error {
 	// The payload is encoded here, because the caller may change it before the commit.
-	payload, err := encode(message.Payload)
+	delivery, err := message.toWire()
 	if err != nil {
 		return err
 	}
-	message.Payload = json.RawMessage(payload)
 	return t.whileOpen(func() error {
-		if message.ID == "" {
-			message.ID = freeID(message.defaultID(), t.hasBranch)
-		} else if t.hasBranch(message.ID) {
-			return fmt.Errorf("trypact: the branch %q exists", message.ID)
+		if t.hasBranch(delivery.ID) {
+			return fmt.Errorf("trypact: the branch %q exists", delivery.ID)
 		}
-		if message.On != "" && message.On != "confirm" {
-			begin := struct {
-				Request
-				Deliveries []Branch `json:"deliveries"`
-			}{t.request, []Branch{message}}
-			if _, err := t.client.send(ctx, "PUT", t.Xid, "", begin, "decision"); err != nil {
+		if delivery.ID == "" {
+			delivery.ID = freeID(message.defaultID(), t.hasBranch)
+		}
+		if message.On != "" && message.On != OnConfirm {
+			begin := t.request
+			begin.Deliveries = []wireBranch{delivery}
+			if _, err := t.client.send(ctx, http.MethodPut, t.Xid, "", begin, "decision"); err != nil {
 				return err
 			}
 		}
 		// A failed request leaves the id free, because a retry with another id could deliver twice.
-		t.branchIDs, t.deliveries = append(t.branchIDs, message.ID), append(t.deliveries, message)
+		t.branchIDs = append(t.branchIDs, delivery.ID)
+		t.deliveries = append(t.deliveries, delivery)
 		return nil
 	})
 }
@@ -185,15 +201,18 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 	if err != nil {
 		return nil, err
 	}
+	if err := checkOwnActions(ctx, t.tccActions...); err != nil {
+		return nil, err
+	}
 	body["deliveries"] = t.deliveries
-	return t.client.transaction(ctx, "POST", t.Xid, "/commit", body)
+	return t.client.transaction(ctx, http.MethodPost, t.Xid, "/commit", body)
 }
 
 // Rollback decides Cancel. It fails if the decision is Confirm.
 func (t *Interactive) Rollback(ctx context.Context, reason string) error {
 	_, _ = t.end()
 	body := map[string]any{"reason": shorten(reason)}
-	_, err := t.client.transaction(ctx, "POST", t.Xid, "/rollback", body)
+	_, err := t.client.transaction(ctx, http.MethodPost, t.Xid, "/rollback", body)
 	return err
 }
 
@@ -209,7 +228,8 @@ func (t *ActiveTransaction) end() (map[string]any, error) {
 	for id, call := range t.calls {
 		if cause := call.obstacle(); cause != nil {
 			return nil, t.unsettledError("the call "+id, cause)
-		} else if call.hasSucceeded {
+		}
+		if call.hasSucceeded {
 			calls = append(calls, id)
 		}
 	}
@@ -232,7 +252,7 @@ func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, bod
 	_, _ = t.end()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), briefTimeout)
 	defer cancel()
-	if _, err := t.client.send(ctx, "POST", t.Xid, path, body, field); err != nil {
+	if _, err := t.client.send(ctx, http.MethodPost, t.Xid, path, body, field); err != nil {
 		slog.Warn("trypact: a rollback has failed", "xid", t.Xid, "error", err)
 	}
 }
@@ -266,7 +286,7 @@ func (t *ActiveTransaction) prefix() string {
 }
 
 func (b Branch) isDelivery() bool {
-	return b.Kind == "message" || b.Kind == "notice" || b.Topic != ""
+	return b.Kind == KindMessage || b.Kind == KindNotice || b.Topic != ""
 }
 
 func (b Branch) defaultID() string {

@@ -2,7 +2,6 @@ package trypact
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"time"
 )
@@ -15,7 +14,7 @@ const (
 	// each run, whereas a deadlock rarely does.
 	doubtfulRunsMax = 3
 	// MySQL waits for whole seconds, so the error of a faster handler is that of NOWAIT.
-	mysqlLockWaitMin = time.Second
+	shortestMySQLLockWait = time.Second
 )
 
 var (
@@ -25,10 +24,10 @@ var (
 
 // handlerRun is one run of a handler in a local transaction.
 type handlerRun struct {
-	body    string
-	wait    string // the "lock_wait" of trypact_enter
-	isLast  bool
-	started time.Time
+	callTimeout time.Duration
+	wait        lockWait
+	isLast      bool
+	started     time.Time
 }
 
 // check returns the error of a handler that has just ended, or the reason to run it again.
@@ -55,14 +54,10 @@ func (r handlerRun) check(ctx context.Context, conn Conn, err error) error {
 
 // postgresLockWait returns the limit that trypact_enter has set for each lock.
 func (r handlerRun) postgresLockWait() time.Duration {
-	if r.wait == "short" {
+	if r.wait == shortWait {
 		return 100 * time.Millisecond
 	}
-	var call struct {
-		TimeoutMs int64 `json:"timeout_ms"`
-	}
-	_ = json.Unmarshal([]byte(r.body), &call)
-	return time.Duration(min(max(call.TimeoutMs*45/100, 1000), 4000)) * time.Millisecond
+	return min(max(r.callTimeout*45/100, time.Second), 4*time.Second)
 }
 
 // isIntact reports whether the transaction of trypact_enter is neither aborted nor ended.
@@ -76,7 +71,7 @@ func (c Conn) isIntact(ctx context.Context) bool {
 // hasIgnoredTimeout reports whether the last statement on MySQL has had a lock timeout. That undoes
 // only the statement, so the transaction does not show it.
 func (c Conn) hasIgnoredTimeout(ctx context.Context, elapsed time.Duration) bool {
-	if c.dialect != MySQL || elapsed < mysqlLockWaitMin {
+	if c.dialect != MySQL || elapsed < shortestMySQLLockWait {
 		return false
 	}
 	_ = c.exec(ctx, "GET DIAGNOSTICS CONDITION 1 @trypact_error = MYSQL_ERRNO")

@@ -2,9 +2,9 @@ package trypact
 
 import (
 	"errors"
+	"fmt"
+	"maps"
 	"math/rand"
-	"slices"
-	"strings"
 	"sync"
 	"time"
 )
@@ -14,12 +14,19 @@ const (
 	probeInterval = 5 * time.Second  // meanwhile, between the long waits of waiters
 	runningMax    = 2
 	waitersMax    = 50_000
-	// After so many timeouts, a call with the same fields is a waiter from its first attempt.
+	// After so many timeouts, a call with the same leaves is a waiter from its first attempt.
 	patternTimeouts = 10
-	patternBytesMax = 4096
 	// Undoes the limit that trypact_enter sets on MySQL, where it outlasts a rollback.
 	restoreLockWait = "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait, " +
 		"@@innodb_lock_wait_timeout) AS UNSIGNED), @trypact_lock_wait = NULL"
+)
+
+// lockWait selects the limit that trypact_enter sets for each wait for a lock.
+type lockWait string
+
+const (
+	shortWait lockWait = "short"
+	longWait  lockWait = "long"
 )
 
 var errLocked = errors.New("the call needs a lock that another local transaction holds")
@@ -28,74 +35,140 @@ var errLocked = errors.New("the call needs a lock that another local transaction
 // a call that has had a lock timeout, or resembles such calls. See
 // docs/decisions/0046-short-waits-while-a-row-is-locked.md.
 type lockWaits struct {
-	mutex               sync.Mutex
-	waiters             map[Key]bool
-	patterns            map[route]*pattern
-	running             int // waiters
-	shortUntil, probeAt time.Time
+	mutex      sync.Mutex
+	waiters    map[Key]bool
+	patterns   map[route]pattern
+	running    int // waiters
+	shortUntil time.Time
+	probeAt    time.Time
 }
 
-// pattern has the JSON fields that consecutive lock timeouts of one handler have in common.
+// pattern has the leaves that the payloads of consecutive lock timeouts of one handler share.
 type pattern struct {
-	fields   []string
+	leaves   leaves
 	timeouts int
 }
 
-// fieldsOf splits the start of a body into pieces such as `"sku":"tea"`.
-func fieldsOf(body string) []string {
-	start := body[:min(len(body), patternBytesMax)]
-	return strings.FieldsFunc(start, func(c rune) bool { return strings.ContainsRune(",{}[]", c) })
-}
+// leaves has each string, number, boolean and null of a payload, by its path.
+type leaves map[string]any
 
-// sharedWith returns the fields of the pattern that a body has.
-func (p *pattern) sharedWith(body string) []string {
-	fields := fieldsOf(body)
-	lacks := func(field string) bool { return !slices.Contains(fields, field) }
-	return slices.DeleteFunc(slices.Clone(p.fields), lacks)
-}
-
-// limit runs a call with its "lock_wait" for trypact_enter, or fails with errLocked.
-func (l *lockWaits) limit(call Envelope, body string, run func(wait string) error) (err error) {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	wait, now := "short", time.Now()
-	key, at := call.Key, route{call.Action, call.Kind, call.Operation}
-	known := l.patterns[at]
-	matches := known != nil && len(known.sharedWith(body)) == len(known.fields)
-	if now.After(l.shortUntil) {
-		wait, l.waiters, l.patterns = "long", nil, nil
-	} else if l.waiters[key] || matches && known.timeouts >= patternTimeouts {
-		if l.running == runningMax {
-			return errLocked
-		} else if now.After(l.probeAt) {
-			wait, l.probeAt = "long", now.Add(probeInterval)
-		}
-		l.running++
-		defer func() { l.running-- }()
+// leavesOf returns no leaves for a payload that cannot be decoded.
+func leavesOf(payload []byte) leaves {
+	found := leaves{}
+	var value any
+	if unmarshal(payload, &value) == nil {
+		found.add("", value)
 	}
-	func() {
-		l.mutex.Unlock()
-		defer l.mutex.Lock()
-		err = run(wait)
-	}()
+	return found
+}
+
+func (l leaves) add(path string, value any) {
+	switch value := value.(type) {
+	case map[string]any:
+		for name, item := range value {
+			l.add(fmt.Sprintf("%s[%q]", path, name), item)
+		}
+	case []any:
+		for index, item := range value {
+			l.add(fmt.Sprintf("%s[%d]", path, index), item)
+		}
+	default:
+		l[path] = value
+	}
+}
+
+func (l leaves) sharedWith(other leaves) leaves {
+	shared := maps.Clone(l)
+	maps.DeleteFunc(shared, func(path string, value any) bool {
+		found, exists := other[path]
+		return !exists || found != value
+	})
+	return shared
+}
+
+// limit runs a call with its limit for lock waits, or fails with errLocked.
+func (l *lockWaits) limit(call Envelope, run func(lockWait) error) error {
+	known, isKnown := l.patternOf(call)
+	matches := isKnown && len(known.leaves.sharedWith(leavesOf(call.Payload))) == len(known.leaves)
+	wait, isWaiter, err := l.admit(call.Key, matches && known.timeouts >= patternTimeouts)
+	if err != nil {
+		return err
+	}
+	if isWaiter {
+		defer l.release()
+	}
+	err = run(wait)
 	if err == nil && matches {
-		delete(l.patterns, at)
+		l.forgetPattern(call)
 	}
 	if !isLockTimeout(err) || errors.As(err, new(*Refusal)) || errors.As(err, new(RetryLater)) {
 		return err
-	} else if wait == "long" {
+	}
+	l.recordTimeout(call, leavesOf(call.Payload), wait)
+	return errors.Join(errLocked, err)
+}
+
+func (l *lockWaits) patternOf(call Envelope) (pattern, bool) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	known, isKnown := l.patterns[routeOf(call)]
+	return known, isKnown
+}
+
+func (l *lockWaits) forgetPattern(call Envelope) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	delete(l.patterns, routeOf(call))
+}
+
+// admit returns the limit of a call. A waiter takes a place, which release returns.
+func (l *lockWaits) admit(key Key, resemblesWaiters bool) (wait lockWait, isWaiter bool, err error) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	now := time.Now()
+	if now.After(l.shortUntil) {
+		l.waiters = nil
+		l.patterns = nil
+		return longWait, false, nil
+	}
+	if !l.waiters[key] && !resemblesWaiters {
+		return shortWait, false, nil
+	}
+	if l.running == runningMax {
+		return "", false, errLocked
+	}
+	l.running++
+	if now.After(l.probeAt) {
+		l.probeAt = now.Add(probeInterval)
+		return longWait, true, nil
+	}
+	return shortWait, true, nil
+}
+
+func (l *lockWaits) release() {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	l.running--
+}
+
+func (l *lockWaits) recordTimeout(call Envelope, payload leaves, wait lockWait) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if wait == longWait {
 		l.shortUntil = time.Now().Add(shortWaits)
 	}
 	if l.waiters == nil || len(l.waiters) >= waitersMax {
-		l.waiters, l.patterns = map[Key]bool{}, map[route]*pattern{}
+		l.waiters = map[Key]bool{}
+		l.patterns = map[route]pattern{}
 	}
-	if known = l.patterns[at]; known == nil {
-		l.patterns[at] = &pattern{fieldsOf(body), 1}
-	} else if !l.waiters[key] {
-		l.patterns[at] = &pattern{known.sharedWith(body), known.timeouts + 1}
+	at := routeOf(call)
+	switch known, isKnown := l.patterns[at]; {
+	case !isKnown:
+		l.patterns[at] = pattern{payload, 1}
+	case !l.waiters[call.Key]:
+		l.patterns[at] = pattern{known.leaves.sharedWith(payload), known.timeouts + 1}
 	}
-	l.waiters[key] = true
-	return errors.Join(errLocked, err)
+	l.waiters[call.Key] = true
 }
 
 // waiterDelaySeconds exceeds the coordinator's back-off, with which a lock of 10 s would make a

@@ -26,7 +26,8 @@ func decode(data []byte, into any) error {
 	encoded, err := json.Marshal(into)
 	if err != nil || unmarshal(encoded, &read) != nil || unmarshal(data, &sent) != nil {
 		return nil // the type can only be decoded
-	} else if err := checkSurrogates(data, encoded); err != nil {
+	}
+	if err := checkSurrogates(data, encoded); err != nil {
 		return err
 	}
 	return compareNumbers("$", sent, read)
@@ -47,7 +48,8 @@ func compareNumbers(path string, sent, read any) error {
 		exponent, _ := strconv.Atoi(suffix)
 		if err != nil || exponent < -exponentMax || exponent > exponentMax {
 			return fmt.Errorf("%s is too large or too small for a number", path)
-		} else if sent == nil && value == 0 {
+		}
+		if sent == nil && value == 0 {
 			return fmt.Errorf("%s is missing; an optional number is a pointer or has omitempty", path)
 		}
 	case string:

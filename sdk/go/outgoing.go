@@ -47,7 +47,7 @@ type OutgoingCall struct {
 // "call", "call-2" and so on.
 func BeginCall(ctx context.Context) (*OutgoingCall, error) {
 	current := scopeOf(ctx)
-	if current.isHandler {
+	if current.handlerPool != nil {
 		return nil, errInHandler
 	}
 	if id := current.callID; id != nil && (!isID(id.value) || strings.Contains(id.value, "/")) {
@@ -165,9 +165,10 @@ func deriveSecret(callerSecret, id string) string {
 // The last status counts. If the body fails after the status, pass 0, which means no response.
 func (c *OutgoingCall) SetStatus(status int) {
 	var unsettled error
-	if status == 0 {
+	switch {
+	case status == 0:
 		unsettled = errIncomplete
-	} else if status < 200 || status >= 500 || status == http.StatusRequestTimeout {
+	case status < 200, status >= 500, status == http.StatusRequestTimeout:
 		unsettled = fmt.Errorf("it has the status %d", status)
 	}
 	c.settle(status < 400, unsettled)
@@ -221,6 +222,9 @@ func (c *OutgoingCall) obstacle() error {
 type Transport struct {
 	Base http.RoundTripper // nil for the original http.DefaultTransport
 }
+
+// The application may replace http.DefaultTransport with a [Transport], which must not call itself.
+var standardTransport = http.DefaultTransport
 
 // callKey is the context key of the call that a sent request belongs to.
 type callKey struct{}

@@ -31,7 +31,7 @@ func isID(value string) bool {
 // that it does not inherit the id of a call.
 type scope struct {
 	transaction *ActiveTransaction
-	isHandler   bool
+	handlerPool *pool // of the participant whose handler runs; nil outside of handlers
 	traceParent string
 	callID      *explicitID // nil if the outgoing calls are numbered
 }
@@ -60,10 +60,11 @@ func (r Request) context(ctx context.Context) (context.Context, error) {
 	if outer := scopeOf(ctx).transaction; outer != nil && !r.Independent {
 		return nil, fmt.Errorf("trypact: this code already runs in the transaction %s, whose rollback "+
 			"would not undo a second one; add the branches to it, or set Independent", outer.Xid)
-	} else if r.TraceParent == "" {
+	}
+	if r.TraceParent == "" {
 		return ctx, nil
 	}
-	return scope{traceParent: r.TraceParent}.bind(ctx), nil
+	return scope{handlerPool: scopeOf(ctx).handlerPool, traceParent: r.TraceParent}.bind(ctx), nil
 }
 
 // Outside returns a context whose calls are no part of the transaction, for services that do not
@@ -133,7 +134,7 @@ func (c *Client) Join(
 	if callerRunID := request.Header.Get(runHeader); callerRunID != "" {
 		body["caller_run_id"] = callerRunID
 	}
-	_, err = c.send(ctx, "POST", t.Xid, path, body, "ended")
+	_, err = c.send(ctx, http.MethodPost, t.Xid, path, body, "ended")
 	return err
 }
 

@@ -16,7 +16,7 @@ type Transactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]
 type Work[Tx any] func(tx Tx, conn Conn) error
 
 // Envelope is a call before its payload is decoded. For [Participant.Complete] it has only the Key,
-// and for an operation on the whole fence, such as inspect, only the Operation and the Database.
+// and for an operation on the whole fence, such as [OperationInspect], only the Operation and the Database.
 type Envelope = Call[json.RawMessage]
 
 // Dialect is the kind of a participant's database.

@@ -53,7 +53,7 @@ func behindProxy(t *testing.T, faults ...http.HandlerFunc) *trypact.Client {
 	return &trypact.Client{URL: proxy.URL}
 }
 
-func TestConcurrentRequestsKeepTheirConnections(t *testing.T) {
+func TestConcurrentRequestsKeepConnectionsOfTheirOwn(t *testing.T) {
 	const concurrency, rounds = 16, 10
 	var peers sync.Map
 	var connections, requests atomic.Int32
@@ -68,14 +68,23 @@ func TestConcurrentRequestsKeepTheirConnections(t *testing.T) {
 		respond(200, "application/json", `{"decision": "confirm"}`)(w, r)
 	}))
 	defer server.Close()
+	// These limits would leave the concurrent requests waiting for each other.
+	standard := http.DefaultTransport.(*http.Transport)
+	limited := standard.Clone()
+	limited.MaxConnsPerHost = 1
+	http.DefaultTransport = limited
+	http.DefaultClient.Transport = limited
+	defer func() {
+		http.DefaultTransport = standard
+		http.DefaultClient.Transport = nil
+	}()
 	client := &trypact.Client{URL: server.URL}
+	request := trypact.Request{Branches: []trypact.Branch{{Action: "other.debit"}}}
 	for round := range rounds {
 		arrived[round].Add(concurrency)
 		var running sync.WaitGroup
 		for range concurrency {
-			running.Go(func() {
-				must(client.Execute(background, trypact.Request{Branches: []trypact.Branch{debit}}))
-			})
+			running.Go(func() { must(client.Execute(background, request)) })
 		}
 		running.Wait()
 	}
@@ -120,10 +129,14 @@ func TestClientRepeatsWithItsGeneratedXid(t *testing.T) {
 	confirmed := must(client.Execute(background, trypact.Request{
 		Name: "pay", Branches: []trypact.Branch{debit},
 	}))
-	if result := string(confirmed.Branches[0].Result); result != `{"Cents":9007199254740993}` {
-		t.Fatal(result)
+	var result amount
+	if err := confirmed.Result("debit", &result); err != nil || result != debit.Payload {
+		t.Fatal(result, err)
 	}
-	if got := must(client.Get(background, confirmed.Xid)); got.State != "confirmed" {
+	if branch := confirmed.Branches[0]; branch.Kind != trypact.KindTCC || branch.State != trypact.BranchConfirmed {
+		t.Fatal(branch)
+	}
+	if got := must(client.Get(background, confirmed.Xid)); got.State != trypact.StateConfirmed {
 		t.Fatal(got)
 	}
 	b.expectEffects("confirm9007199254740993 try")
@@ -235,4 +248,43 @@ func TestCompletionIsReported(t *testing.T) {
 	if expectCode(t, <-done, "BRANCH_REFUSED"); b.log.Len() > 0 {
 		t.Fatal(&b.log)
 	}
+}
+
+func TestResultThatIsTooLargeFailsItsBranchWithItsSize(t *testing.T) {
+	b := serveBank(t)
+	var tries atomic.Int32
+	b.then = func(context.Context, *sql.Tx, call) (any, error) {
+		tries.Add(1)
+		return strings.Repeat("x", 65535), nil
+	}
+	_, err := trypact.NewClient().Execute(background, b.request())
+	expectCode(t, err, "TRANSACTION_FAILED")
+	expectMessage(t, err, "it has 65537 bytes as JSON; allowed: at most 65536")
+	if tries.Load() != 1 {
+		t.Fatal(tries.Load(), "attempts")
+	}
+	b.expectEffects("")
+}
+
+func TestClientSendsDurationsAndRejectsThoseWithoutAUnit(t *testing.T) {
+	var sent []byte
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		sent = must(io.ReadAll(r.Body))
+		respond(200, "application/json", `{"decision": "confirm"}`)(w, r)
+	}))
+	defer server.Close()
+	execute := func(timeout, delay, retryFor time.Duration) error {
+		notice := trypact.Branch{
+			Action: "mail.send", Kind: trypact.KindNotice, On: trypact.OnAny, Delay: delay, RetryFor: retryFor,
+		}
+		request := trypact.Request{Name: "order", Timeout: timeout, Branches: []trypact.Branch{notice}}
+		_, err := (&trypact.Client{URL: server.URL}).Execute(background, request)
+		return err
+	}
+	must(0, execute(time.Second, time.Minute, time.Hour))
+	expectValues(t, []string{string(sent)}, `{"name":"order","branches":[{"action":"mail.send",`+
+		`"kind":"notice","on":"any","delay_ms":60000,"retry_for_ms":3600000}],"timeout_ms":1000}`)
+	expectMessage(t, execute(10_000, 0, 0), "Timeout is 10µs")
+	expectMessage(t, execute(0, 10_000, 0), "Delay is 10µs")
+	expectMessage(t, execute(0, 0, -time.Second), "RetryFor is -1s")
 }

@@ -45,7 +45,8 @@ func TestParticipantChoosesADatabaseWithoutUsingIt(t *testing.T) {
 	database := func(_ context.Context, c trypact.Call[struct{ Tenant string }]) (string, error) {
 		if c.Payload.Tenant == "panic" {
 			panic("broken")
-		} else if err := failures[c.Payload.Tenant]; err != nil {
+		}
+		if err := failures[c.Payload.Tenant]; err != nil {
 			return "acme", err
 		}
 		return c.Payload.Tenant, nil

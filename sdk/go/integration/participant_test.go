@@ -84,7 +84,7 @@ func newBank(t *testing.T, dialect trypact.Dialect) *bank {
 		if err := c.TryResult(&tried); err != nil && !errors.Is(err, trypact.ErrNoResult) {
 			return err
 		}
-		return b.write(tx, fmt.Sprint(c.Operation, tried.Cents))
+		return b.write(tx, fmt.Sprintf("%s%d", c.Operation, tried.Cents))
 	}
 	trypact.TCC(b.Participant, "bank.debit", try, finish, finish)
 	trypact.Saga(b.Participant, "bank.pay", try, finish)
@@ -223,7 +223,7 @@ func TestRefusalRollsBackAndIsFinal(t *testing.T) {
 		b.xid += "invalid"
 		w := httptest.NewRecorder()
 		b.ServeHTTP(w, signed(b.body("bank.debit", "tcc", "try", `{"cents": 1.5}`), time.Now()))
-		var refusal trypact.Refusal
+		var refusal struct{ Failed bool }
 		if json.Unmarshal(w.Body.Bytes(), &refusal); !refusal.Failed {
 			b.t.Fatal(w.Body)
 		}
@@ -244,7 +244,7 @@ func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
 			t.Error("the remedy is missing:", errs)
 		}
 	}
-	for _, key.Operation = range []string{"confirm", "cancel", "deliver"} {
+	for _, key.Operation = range []trypact.Operation{"confirm", "cancel", "deliver"} {
 		err := b.Complete(context.Background(), key, false, nil)
 		if !strings.Contains(fmt.Sprint(err), "is no success") {
 			t.Error("false has completed", key.Operation, err)
@@ -286,6 +286,30 @@ func TestResultWithoutExportedFieldsFailsItsTry(t *testing.T) {
 	// A time has no exported field either, but it encodes itself.
 	b.returns([]time.Time{time.Now()}, nil)
 	b.expect(b.debit("try"), "200")
+}
+
+func TestResultIsStoredUpToItsLimit(t *testing.T) {
+	largest := strings.Repeat("x", 65534)
+	onBothDatabases(t, func(b *bank) {
+		b.returns(largest, nil)
+		b.expect(b.debit("try"), `200 {"ok": "xxx`)
+		b.xid += "larger"
+		b.returns(largest+"x", nil)
+		b.expect(b.debit("try"), `200 {"refused": "the result is too large: it has 65537 bytes`)
+		b.expectEffects("")
+		key := trypact.Key{Xid: b.xid, BranchID: "b", Operation: trypact.OperationTry}
+		expectMessage(b.t, b.Complete(background, key, largest+"x", nil), "65537 bytes")
+	})
+}
+
+func TestCallIsReadInAnyOrderOfItsFields(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		body := fmt.Sprintf(`{"payload" : {"cents": 5, "operation": "inspect"}, "metadata" : {"xid": "x"},
+			"operation" : "try", "kind": "tcc", "action": "bank.debit", "branch_id": "b", "xid": %q}`, b.xid)
+		b.expect(signed(body, time.Now()), `200 {"ok": {"Cents": 5}}`)
+		b.expect(b.debit("confirm"), `200 {"ok": null}`)
+		b.expectEffects("confirm5 try")
+	})
 }
 
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {

@@ -43,9 +43,13 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.headers = append(s.headers, r.Header)
 	if status, isRedirect := strings.CutPrefix(r.URL.Path, "/redirect/"); isRedirect {
 		http.Redirect(w, r, "/join", must(strconv.Atoi(status)))
-	} else if status, hasStatus := strings.CutPrefix(r.URL.Path, "/status/"); hasStatus {
+		return
+	}
+	if status, hasStatus := strings.CutPrefix(r.URL.Path, "/status/"); hasStatus {
 		w.WriteHeader(must(strconv.Atoi(status)))
-	} else if r.URL.Path == "/join" || r.URL.Path == "/cut" {
+		return
+	}
+	if r.URL.Path == "/join" || r.URL.Path == "/cut" {
 		r = r.WithContext(trypact.WithCallID(r.Context(), "inherited"))
 		_ = trypact.NewClient().Join(r, func(ctx context.Context, _ *trypact.ActiveTransaction) error {
 			return s.block(ctx)
@@ -112,7 +116,7 @@ func TestCommitIsRejectedAndRollsBackWhenAServiceHasNotJoined(t *testing.T) {
 		return s.call(ctx, "/plain", nil)
 	})
 	xid := expectCode(t, err, "CALL_NOT_JOINED").Xid
-	expectValues(t, []string{must(trypact.NewClient().Get(background, xid)).Decision}, "cancel")
+	expectValues(t, []string{string(must(trypact.NewClient().Get(background, xid)).Decision)}, "cancel")
 }
 
 func TestRepeatedRunNeedsReceiptsOfItsOwn(t *testing.T) {

@@ -13,8 +13,10 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"os/signal"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	_ "github.com/go-sql-driver/mysql"
@@ -43,22 +45,24 @@ func write(tx *sql.Tx, key trypact.Key, cents int64) error {
 }
 
 type order struct {
-	Cents         int64
-	SQL, On, Then string
-	Times         int `json:",omitempty"`
+	Cents     int64
+	SQL, Then string
+	On        trypact.Operation
+	Times     int `json:",omitempty"`
 }
 
 func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 	o := call.Payload
-	context := []string{call.Metadata["note"], call.TraceParent}
-	result := map[string]any{"cents": o.Cents, "context": context}
+	received := []string{call.Metadata["note"], call.TraceParent}
+	result := map[string]any{"cents": o.Cents, "context": received}
 	if o.On == "" {
-		o.On = "try"
+		o.On = trypact.OperationTry
 	}
 	err := write(tx, call.Key, o.Cents)
 	if err != nil || call.Operation != o.On || 0 < o.Times && o.Times < call.Attempt {
 		return result, err
-	} else if o.SQL != "" {
+	}
+	if o.SQL != "" {
 		_, err = tx.Exec(o.SQL)
 	}
 	switch o.Then {
@@ -87,7 +91,7 @@ type field[T any] struct {
 
 // echo sends a payload through the client.
 func echo[P any](payload P) (echoed P, err error) {
-	branches := []trypact.Branch{{Action: "python.echo", Kind: "saga", Payload: payload}}
+	branches := []trypact.Branch{{Action: "python.echo", Kind: trypact.KindSaga, Payload: payload}}
 	request := trypact.Request{Name: "relay", Branches: branches}
 	outcome, err := client.Execute(context.Background(), request)
 	if err == nil {
@@ -99,7 +103,7 @@ func echo[P any](payload P) (echoed P, err error) {
 func store[T any](tx *sql.Tx, call trypact.Call[field[T]]) (any, error) {
 	var f field[T]
 	var err error
-	if call.Operation == "try" {
+	if call.Operation == trypact.OperationTry {
 		f, err = echo(call.Payload)
 	} else {
 		err = call.TryResult(&f)
@@ -120,7 +124,7 @@ func store[T any](tx *sql.Tx, call trypact.Call[field[T]]) (any, error) {
 
 func storeResult(tx *sql.Tx, call trypact.Call[field[any]]) (any, error) {
 	result := call.Payload.Value
-	if call.Operation == "try" {
+	if call.Operation == trypact.OperationTry {
 		return result, nil
 	}
 	var read any
@@ -140,9 +144,10 @@ func read(tx *sql.Tx, call trypact.Call[[]string]) (any, error) {
 	for _, step := range call.Payload {
 		var b booking
 		err := call.ResultOf(step, &b)
-		if call.Decision == "cancel" && errors.Is(err, trypact.ErrNoResult) {
+		if call.Decision == trypact.DecisionCancel && errors.Is(err, trypact.ErrNoResult) {
 			continue
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, err
 		}
 		text := hex.EncodeToString([]byte(b.Text))
@@ -157,8 +162,8 @@ func read(tx *sql.Tx, call trypact.Call[[]string]) (any, error) {
 func initiate(_ *sql.Tx, call trypact.Call[booking]) (any, error) {
 	ctx, after := context.Background(), []string{"echo"}
 	steps := []trypact.Branch{
-		{Action: "python.echo", Kind: "saga", Payload: call.Payload, ShareResult: true},
-		{Action: "library.read", Kind: "saga", Payload: after, After: after},
+		{Action: "python.echo", Kind: trypact.KindSaga, Payload: call.Payload, ShareResult: true},
+		{Action: "library.read", Kind: trypact.KindSaga, Payload: after, After: after},
 	}
 	must(client.Execute(ctx, trypact.Request{Xid: "one-shot", Name: "trip", Branches: steps}))
 	tx := must(client.Begin(ctx, trypact.Request{Xid: "interactive", Name: "trip"}))
@@ -198,6 +203,13 @@ func withResult(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 	return nil, write(tx, call.Key, held.Amount)
 }
 
+var options = map[string][]trypact.ActionOption{
+	"library.work":    {trypact.WithTopic("order.paid")},
+	"library.hurried": {trypact.WithCallTimeout(300 * time.Millisecond)},
+	"library.locking": {trypact.WithCallTimeout(time.Second)},
+	"library.read":    {trypact.WithCallTimeout(2 * time.Second)},
+}
+
 func serve[P any](
 	p *trypact.Participant[*sql.Tx], action string, handle func(*sql.Tx, trypact.Call[P]) (any, error),
 ) {
@@ -210,7 +222,7 @@ func serve[P any](
 	}
 	trypact.TCC(p, action, try, finish, finish)
 	trypact.Saga(p, action, try, finish)
-	trypact.Message(p, action, finish)
+	trypact.Message(p, action, finish, options[action]...)
 }
 
 func open(address string, connections int) *sql.DB {
@@ -231,10 +243,10 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func serveLibrary(secret string) {
+func newLibrary(secret string) *trypact.Participant[*sql.Tx] {
 	db := open(os.Getenv("DATABASE_URL"), 4)
 	library := must(trypact.NewParticipant(db, dialect, secret))
-	library.Client = client
+	library.Client.URL = client.URL
 	serve(library, "library.store_decimal", store[json.Number])
 	serve(library, "library.store_integer", store[int64])
 	serve(library, "library.store_optional", store[*int64])
@@ -259,9 +271,14 @@ func serveLibrary(secret string) {
 	for _, verb := range verbs {
 		serve(library, "library."+verb, work)
 	}
+	return library
+}
+
+func serveLibrary(library *trypact.Participant[*sql.Tx]) {
 	http.Handle("/library", library)
 	http.HandleFunc("/complete", func(w http.ResponseWriter, r *http.Request) {
-		key := trypact.Key{Xid: r.FormValue("xid"), BranchID: "work", Operation: r.FormValue("operation")}
+		operation := trypact.Operation(r.FormValue("operation"))
+		key := trypact.Key{Xid: r.FormValue("xid"), BranchID: "work", Operation: operation}
 		var result any
 		if reason := r.FormValue("refuse"); reason != "" {
 			result = trypact.Refuse(reason)
@@ -306,10 +323,26 @@ func serveBank(secret string) {
 	})
 }
 
+// serveAsInstance returns after SIGTERM, when the running calls have finished.
+func serveAsInstance(library *trypact.Participant[*sql.Tx], listener net.Listener, url string) error {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	http.Handle("/trypact", library)
+	server := &http.Server{}
+	go server.Serve(listener)
+	return errors.Join(library.Register(ctx, url), server.Shutdown(context.Background()))
+}
+
 func main() {
-	serveLibrary(os.Getenv("TRYPACT_SIGNING_SECRET"))
-	serveBank(os.Getenv("TRYPACT_SIGNING_SECRET"))
+	secret := os.Getenv("TRYPACT_SIGNING_SECRET")
+	library := newLibrary(secret)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())
+	if url := os.Getenv("INSTANCE_URL"); url != "" {
+		must(0, serveAsInstance(library, listener, url))
+		return
+	}
+	serveLibrary(library)
+	serveBank(secret)
 	log.Fatal(http.Serve(listener, nil))
 }

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os"
 	"regexp"
+	"time"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
 	"trypact.example/trypact"
@@ -27,8 +28,11 @@ type step struct {
 }
 
 type script struct {
-	Key, Get     string
-	Start        trypact.Request
+	Key, Get string
+	Start    struct {
+		trypact.Request
+		TimeoutMs int64 `json:"timeout_ms"`
+	}
 	Steps, After json.RawMessage
 }
 
@@ -42,16 +46,19 @@ func initiate(r *http.Request, s script) (result any, err error) {
 	ctx := r.Context()
 	if s.Get != "" {
 		found := must(client.Get(ctx, s.Get))
-		return []string{found.Decision, found.Reason}, nil
+		return []any{found.Decision, found.Reason}, nil
 	}
-	s.Start.TraceParent = r.Header.Get("traceparent")
-	if s.Start.Xid, err = client.Attempt(ctx, s.Key); err != nil {
-		return nil, err
-	} else if s.Start.Branches != nil {
-		_, err = client.Execute(ctx, s.Start)
+	request := s.Start.Request
+	request.Timeout = time.Duration(s.Start.TimeoutMs) * time.Millisecond
+	request.TraceParent = r.Header.Get("traceparent")
+	if request.Xid, err = client.Attempt(ctx, s.Key); err != nil {
 		return nil, err
 	}
-	_, err = client.Run(ctx, s.Start, func(ctx context.Context, tx *trypact.Interactive) error {
+	if request.Branches != nil {
+		_, err = client.Execute(ctx, request)
+		return nil, err
+	}
+	_, err = client.Run(ctx, request, func(ctx context.Context, tx *trypact.Interactive) error {
 		result, err = perform(ctx, &tx.ActiveTransaction, tx, s.Steps)
 		return err
 	})
@@ -181,7 +188,7 @@ func order(ctx context.Context, xid string, s step) error {
 	local := must(db.BeginTx(ctx, nil))
 	defer local.Rollback()
 	must(local.Exec(lockBasket, s.Basket))
-	if must(client.Get(ctx, xid)).Decision != "cancel" {
+	if must(client.Get(ctx, xid)).Decision != trypact.DecisionCancel {
 		must(local.Exec("INSERT INTO orders VALUES ($1, 'pending') ON CONFLICT DO NOTHING", xid))
 	}
 	must(perform(ctx, nil, nil, s.Steps))
@@ -210,11 +217,12 @@ func route(run func(*http.Request, script) (any, error)) http.HandlerFunc {
 		var s script
 		must(0, json.NewDecoder(r.Body).Decode(&s))
 		r = r.WithContext(context.WithValue(r.Context(), incomingHeader{}, r.Header))
-		if result, err := run(r, s); err != nil {
+		result, err := run(r, s)
+		if err != nil {
 			http.Error(w, err.Error(), http.StatusConflict)
-		} else {
-			json.NewEncoder(w).Encode(result)
+			return
 		}
+		json.NewEncoder(w).Encode(result)
 	}
 }
 

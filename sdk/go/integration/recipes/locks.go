@@ -11,6 +11,7 @@ import (
 	"trypact.example/trypact"
 )
 
+// Payment is the payload of wallet.debit.
 type Payment struct {
 	Account string
 	Cents   int64
@@ -35,7 +36,8 @@ func book(ctx context.Context, tx *sql.Tx, row *sql.Row, p Payment) error {
 	var balance int64
 	if err := row.Scan(&balance); err != nil {
 		return err
-	} else if balance < p.Cents {
+	}
+	if balance < p.Cents {
 		return trypact.Refuse("INSUFFICIENT_FUNDS")
 	}
 	const update = "UPDATE account SET balance = $1 WHERE name = $2"

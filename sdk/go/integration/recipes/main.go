@@ -131,7 +131,7 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 	http.HandleFunc("/"+name+"/complete", func(w http.ResponseWriter, r *http.Request) {
 		l := line{Sku: r.FormValue("sku"), Then: r.FormValue("then"), N: 2}
 		l.Ignored = r.Form["ignored"]
-		key := trypact.Key{Xid: l.Sku, BranchID: "b", Operation: "try"}
+		key := trypact.Key{Xid: l.Sku, BranchID: "b", Operation: trypact.OperationTry}
 		effect := func(tx Tx) error { return step(-1, 1)(background, tx, l) }
 		fmt.Fprint(w, shop.Complete(background, key, nil, effect) == nil)
 	})
@@ -170,7 +170,9 @@ func main() {
 	if address.Scheme == "postgresql" {
 		dialect, driver = trypact.PostgreSQL, postgres.Open(address.String())
 		pool := must(pgxpool.New(background, address.String()))
-		serve("sqlc", must(withSqlc(pool)), moveSqlc)
+		shop := must(withSqlc(pool))
+		shop.ConnectionsInUse = func() int { return int(pool.Stat().AcquiredConns()) }
+		serve("sqlc", shop, moveSqlc)
 		serve("handler-on-pool", must(withSqlc(pool)), func(_ *store.Queries, m move) error {
 			return moveSqlc(store.New(pool), m)
 		})

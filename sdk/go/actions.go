@@ -1,0 +1,128 @@
+package trypact
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// TCC serves an action such as "limits.use": try reserves, confirm uses, and cancel releases.
+//
+// Like [Saga] and [Message], it panics if the action already has handlers of this kind, if an
+// option is invalid, or if [Participant.Register] has begun.
+func TCC[Tx, P any](
+	p *Participant[Tx], action string, try TryHandler[Tx, P], confirm, cancel Handler[Tx, P],
+	options ...ActionOption,
+) {
+	p.declare(action, KindTCC, options)
+	serve(p, route{action, KindTCC, OperationTry}, try)
+	serve(p, route{action, KindTCC, OperationConfirm}, withoutResult(confirm))
+	serve(p, route{action, KindTCC, OperationCancel}, withoutResult(cancel))
+	ownActions.Store(action, p.pool)
+}
+
+// Saga serves an action whose try has its effect at once, and whose cancel compensates the effect.
+func Saga[Tx, P any](
+	p *Participant[Tx], action string, try TryHandler[Tx, P], cancel Handler[Tx, P],
+	options ...ActionOption,
+) {
+	p.declare(action, KindSaga, options)
+	serve(p, route{action, KindSaga, OperationTry}, try)
+	serve(p, route{action, KindSaga, OperationCancel}, withoutResult(cancel))
+	ownActions.Store(action, p.pool)
+}
+
+// Message serves an action that receives messages or notices after the decision.
+func Message[Tx, P any](
+	p *Participant[Tx], action string, deliver Handler[Tx, P], options ...ActionOption,
+) {
+	for _, kind := range []Kind{KindMessage, KindNotice} {
+		p.declare(action, kind, options)
+		serve(p, route{action, kind, OperationDeliver}, withoutResult(deliver))
+	}
+}
+
+// An ActionOption is a setting of an action, which [Participant.Register] sends to the coordinator.
+// A fixed URL gets these settings from `trypact participant add` instead.
+type ActionOption func(*declaration, Kind) error
+
+// WithCallTimeout sets how long the coordinator waits for an answer before it repeats a call. It
+// applies to all kinds of the action.
+func WithCallTimeout(timeout time.Duration) ActionOption {
+	return func(action *declaration, _ Kind) (err error) {
+		action.CallTimeoutMs, err = milliseconds("WithCallTimeout", timeout)
+		return err
+	}
+}
+
+// WithTopic subscribes an action of [Message] to a topic, such as "order.paid".
+func WithTopic(topic string) ActionOption {
+	return func(action *declaration, kind Kind) error {
+		if kind != KindMessage && kind != KindNotice {
+			return fmt.Errorf("trypact: WithTopic is an option of a %s action; allowed: Message", kind)
+		}
+		if !slices.Contains(action.Topics, topic) {
+			action.Topics = append(action.Topics, topic)
+		}
+		return nil
+	}
+}
+
+// declaration is an action as an instance registers it.
+type declaration struct {
+	Verb          string   `json:"verb"`
+	Kinds         []Kind   `json:"kinds"`
+	Topics        []string `json:"topics,omitempty"`
+	CallTimeoutMs int64    `json:"call_timeout_ms,omitempty"`
+}
+
+func (p *Participant[Tx]) declare(action string, kind Kind, options []ActionOption) {
+	if p.hasBegunToRegister.Load() {
+		panic(fmt.Sprintf("trypact: %s is added after Register; add all actions before it", action))
+	}
+	participant, verb, hasVerb := strings.Cut(action, ".")
+	if !hasVerb {
+		panic(fmt.Sprintf("trypact: the action %q is invalid; allowed: PARTICIPANT.VERB", action))
+	}
+	declared := p.declarationOf(participant, verb)
+	if slices.Contains(declared.Kinds, kind) {
+		panic(fmt.Sprintf("trypact: %s has two %s handlers", action, kind))
+	}
+	declared.Kinds = append(declared.Kinds, kind)
+	for _, option := range options {
+		if err := option(declared, kind); err != nil {
+			panic(fmt.Sprintf("%v (in %s)", err, action))
+		}
+	}
+}
+
+func (p *Participant[Tx]) declarationOf(participant, verb string) *declaration {
+	for _, declared := range p.actions[participant] {
+		if declared.Verb == verb {
+			return declared
+		}
+	}
+	added := &declaration{Verb: verb}
+	p.actions[participant] = append(p.actions[participant], added)
+	return added
+}
+
+type route struct {
+	action    string
+	kind      Kind
+	operation Operation
+}
+
+func routeOf(call Envelope) route { return route{call.Action, call.Kind, call.Operation} }
+
+func serve[Tx, P any](p *Participant[Tx], at route, handler TryHandler[Tx, P]) {
+	p.handlers[at] = func(ctx context.Context, tx Tx, raw Envelope) (any, error) {
+		call, err := decodeCall[P](raw)
+		if err != nil {
+			return nil, err
+		}
+		return handler(ctx, tx, call)
+	}
+}

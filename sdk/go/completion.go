@@ -1,0 +1,134 @@
+package trypact
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+)
+
+// The errors of [Participant.Complete] for an operation that is not pending. Nothing was written.
+var (
+	// ErrTooEarly means that the handler has not committed yet. Repeat the completion later.
+	ErrTooEarly = errors.New("trypact: the operation is not pending yet")
+	// ErrAlreadyCompleted means that the operation already has its result or its refusal.
+	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete")
+	// ErrCancelled means that the branch was cancelled, so the result is no longer needed.
+	ErrCancelled = errors.New("trypact: the branch was cancelled before its completion")
+)
+
+// notPending has the errors for the results of trypact_finish that have written nothing.
+var notPending = map[string]error{
+	"too_early": ErrTooEarly, "already_completed": ErrAlreadyCompleted, "cancelled": ErrCancelled,
+}
+
+var errNotUndone = errors.New("trypact: the Try stays pending, because its refusal would keep " +
+	"its writes: no Cancel follows a pivot or a step after it; allowed: an effect that undoes " +
+	"these writes, or that does nothing if there are none")
+
+const oldCoordinator = "trypact: the branch may keep its reservation: the coordinator is older " +
+	"than this service, and before 0.3 it sends no Cancel to a declined Try; upgrade it"
+
+// Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
+// nil, in the same local transaction. The Cancel of a refused Try undoes its writes, so effect runs
+// with a refusal only if no Cancel follows: for a pivot, and for any operation but Try. The Try of
+// a pivot therefore cannot be refused with a nil effect, and stays pending after that error.
+//
+// It fails with [ErrTooEarly], [ErrAlreadyCompleted] or [ErrCancelled] if the operation is not
+// pending. A failed report is only logged, because the coordinator's next call gets the answer too.
+func (p *Participant[Tx]) Complete(
+	ctx context.Context, key Key, result any, effect func(Tx) error,
+) error {
+	fence, err := p.fence(key.Database)
+	if err != nil {
+		return fmt.Errorf("trypact: the key must have the Database of its call: %w", err)
+	}
+	answer, err := completionOf(result)
+	if err != nil {
+		return err
+	}
+	call := Envelope{Key: key}
+	if err := fence.checkRollback(ctx, call); err != nil {
+		return err
+	}
+	args := []any{key.Xid, key.BranchID, string(key.Operation), answer}
+	isDeclined := answer.Refused != nil && key.Operation == OperationTry
+	err = fence.transact(ctx, call, func(tx Tx, conn Conn) error {
+		outcome, err := conn.call(ctx, "trypact_finish", args...)
+		switch {
+		case err != nil:
+			return err
+		case outcome != "completed":
+			return notPending[outcome] // nil if a Cancel follows
+		case effect != nil:
+			return runEffect(ctx, conn, func() error { return effect(tx) })
+		case isDeclined:
+			return errNotUndone
+		}
+		return nil
+	})
+	if err == nil && !fence.isBuiltIn {
+		_, err = fence.checkCommit(ctx, call, "trypact_finish", args...)
+	}
+	if err != nil {
+		return err
+	}
+	p.report(ctx, key, answer, isDeclined)
+	return nil
+}
+
+// completion is the answer with which a pending operation ends.
+type completion struct {
+	ExpiresAt string          `json:"expires_at,omitempty"`
+	Ok        json.RawMessage `json:"ok,omitempty"`
+	Refused   *string         `json:"refused,omitempty"`
+	Failed    bool            `json:"failed,omitempty"`
+	Operation Operation       `json:"operation,omitempty"` // only in the report
+}
+
+func completionOf(result any) (completion, error) {
+	result, expiresAt := splitExpiry(result)
+	if err, isError := result.(error); isError {
+		var refusal *Refusal
+		if !errors.As(err, &refusal) {
+			return completion{}, fmt.Errorf("trypact: the result is an error, but not a Refusal: %w", err)
+		}
+		return completion{Refused: &refusal.Reason, Failed: refusal.Failed}, nil
+	}
+	encoded, err := encodeResult(result)
+	return completion{Ok: encoded, ExpiresAt: expiresAt}, err
+}
+
+// runEffect fails if the effect has ended its transaction, or ignored a lock timeout.
+func runEffect(ctx context.Context, conn Conn, effect func() error) error {
+	return conn.unbroken(ctx, func() error {
+		started := time.Now()
+		if err := effect(); err != nil {
+			return err
+		}
+		if conn.hasIgnoredTimeout(ctx, time.Since(started)) {
+			return errIgnoredTimeout
+		}
+		return nil
+	})
+}
+
+func (p *Participant[Tx]) report(ctx context.Context, key Key, answer completion, isDeclined bool) {
+	ctx, cancel := context.WithTimeout(ctx, briefTimeout)
+	defer cancel()
+	answer.Operation = key.Operation
+	path := branchPath(key.BranchID) + "/report"
+	body, err := p.Client.send(ctx, http.MethodPost, key.Xid, path, answer, "accepted")
+	if err != nil {
+		p.Logger.Warn("trypact: a report has failed", "xid", key.Xid, "error", err)
+		return
+	}
+	var reply struct {
+		CancelsDeclined bool `json:"cancels_declined"`
+	}
+	if isDeclined && (json.Unmarshal(body, &reply) != nil || !reply.CancelsDeclined) {
+		p.Logger.Warn(oldCoordinator, "xid", key.Xid, "branch_id", key.BranchID)
+	}
+}

@@ -1,0 +1,68 @@
+package trypact
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+)
+
+const resultBytesMax = 64 << 10
+
+var errFalseResult = errors.New(
+	"the result is false, which is no success; to refuse, use trypact.Refuse(reason)")
+
+// resultTooLarge is the error of a result with this number of bytes.
+type resultTooLarge int
+
+func (size resultTooLarge) Error() string {
+	return fmt.Sprintf("the result is too large: it has %d bytes as JSON; allowed: at most %d",
+		int(size), resultBytesMax)
+}
+
+// store writes what a handler has returned to the fence, and returns the answer.
+func store(ctx context.Context, conn Conn, call string, result any, err error) (string, error) {
+	if errors.Is(err, ErrPending) {
+		return conn.call(ctx, "trypact_pending", call)
+	}
+	if err != nil {
+		return "", err
+	}
+	result, expiresAt := splitExpiry(result)
+	encoded, err := encodeResult(result)
+	if err != nil {
+		return "", err
+	}
+	if expiresAt != "" {
+		return conn.call(ctx, "trypact_ok_until", call, encoded, expiresAt)
+	}
+	return conn.call(ctx, "trypact_ok", call, encoded)
+}
+
+func encodeResult(result any) (json.RawMessage, error) {
+	encoded, err := encode(result)
+	if err != nil {
+		return nil, err
+	}
+	if isFalse(encoded) {
+		return nil, errFalseResult
+	}
+	return encoded, nil
+}
+
+// isFalse reports whether a result reads as a failure: false, or an object with "ok": false.
+func isFalse(result []byte) bool {
+	var fields struct{ Ok json.RawMessage }
+	_ = json.Unmarshal(result, &fields)
+	return string(result) == "false" || string(fields.Ok) == "false"
+}
+
+func splitExpiry(result any) (any, string) {
+	if pointer, _ := result.(*Expiring); pointer != nil {
+		result = *pointer
+	}
+	if expiring, expires := result.(Expiring); expires {
+		return expiring.Result, expiring.At.UTC().Format("2006-01-02T15:04:05.000000Z")
+	}
+	return result, ""
+}

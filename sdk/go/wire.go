@@ -1,0 +1,242 @@
+package trypact
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"time"
+)
+
+// This file converts between the public types and the JSON of docs/reference/http.md.
+
+type wireRequest struct {
+	Name       string            `json:"name"`
+	Branches   []wireBranch      `json:"branches,omitempty"`
+	Deliveries []wireBranch      `json:"deliveries,omitempty"`
+	TimeoutMs  int64             `json:"timeout_ms,omitempty"`
+	Labels     map[string]string `json:"labels,omitempty"`
+	Metadata   map[string]string `json:"metadata,omitempty"`
+}
+
+func (r Request) toWire() (wireRequest, error) {
+	timeoutMs, err := milliseconds("Timeout", r.Timeout)
+	if err != nil {
+		return wireRequest{}, err
+	}
+	request := wireRequest{Name: r.Name, TimeoutMs: timeoutMs, Labels: r.Labels, Metadata: r.Metadata}
+	for _, branch := range r.Branches {
+		converted, err := branch.toWire()
+		if err != nil {
+			return wireRequest{}, err
+		}
+		request.Branches = append(request.Branches, converted)
+	}
+	return request, nil
+}
+
+type wireBranch struct {
+	Action      string          `json:"action,omitempty"`
+	Topic       string          `json:"topic,omitempty"`
+	Payload     json.RawMessage `json:"payload,omitempty"`
+	ID          string          `json:"id,omitempty"`
+	Kind        Kind            `json:"kind,omitempty"`
+	After       []string        `json:"after,omitempty"`
+	On          Trigger         `json:"on,omitempty"`
+	DelayMs     int64           `json:"delay_ms,omitempty"`
+	Pivot       bool            `json:"pivot,omitempty"`
+	AttemptsMax int             `json:"attempts_max,omitempty"`
+	RetryForMs  int64           `json:"retry_for_ms,omitempty"`
+	ShareResult bool            `json:"share_result,omitempty"`
+	// Only in the Try of a joined service.
+	CallID string `json:"call_id,omitempty"`
+	Secret string `json:"secret,omitempty"`
+}
+
+func (b Branch) toWire() (branch wireBranch, err error) {
+	branch = wireBranch{
+		Action:      b.Action,
+		Topic:       b.Topic,
+		ID:          b.ID,
+		Kind:        b.Kind,
+		After:       b.After,
+		On:          b.On,
+		Pivot:       b.Pivot,
+		AttemptsMax: b.AttemptsMax,
+		ShareResult: b.ShareResult,
+	}
+	if branch.DelayMs, err = milliseconds("Delay", b.Delay); err != nil {
+		return branch, err
+	}
+	if branch.RetryForMs, err = milliseconds("RetryFor", b.RetryFor); err != nil {
+		return branch, err
+	}
+	if b.Payload != nil {
+		branch.Payload, err = encode(b.Payload)
+	}
+	return branch, err
+}
+
+// milliseconds rejects a duration that the wire would turn into the default. Such a duration is
+// usually a number without its unit, which Go reads as nanoseconds.
+func milliseconds(field string, duration time.Duration) (int64, error) {
+	if duration != 0 && duration < time.Millisecond {
+		return 0, fmt.Errorf("trypact: %s is %s; allowed: at least 1ms, as in 10 * time.Second",
+			field, duration)
+	}
+	return duration.Milliseconds(), nil
+}
+
+type wireTransaction struct {
+	Xid             string   `json:"xid"`
+	Name            string   `json:"name"`
+	State           State    `json:"state"`
+	Decision        Decision `json:"decision"`
+	Reason          string   `json:"reason"`
+	RefusedBranchID string   `json:"refused_branch_id"`
+	FailedBranchID  string   `json:"failed_branch_id"`
+	Branches        []struct {
+		ID     string          `json:"id"`
+		Kind   Kind            `json:"kind"`
+		Action string          `json:"action"`
+		State  BranchState     `json:"state"`
+		Reason string          `json:"reason"`
+		Result json.RawMessage `json:"result"`
+	} `json:"branches"`
+}
+
+func (w *wireTransaction) toTransaction() *Transaction {
+	if w == nil {
+		return nil
+	}
+	transaction := &Transaction{
+		Xid:             w.Xid,
+		Name:            w.Name,
+		State:           w.State,
+		Decision:        w.Decision,
+		Reason:          w.Reason,
+		RefusedBranchID: w.RefusedBranchID,
+		FailedBranchID:  w.FailedBranchID,
+	}
+	for _, branch := range w.Branches {
+		transaction.Branches = append(transaction.Branches, BranchOutcome{
+			ID:     branch.ID,
+			Kind:   branch.Kind,
+			Action: branch.Action,
+			State:  branch.State,
+			Reason: branch.Reason,
+			result: branch.Result,
+		})
+	}
+	return transaction
+}
+
+// decodeProblem returns the coordinator's error in a body, or nil if the body has none.
+func decodeProblem(status int, body []byte) *Error {
+	var problem struct {
+		Code        string           `json:"code"`
+		Detail      string           `json:"detail"`
+		Reason      string           `json:"reason"`
+		Transaction *wireTransaction `json:"transaction"`
+	}
+	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
+		return nil
+	}
+	return &Error{
+		Status:      status,
+		Code:        problem.Code,
+		Detail:      problem.Detail,
+		Reason:      problem.Reason,
+		Transaction: problem.Transaction.toTransaction(),
+	}
+}
+
+type wireRefusal struct {
+	Reason string `json:"refused"`
+	Failed bool   `json:"failed,omitempty"`
+}
+
+// incomingCall is a decoded request of the coordinator.
+type incomingCall struct {
+	Envelope
+	participant string
+	isTried     bool // of a Cancel
+	timeout     time.Duration
+	// The fields that the routines may read, including those of later releases. Each value keeps
+	// its JSON, so that numbers stay exact.
+	fields map[string]json.RawMessage
+	// The argument CALL of the routines.
+	argument string
+}
+
+var errNotACall = errors.New("the body is not a call")
+
+// decodeIncoming leaves the payload to the handler, so that an invalid one cannot block a Cancel.
+func decodeIncoming(body []byte) (call incomingCall, err error) {
+	if json.Unmarshal(body, &call.fields) != nil {
+		return call, errNotACall
+	}
+	call.Payload = call.take("payload")
+	metadata := call.take("metadata")
+	sharedResults := call.take("shared_results")
+	if call.argument, err = jsonOf(call.fields); err != nil || call.Payload == nil {
+		return call, errNotACall
+	}
+	var head struct {
+		Key
+		Action      string   `json:"action"`
+		Kind        Kind     `json:"kind"`
+		Attempt     int      `json:"attempt"`
+		Decision    Decision `json:"decision"`
+		Initiator   string   `json:"initiator"`
+		Participant string   `json:"participant"`
+		Tried       bool     `json:"tried"`
+		TimeoutMs   int64    `json:"timeout_ms"`
+	}
+	if json.Unmarshal([]byte(call.argument), &head) != nil ||
+		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
+		sharedResults != nil && json.Unmarshal(sharedResults, &call.sharedResults) != nil {
+		return call, errNotACall
+	}
+	call.Key = head.Key
+	call.Action = head.Action
+	call.Kind = head.Kind
+	call.Attempt = head.Attempt
+	call.Decision = head.Decision
+	call.Initiator = head.Initiator
+	call.isTried = head.Tried
+	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
+	call.participant, _, _ = strings.Cut(head.Action, ".")
+	if head.Operation == OperationInspect {
+		call.participant = head.Participant
+	}
+	return call, nil
+}
+
+// take removes a field that the routines do not read, and returns its JSON.
+func (c *incomingCall) take(name string) json.RawMessage {
+	value := c.fields[name]
+	delete(c.fields, name)
+	return value
+}
+
+// argumentWith returns the argument of trypact_enter, which also has the limit for lock waits.
+func (c *incomingCall) argumentWith(wait lockWait) (string, error) {
+	encoded, err := json.Marshal(wait)
+	if err != nil {
+		return "", err
+	}
+	fields := maps.Clone(c.fields)
+	fields["lock_wait"] = encoded
+	return jsonOf(fields)
+}
+
+// jsonOf encodes a value of the protocol, without the escapes that json.Marshal adds for HTML.
+func jsonOf(value any) (string, error) {
+	var text strings.Builder
+	encoder := json.NewEncoder(&text)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(value)
+	return strings.TrimSuffix(text.String(), "\n"), err
+}
