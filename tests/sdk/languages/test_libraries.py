@@ -1,6 +1,7 @@
 """The libraries for Go and TypeScript pass their own tests, and their examples are conformant."""
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,7 +29,9 @@ from tests.support.language_services import (
 )
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
+from tests.support.servers.programs import require
 
+GO_MODULES = (GO_LIBRARY, GO_LIBRARY / "integration", GO_EXAMPLE)
 TABLES = (
     "CREATE TABLE effects (xid VARCHAR(128), effect VARCHAR(64))",
     "CREATE TABLE locks (id INT PRIMARY KEY)",
@@ -55,6 +58,7 @@ def servers(
         "MYSQL_URL": mariadb_url,
         "TRYPACT_URL": f"http://{http}",
         "BANK_ADDRESS": bank,
+        "INSTANCE_ADDRESS": free_address(),
         "SECRET": secret,
     }
     coordinator.kill()
@@ -70,8 +74,20 @@ def test_go_code_passes_gofmt_and_vet() -> None:
     gofmt = Path(go(GO_LIBRARY, "env", "GOROOT").strip()) / "bin" / "gofmt"
 
     assert run_tool([gofmt, "-l", GO_LIBRARY, GO_EXAMPLE], ROOT) == ""
-    for module in (GO_LIBRARY, GO_LIBRARY / "integration", GO_EXAMPLE):
-        go(module, "vet")
+    for module in GO_MODULES:
+        go(module, "vet", "./...")
+
+
+@pytest.mark.go
+@pytest.mark.go_linters
+def test_go_code_passes_staticcheck_and_revive() -> None:
+    staticcheck, revive = require("go_linters")
+    # Both programs run `go`.
+    variables = {"PATH": f"{require('go')[0].parent}:{os.environ['PATH']}"}
+
+    for module in GO_MODULES:
+        run_tool([staticcheck, "./..."], module, variables)
+    run_tool([revive, "-set_exit_status", f"{GO_LIBRARY}/...", GO_EXAMPLE], ROOT, variables)
 
 
 @pytest.mark.go

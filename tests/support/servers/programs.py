@@ -56,6 +56,12 @@ PROGRAMS = {
     "chromium": Program(("chromium",), "chromium"),
     "node": Program(("node", "npm"), "nodejs npm"),
     "go": Program(("go",), "golang-go", f"{_PATH}:/usr/local/go/bin"),
+    "go_linters": Program(
+        ("staticcheck", "revive"),
+        "",
+        f"{CACHE}/go-linters/bin",
+        advice="install Go, and run tools/servers.sh",
+    ),
     "nginx": Program(("nginx",), "nginx-light"),
     "promtool": Program(("promtool",), "prometheus", f"{Path(sys.executable).parent}:{_PATH}"),
     "systemd": Program(("systemd-analyze",), "systemd"),
