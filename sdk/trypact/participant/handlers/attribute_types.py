@@ -16,14 +16,15 @@ def attribute_types(type_: Annotation) -> dict[str, Annotation]:
     """Return the types of the attributes of a model, or of a union of models; else nothing."""
     fields: dict[str, Annotation] = {}
     for model in (get_origin(each) or each for each, _ in alternatives(type_)):
-        if not (declared := _model_attributes(model)):
+        if not (declared := model_attributes(model)):
             return {}
         fields |= declared
     return fields
 
 
 @cache
-def _model_attributes(model: Annotation) -> dict[str, Annotation]:
+def model_attributes(model: Annotation) -> dict[str, Annotation]:
+    """Return the types of the fields and properties of a model; nothing for another type."""
     if hasattr(model, "DESCRIPTOR"):
         return {field.name: _protobuf_type(field) for field in model.DESCRIPTOR.fields}
     if not (isinstance(model, type) and field_types(model)) or issubclass(model, dict):

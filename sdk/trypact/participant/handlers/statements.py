@@ -33,7 +33,7 @@ from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
-from trypact.participant.handlers.attribute_types import attribute_types
+from trypact.participant.handlers.attribute_types import attribute_types, model_attributes
 from trypact.participant.handlers.column_checks import (
     Catalog,
     CheckedStatement,
@@ -449,7 +449,7 @@ class Statement:
         else:
             kind: type = type(element)
             value = _field(
-                element if name in _model_attributes(kind) else call.request, name, "payload"
+                element if name in model_attributes(kind) else call.request, name, "payload"
             )
         if type(value) is int:
             return value
