@@ -61,7 +61,8 @@ public final class Client {
      * Converts all payloads and results with a copy of the application's mapper. Its naming
      * strategy, time zone and modules apply, but numbers stay exact, and a missing one is not 0.
      *
-     * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile
+     * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile. A
+     *     Supplier of it is called at the first conversion, and may return null for the default.
      */
     public Builder mapper(Object mapper) {
       payloads = Payloads.of(mapper);

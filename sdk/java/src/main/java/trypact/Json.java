@@ -54,7 +54,7 @@ final class Json implements Payloads {
 
   Json(ObjectMapper original) {
     var checks = new SimpleModule("trypact").setDeserializerModifier(new Checks());
-    mapper = exact(original.copy()).registerModule(checks);
+    mapper = exact(new Copy(original)).registerModule(checks);
   }
 
   private static ObjectMapper exact(ObjectMapper mapper) {
@@ -84,6 +84,14 @@ final class Json implements Payloads {
   @Override
   public String write(Object value) throws IOException {
     return Payloads.withEscapedSurrogates(mapper.writeValueAsString(value));
+  }
+
+  /** ObjectMapper.copy throws for an application's subclass that only has settings. */
+  @SuppressWarnings("serial")
+  private static final class Copy extends ObjectMapper {
+    Copy(ObjectMapper original) {
+      super(original);
+    }
   }
 
   /** Checks each timestamp before it is written. It is also the mix-in that selects this check. */

@@ -6,6 +6,7 @@ import java.io.IOException;
 import java.lang.reflect.Field;
 import java.math.BigDecimal;
 import java.util.List;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
@@ -30,6 +31,9 @@ interface Payloads {
 
   /** Throws IllegalArgumentException unless the argument is an ObjectMapper of Jackson 2 or 3. */
   static Payloads of(Object mapper) {
+    if (mapper instanceof Supplier<?> later) {
+      return new DeferredPayloads(later);
+    }
     if (mapper instanceof ObjectMapper second) {
       return new Json(second);
     }

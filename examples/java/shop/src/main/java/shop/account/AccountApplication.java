@@ -1,27 +1,16 @@
 package shop.account;
 
-import trypact.spring.SpringTransactions;
-import trypact.spring.TransactionGuard;
-import trypact.spring.JoiningFilter;
-import javax.sql.DataSource;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
-import org.springframework.boot.web.servlet.ServletRegistrationBean;
 import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.Import;
-import org.springframework.transaction.PlatformTransactionManager;
-import trypact.Client;
-import trypact.Participant;
-import trypact.ParticipantServlet;
+import shop.account.AccountService.Debit;
+import trypact.spring.ParticipantConfigurer;
 
 /** Joins the transactions of its callers, and is the participant `account`. */
 @SpringBootApplication
-@Import({Client.class, JoiningFilter.class, TransactionGuard.class})
 public class AccountApplication {
   @Bean
-  ServletRegistrationBean<?> trypact(
-      Client client, PlatformTransactionManager tm, DataSource db, AccountService accounts) {
-    var participant = new Participant(client, new SpringTransactions(tm, db));
-    participant.saga("account.debit", AccountService.Debit.class, accounts::take, accounts::refund);
-    return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");
+  ParticipantConfigurer actions(AccountService accounts) {
+    return participant ->
+        participant.saga("account.debit", Debit.class, accounts::take, accounts::refund);
   }
 }

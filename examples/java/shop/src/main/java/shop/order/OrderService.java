@@ -1,13 +1,13 @@
 package shop.order;
 
-import trypact.Decision;
-import trypact.DeliverOn;
 import feign.FeignException;
 import java.time.Duration;
 import org.springframework.stereotype.Service;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
+import trypact.Decision;
+import trypact.DeliverOn;
 import trypact.Transaction;
 import trypact.TrypactException;
 

@@ -5,9 +5,9 @@ import org.springframework.stereotype.Service;
 import org.springframework.web.client.RestClient;
 import trypact.Branch;
 import trypact.Call;
-import trypact.spring.PropagatingInterceptor;
 import trypact.Refusal;
 import trypact.Transaction;
+import trypact.spring.PropagatingInterceptor;
 
 @Service
 class StorageService {
@@ -16,10 +16,12 @@ class StorageService {
   private final StorageMapper stock;
   private final RestClient accounts;
 
-  StorageService(StorageMapper stock, @Value("${ACCOUNT_URL}") String url) {
+  StorageService(
+      StorageMapper stock,
+      PropagatingInterceptor propagating,
+      @Value("${ACCOUNT_URL}") String url) {
     this.stock = stock;
-    this.accounts =
-        RestClient.builder().baseUrl(url).requestInterceptor(new PropagatingInterceptor()).build();
+    this.accounts = RestClient.builder().baseUrl(url).requestInterceptor(propagating).build();
   }
 
   void sell(String user, String item, int count) {

@@ -1,0 +1,169 @@
+package trypact.spring;
+
+import java.util.List;
+import javax.net.ssl.SSLContext;
+import javax.sql.DataSource;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
+import org.springframework.boot.ssl.NoSuchSslBundleException;
+import org.springframework.boot.ssl.SslBundles;
+import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Lazy;
+import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.transaction.PlatformTransactionManager;
+import trypact.Client;
+import trypact.Participant;
+import trypact.feign.PropagatingCapability;
+
+/**
+ * Gives a Spring Boot application its {@link Client}, the beans that pass transactions on and guard
+ * them, and a {@link Participant} if it has a {@link ParticipantConfigurer}.
+ */
+@AutoConfiguration
+public class TrypactAutoConfiguration {
+  private static final String CLIENT = "trypactClient";
+
+  /** Rejects another client, because it would ignore the properties and the mapper. */
+  @Bean
+  static BeanFactoryPostProcessor trypactClientCheck() {
+    return beans -> {
+      for (String name : beans.getBeanNamesForType(Client.class, true, false)) {
+        if (!name.equals(CLIENT)) {
+          throw new IllegalStateException(
+              "the bean %s would not use the properties trypact.* and the application's mapper;"
+                      .formatted(name)
+                  + " remove it, or Client.class from @Import. Spring Boot creates the client,"
+                  + " and a bean of the type ClientConfigurer can change it");
+        }
+      }
+    };
+  }
+
+  @Bean
+  @Lazy(false)
+  TrypactProperties trypactProperties(ConfigurableEnvironment environment) {
+    return new TrypactProperties(environment);
+  }
+
+  @Bean
+  ApplicationMapper trypactMapper(ApplicationContext context) {
+    return new ApplicationMapper(context);
+  }
+
+  @Bean(CLIENT)
+  @Lazy(false)
+  Client trypactClient(
+      TrypactProperties properties,
+      ApplicationMapper mapper,
+      ObjectProvider<SslBundles> bundles,
+      ObjectProvider<ClientConfigurer> configurers) {
+    Client.Builder client = Client.builder().url(properties.url.toString()).mapper(mapper);
+    if (properties.tokenFile != null) {
+      client.tokenFile(properties.tokenFile);
+    } else {
+      client.token(properties.token == null ? "" : properties.token);
+    }
+    if (properties.deadline != null) {
+      client.deadline(properties.deadline);
+    }
+    if (properties.sslBundle != null) {
+      client.sslContext(sslContext(bundles, TrypactProperties.SSL_BUNDLE, properties.sslBundle));
+    }
+    configurers.orderedStream().forEach(configurer -> configurer.configure(client));
+    return client.build();
+  }
+
+  static SSLContext sslContext(ObjectProvider<SslBundles> bundles, String property, String name) {
+    try {
+      return bundles.getObject().getBundle(name).createSslContext();
+    } catch (NoSuchSslBundleException missing) {
+      throw TrypactProperties.invalid(
+          property, "names no bundle; define spring.ssl.bundle.pem.%s.*".formatted(name));
+    }
+  }
+
+  @Bean
+  @ConditionalOnBean(ParticipantConfigurer.class)
+  @ConditionalOnMissingBean
+  Participant trypactParticipant(Client client, ListableBeanFactory beans) {
+    DataSource database = onlyBean(beans, DataSource.class);
+    return Jdbc.participant(client, beans, database);
+  }
+
+  /**
+   * Does not prefer a primary bean, because a handler's writes to another database would escape the
+   * fence.
+   */
+  private static <T> T onlyBean(ListableBeanFactory beans, Class<T> type) {
+    List<T> found = beans.getBeanProvider(type).stream().toList();
+    if (found.size() == 1) {
+      return found.get(0);
+    }
+    String remedy =
+        found.isEmpty()
+            ? "add spring-boot-starter-jdbc, and set spring.datasource.url"
+            : "choose the database of the handlers with a bean that returns new"
+                + " Participant(client, new SpringTransactions(manager, dataSource))";
+    throw new IllegalStateException(
+        "the participant needs one %s for its fence, but the application has %d; %s"
+            .formatted(type.getSimpleName(), found.size(), remedy));
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(name = "org.springframework.jdbc.datasource.ConnectionHolder")
+  static class Jdbc {
+    @Bean
+    @ConditionalOnMissingBean
+    static TransactionGuard trypactTransactionGuard() {
+      return new TransactionGuard();
+    }
+
+    static Participant participant(Client client, ListableBeanFactory beans, DataSource database) {
+      var manager = onlyBean(beans, PlatformTransactionManager.class);
+      return new Participant(client, new SpringTransactions(manager, database));
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+  static class Servlet {
+    @Bean
+    @ConditionalOnMissingBean(parameterizedContainer = FilterRegistrationBean.class)
+    JoiningFilter trypactJoiningFilter(Client client) {
+      return new JoiningFilter(client);
+    }
+  }
+
+  /**
+   * The builders of Spring Boot do not get the interceptor, because they also build the clients for
+   * third parties. These would receive the transaction's headers, and prevent each commit.
+   */
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(name = "org.springframework.http.client.ClientHttpRequestInterceptor")
+  static class Rest {
+    @Bean
+    @ConditionalOnMissingBean
+    PropagatingInterceptor trypactPropagatingInterceptor() {
+      return new PropagatingInterceptor();
+    }
+  }
+
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(name = "feign.Capability")
+  static class Feign {
+    @Bean
+    @ConditionalOnMissingBean
+    PropagatingCapability trypactPropagatingCapability() {
+      return new PropagatingCapability();
+    }
+  }
+}

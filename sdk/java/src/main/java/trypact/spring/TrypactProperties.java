@@ -1,0 +1,171 @@
+package trypact.spring;
+
+import java.net.URI;
+import java.net.URISyntaxException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.boot.convert.DurationStyle;
+import org.springframework.core.env.ConfigurableEnvironment;
+
+/**
+ * The properties `trypact.*`, which `spring-configuration-metadata.json` describes for IDEs. A
+ * property that is missing or empty is null. No error quotes a value, because it may be a secret.
+ */
+final class TrypactProperties {
+  static final String URL = "trypact.url";
+  static final String TOKEN = "trypact.token";
+  static final String TOKEN_FILE = "trypact.token-file";
+  static final String DEADLINE = "trypact.deadline";
+  static final String SSL_BUNDLE = "trypact.ssl-bundle";
+  static final String PORT = "trypact.participant.port";
+  static final String HOST = "trypact.participant.host";
+  static final String PARTICIPANT_SSL_BUNDLE = "trypact.participant.ssl-bundle";
+  static final String SIGNING_SECRET = "trypact.participant.signing-secret";
+  static final List<String> NAMES =
+      List.of(
+          URL,
+          TOKEN,
+          TOKEN_FILE,
+          DEADLINE,
+          SSL_BUNDLE,
+          PORT,
+          HOST,
+          PARTICIPANT_SSL_BUNDLE,
+          SIGNING_SECRET);
+
+  // A name, or an address of IPv4 or IPv6.
+  private static final String HOST_PATTERN = "[A-Za-z0-9.-]+|[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,}";
+
+  final URI url;
+  final String token;
+  final Path tokenFile;
+  final Duration deadline;
+  final String sslBundle;
+  // 0 selects a free port.
+  final int port;
+  final String host;
+  final String participantSslBundle;
+  final String signingSecret;
+  private final Binder binder;
+
+  /** Throws IllegalStateException for a misspelt, missing, invalid or contradictory property. */
+  TrypactProperties(ConfigurableEnvironment environment) {
+    PropertyNames.rejectMisspelt(environment, NAMES);
+    binder = Binder.get(environment);
+    url = readUrl();
+    token = read(TOKEN);
+    tokenFile = readTokenFile();
+    deadline = readDeadline();
+    sslBundle = read(SSL_BUNDLE);
+    port = readPort();
+    host = readHost();
+    participantSslBundle = read(PARTICIPANT_SSL_BUNDLE);
+    signingSecret = read(SIGNING_SECRET);
+    rejectContradictions();
+  }
+
+  /** Whether the coordinator calls a URL of `trypact participant add` instead of an instance. */
+  boolean hasFixedUrl() {
+    return signingSecret != null;
+  }
+
+  static IllegalStateException invalid(String name, String problem) {
+    return new IllegalStateException(
+        "the property %s (or %s) %s".formatted(name, PropertyNames.variableOf(name), problem));
+  }
+
+  private String read(String name) {
+    String value = binder.bind(name, String.class).orElse("").strip();
+    // Spring Boot keeps such a placeholder as text, which would then serve as a secret.
+    if (value.matches(".*\\$\\{.+}.*")) {
+      throw invalid(name, "has a placeholder without a value; set the variable that it names");
+    }
+    return value.isEmpty() ? null : value;
+  }
+
+  private URI readUrl() {
+    String allowed =
+        "; allowed: the coordinator's address for HTTP, such as http://127.0.0.1:7080 for"
+            + " `trypact dev`";
+    String text = read(URL);
+    if (text == null) {
+      throw invalid(URL, "is missing" + allowed);
+    }
+    try {
+      URI parsed = new URI(text);
+      if (text.matches("https?://[^@?#]+") && parsed.getHost() != null) {
+        return parsed;
+      }
+    } catch (URISyntaxException malformed) {
+      // Its message would quote the URL.
+    }
+    throw invalid(URL, "is invalid" + allowed);
+  }
+
+  private Path readTokenFile() {
+    String text = read(TOKEN_FILE);
+    if (text == null) {
+      return null;
+    }
+    Path file = Path.of(text);
+    if (!Files.isReadable(file) || Files.isDirectory(file)) {
+      throw invalid(TOKEN_FILE, "names no readable file; allowed: the path of a file with a token");
+    }
+    return file;
+  }
+
+  private Duration readDeadline() {
+    String text = read(DEADLINE);
+    if (text == null) {
+      return null;
+    }
+    // Spring Boot would read a number without a unit as milliseconds.
+    if (text.matches("\\d{1,9}(ms|s|m|h)|PT(\\d{1,9}[HMS])+")) {
+      Duration duration = DurationStyle.detectAndParse(text);
+      if (!duration.isZero()) {
+        return duration;
+      }
+    }
+    throw invalid(DEADLINE, "is invalid; allowed: a positive time with its unit, such as 60s");
+  }
+
+  private int readPort() {
+    String text = read(PORT);
+    if (text == null) {
+      return 0;
+    }
+    if (!text.matches("\\d{1,5}") || Integer.parseInt(text) > 65535) {
+      throw invalid(PORT, "is invalid; allowed: 1 to 65535, or 0 for a free port");
+    }
+    return Integer.parseInt(text);
+  }
+
+  private String readHost() {
+    String text = read(HOST);
+    if (text != null && !text.matches(HOST_PATTERN)) {
+      throw invalid(HOST, "is invalid; allowed: a name or an address, without a scheme or a port");
+    }
+    return text;
+  }
+
+  private void rejectContradictions() {
+    if (token != null && tokenFile != null) {
+      throw invalid(TOKEN, "contradicts " + TOKEN_FILE + "; set only one of them");
+    }
+    if (sslBundle != null && !url.getScheme().equals("https")) {
+      throw invalid(SSL_BUNDLE, "has no effect without TLS; let " + URL + " begin with https://");
+    }
+    if (hasFixedUrl() && port == 0) {
+      throw invalid(
+          PORT,
+          "is missing; set the port of the fixed URL, or remove %s so that the instance registers"
+              .formatted(SIGNING_SECRET));
+    }
+    if (!hasFixedUrl() && host != null && host.matches("[0.:]+")) {
+      throw invalid(HOST, "is a wildcard; allowed: an address that the coordinator can call");
+    }
+  }
+}
