@@ -49,7 +49,16 @@ app.get("/shows/:name", async (request, response) => {
 });
 
 const port = Number(process.env.PORT ?? 8084);
-app.listen(port, "127.0.0.1", (error) => {
+const server = app.listen(port, "127.0.0.1", (error) => {
   if (error) throw error;
   console.log(`seats is listening on 127.0.0.1:${port}`);
 });
+
+// A service with a fixed URL has a signing secret instead.
+if (!process.env.TRYPACT_SIGNING_SECRET) {
+  const instance = seats.register(server, `http://127.0.0.1:${port}/trypact`);
+  process.once("SIGTERM", async () => {
+    await instance.stop();
+    server.close(() => pool.end());
+  });
+}

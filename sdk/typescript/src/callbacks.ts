@@ -1,9 +1,11 @@
+import type { Log } from "./log.js";
+
 /** The functions of `call.afterTransaction` for one local transaction. */
 export class Callbacks {
   readonly #waiting: (() => unknown)[] = [];
   #hasEnded = false;
 
-  constructor(private readonly log: (message: string, cause: unknown) => void) {}
+  constructor(private readonly log: Log) {}
 
   readonly add = (callback: () => unknown): void => {
     if (typeof callback !== "function") {

@@ -9,41 +9,30 @@ export const UNICODE_ON_POSTGRESQL =
   "SELECT CASE WHEN getdatabaseencoding() = 'UTF8' AND pg_client_encoding() = 'UTF8' " +
   "THEN 'yes' ELSE 'no' END";
 
-// A key with its quotes and colon cannot occur within a string.
-const UNREAD_FIELDS = /"(?:metadata|payload)":/;
-const INSPECTION = /"operation": ?"inspect"/;
 const NON_ASCII = /[\u0080-\uffff]/g;
-const REFUSAL = /^\{"refused"/;
-// An escaped character in a stored reason, with the backslashes that JSON has doubled.
-const STORED_ESCAPE =
-  /\\\\ud[89ab][0-9a-f]{2}\\\\ud[c-f][0-9a-f]{2}|\\\\u(?!d[89a-f])[0-9a-f]{4}|\\./g;
+// An escaped character in a stored reason: a surrogate pair, or any other code unit.
+const STORED_ESCAPE = /\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|\\u(?!d[89a-f])[0-9a-f]{4}/g;
+// The routines whose answer can be a stored refusal.
+const REFUSING_ROUTINES = ["trypact_enter", "trypact_refuse", "trypact_fail"];
 
 type IsUnicode = () => Promise<boolean>;
 
-/** Returns what a routine receives: a call without its payload, and texts that can be stored. */
-export async function argumentsOf(routine: string, values: string[], isUnicode: IsUnicode) {
-  const isFinish = routine === "trypact_finish";
-  const texts = values
-    .map((value, index) => (index === 0 && !isFinish ? withoutPayload(value) : value))
-    // Only a reason can have a NUL, which PostgreSQL rejects.
-    .map((value) => value.replaceAll("\0", "?"));
-  if (texts.every((text) => text.search(NON_ASCII) < 0) || (await isUnicode())) return texts;
-  return texts.map((text) => {
-    // trypact_finish decodes a reason, which must stay escaped.
-    const prefix = isFinish && REFUSAL.test(text) ? "\\\\u" : "\\u";
-    return text.replace(NON_ASCII, (it) => prefix + it.charCodeAt(0).toString(16).padStart(4, "0"));
-  });
+/** Returns a reason or a JSON text in a form that passes through the connection. */
+export async function storable(text: string, isUnicode: IsUnicode): Promise<string> {
+  // Only a reason can have a NUL, which PostgreSQL rejects.
+  const withoutNul = text.replaceAll("\0", "?");
+  if (withoutNul.search(NON_ASCII) < 0 || (await isUnicode())) return withoutNul;
+  return withoutNul.replace(
+    NON_ASCII,
+    (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
 }
 
-/** Returns an answer with the characters that `argumentsOf` has escaped in its reason. */
+/** Returns an answer with the characters that `storable` has escaped in its reason. */
 export async function withReason(routine: string, answer: string | null, isUnicode: IsUnicode) {
-  const isRefusal = answer !== null && routine !== "trypact_try_result" && REFUSAL.test(answer);
-  if (!isRefusal || !answer.includes("\\\\u") || (await isUnicode())) return answer;
-  return answer.replace(STORED_ESCAPE, (escape) => escape.replaceAll("\\\\u", "\\u"));
-}
-
-function withoutPayload(body: string): string {
-  const at = body.search(UNREAD_FIELDS);
-  const head = body.slice(0, at);
-  return at < 0 || INSPECTION.test(head) ? body : `${head}"payload":null}`;
+  if (answer === null || !REFUSING_ROUTINES.includes(routine)) return answer;
+  const fields: { refused?: string } = JSON.parse(answer);
+  const refused = fields.refused?.replace(STORED_ESCAPE, (escape) => JSON.parse(`"${escape}"`));
+  if (refused === fields.refused || (await isUnicode())) return answer;
+  return JSON.stringify({ ...fields, refused });
 }

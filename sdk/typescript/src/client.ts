@@ -1,47 +1,23 @@
 import { randomUUID } from "node:crypto";
-import { readFile } from "node:fs/promises";
-import { setTimeout as sleep } from "node:timers/promises";
 
-import { OutcomeUnknown, TrypactError } from "./errors.js";
-import { type ActiveTransaction, Interactive, JoinedCall } from "./interactive.js";
-import type { Send } from "./interactive.js";
-import { parse, stringify } from "./json.js";
-import type { Key } from "./participant.js";
+import { type ClientOptions, Coordinator, type RequestOptions } from "./coordinator.js";
+import type { TrypactError } from "./errors.js";
+import { type ActiveTransaction, Interactive, JoinedCall, type Send } from "./interactive.js";
+import { signalOf } from "./interactive.js";
+import { checkDuration, checkOptions } from "./options.js";
 import { incomingCallOf } from "./propagation.js";
 import { scope } from "./run.js";
-
-const DEFAULT_DEADLINE_MS = 60_000;
-// The coordinator responds within 30 s, so a longer silence means a dead connection.
-const ATTEMPT_TIMEOUT_MS = 35_000;
-
-/** A branch, which needs an `action` or a `topic`. */
-export interface Branch {
-  action?: string;
-  topic?: string;
-  payload?: unknown;
-  /** By default the verb of the action. */
-  id?: string;
-  kind?: "tcc" | "saga" | "message" | "notice";
-  after?: string[];
-  on?: string;
-  delay_ms?: number;
-  pivot?: boolean;
-  attempts_max?: number;
-  retry_for_ms?: number;
-  /** Passes the result of the Try to the branches that name this one in `after`. */
-  share_result?: boolean;
-}
-
-export interface RequestOptions {
-  /** Ends the repetitions; by default after one minute. */
-  signal?: AbortSignal;
-}
+import { awaitedParticipants, type Branch, decodeTransaction } from "./transaction.js";
+import { encodeBranch, type Transaction } from "./transaction.js";
 
 export interface TransactionOptions extends RequestOptions {
   /** The idempotency key; generated if missing. */
   xid?: string;
-  timeout_ms?: number;
+  /** The transaction is cancelled unless it is decided within this time. */
+  timeoutMs?: number;
+  /** For operators, who can search by them. */
   labels?: Record<string, string>;
+  /** For the participants, which read `call.metadata`. */
   metadata?: Record<string, string>;
   /** The W3C traceparent for the participants; by default that of the joined or handled call. */
   traceparent?: string;
@@ -55,16 +31,23 @@ export interface IncomingRequest {
   res?: { headersSent: boolean; statusCode?: number };
 }
 
-/** The state of a transaction. */
-export interface Transaction {
-  xid: string;
-  name: string;
-  state: string;
-  decision: "undecided" | "confirm" | "cancel";
-  reason: string;
-  refused_branch_id: string;
-  failed_branch_id: string;
-  branches: ({ result: unknown } & Record<"id" | "kind" | "action" | "state" | "reason", string>)[];
+const TRANSACTION_OPTIONS: (keyof TransactionOptions)[] = [
+  "xid",
+  "timeoutMs",
+  "labels",
+  "metadata",
+  "traceparent",
+  "independent",
+  "signal",
+];
+
+const coordinators = new WeakMap<Client, Coordinator>();
+
+/** Returns the connection of a client, for the requests of a Participant. */
+export function coordinatorOf(client: Client): Coordinator {
+  const coordinator = coordinators.get(client);
+  if (!coordinator) throw new TypeError("trypact: the option client is invalid; allowed: a Client");
+  return coordinator;
 }
 
 /**
@@ -72,28 +55,24 @@ export interface Transaction {
  * aborts. A failed request throws a TrypactError or an OutcomeUnknown.
  */
 export class Client {
-  readonly #url: string;
-  readonly #token: string;
-  readonly #tokenFile: string | undefined;
+  readonly #coordinator: Coordinator;
 
-  /**
-   * The defaults are TRYPACT_URL, or else the address of `trypact dev`, and TRYPACT_TOKEN_FILE or
-   * else TRYPACT_TOKEN. The file is read for each request, so that it can be replaced.
-   */
-  constructor({ url = process.env.TRYPACT_URL, token }: { url?: string; token?: string } = {}) {
-    this.#url = (url || "http://127.0.0.1:7080").replace(/\/$/, "");
-    if (!/^https?:\/\/[^@/]+(\/|$)/.test(this.#url)) {
-      throw new TypeError("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST");
-    }
-    this.#token = token ?? process.env.TRYPACT_TOKEN ?? "";
-    this.#tokenFile = token === undefined ? process.env.TRYPACT_TOKEN_FILE : undefined;
+  constructor(options: ClientOptions = {}) {
+    this.#coordinator = new Coordinator(options);
+    coordinators.set(this, this.#coordinator);
   }
 
   /** Runs a one-shot transaction, and returns it when it is confirmed. */
-  async execute(name: string, branches: Branch[], options: TransactionOptions = {}) {
+  async execute(
+    name: string,
+    branches: readonly Branch[],
+    options: TransactionOptions = {},
+  ): Promise<Transaction> {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
-    const { xid, signal, traceparent, ...fields } = startOf(options);
-    return this.#send("PUT", [xid], { ...fields, name, branches }, { signal, traceparent });
+    const { xid, start, signal, traceparent } = startOf(name, options);
+    const body = { ...start, branches: branches.map(encodeBranch) };
+    const sending = { signal, traceparent, awaits: awaitedParticipants(branches) };
+    return decodeTransaction(await this.#coordinator.send("PUT", [xid], body, sending));
   }
 
   /**
@@ -103,17 +82,14 @@ export class Client {
    * although its service has not joined.
    */
   async run<R>(name: string, options: TransactionOptions, block: (tx: Interactive) => Promise<R>) {
-    return (await this.begin(name, options)).run(block, options);
+    const transaction = await this.begin(name, options);
+    return transaction.run(block, { signal: options.signal });
   }
 
   /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
   async begin(name: string, options: TransactionOptions = {}): Promise<Interactive> {
-    const { xid, signal, traceparent, ...fields } = startOf(options);
-    const start = { ...fields, name };
-    const begun = await this.#send<{ secret?: string }>("PUT", [xid], start, {
-      signal,
-      traceparent,
-    });
+    const { xid, start, signal, traceparent } = startOf(name, options);
+    const begun = await this.#coordinator.send("PUT", [xid], start, { signal, traceparent });
     return new Interactive(xid, this.#sender(xid), start, begun.secret, traceparent);
   }
 
@@ -149,15 +125,17 @@ export class Client {
   }
 
   /** Returns the state of a transaction. */
-  get(xid: string, { signal }: RequestOptions = {}): Promise<Transaction> {
-    return this.#send("GET", [xid], undefined, { signal });
+  async get(xid: string, options: RequestOptions = {}): Promise<Transaction> {
+    const signal = signalOf("get", options);
+    return decodeTransaction(await this.#coordinator.send("GET", [xid], undefined, { signal }));
   }
 
   /**
    * Returns the xid for an operation that may be tried again after a Cancel: the first of `key`,
    * `key~2`, `key~3` and so on that is not cancelled. So at most one attempt is confirmed.
    */
-  async attempt(key: string, options?: RequestOptions): Promise<string> {
+  async attempt(key: string, options: RequestOptions = {}): Promise<string> {
+    checkOptions("attempt", options, ["signal"]);
     // Such a key would start a second series of attempts, and each series could confirm one.
     if (/~\d+$/.test(key)) {
       throw new TypeError(
@@ -175,100 +153,17 @@ export class Client {
     return xid;
   }
 
-  /** Reports the answer of a pending operation. `Participant.complete` calls this method. */
-  async report(
-    key: Key,
-    answer: object,
-    { signal }: RequestOptions = {},
-  ): Promise<{ cancelsDeclined: boolean }> {
-    const path: Path = [key.xid, "branches", key.branch_id, "report"];
-    const body = { ...answer, operation: key.operation };
-    const options = { signal, field: "accepted" };
-    const reply = await this.#send<{ cancels_declined?: boolean }>("POST", path, body, options);
-    return { cancelsDeclined: reply.cancels_declined === true };
-  }
-
   #sender(xid: string): Send {
-    return (method, path, body, options) => this.#send(method, [xid, ...path], body, options);
-  }
-
-  async #headers(traceparent?: string): Promise<Headers> {
-    const headers = new Headers({ "content-type": "application/json" });
-    const token = this.#tokenFile
-      ? await readFile(this.#tokenFile, "utf8").catch((cause) => {
-          throw new Error(`trypact: TRYPACT_TOKEN_FILE: ${cause}; allowed: a readable file`);
-        })
-      : this.#token;
-    if (token.trim()) headers.set("authorization", `Bearer ${token.trim()}`);
-    if (traceparent) headers.set("traceparent", traceparent);
-    return headers;
-  }
-
-  /** Repeats a request until its outcome is known. The body of a success has the field `field`. */
-  async #send<T = Transaction>(
-    method: string,
-    path: Path,
-    value: unknown,
-    options: RequestOptions & { field?: string; traceparent?: string } = {},
-  ): Promise<T> {
-    const { signal = AbortSignal.timeout(DEFAULT_DEADLINE_MS), field = "decision" } = options;
-    const [xid] = path;
-    const url = `${this.#url}/v1/transactions/${path.map(encodeURIComponent).join("/")}`;
-    const text = value === undefined ? null : stringify(value);
-    const request = { method, body: text, headers: await this.#headers(options.traceparent) };
-    const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.#url, cause);
-    let mayHaveEffect = false;
-    for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
-      const { status, type, retryAfterMs, body, cause } = await this.#attempt(url, request, signal);
-      if (status === 200 && type === "application/json" && body?.[field] !== undefined) return body;
-      let error = cause;
-      if (type === "application/problem+json" && typeof body?.code === "string") {
-        const { code, detail, reason, transaction } = body;
-        error = new TrypactError(xid, status, code, detail, reason, transaction);
-        if (transaction || [409, 410, 422].includes(status)) throw error;
-        // Waiting for a participant that is down would hold the reservations of other branches.
-        const isDown = code === "PARTICIPANT_UNAVAILABLE";
-        if (isDown || (status < 500 && status !== 408 && status !== 429)) {
-          // A rejection, for example of an expired token, does not undo an earlier attempt.
-          throw mayHaveEffect && method !== "GET" ? unknown(error) : error;
-        }
-      }
-      mayHaveEffect ||= !(error instanceof TrypactError) || status >= 500;
-      await sleep(retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        throw mayHaveEffect ? unknown(error) : error;
-      });
-    }
-  }
-
-  async #attempt(url: string, request: RequestInit, deadline: AbortSignal): Promise<Attempt> {
-    const controller = new AbortController();
-    const abort = () => controller.abort();
-    const timer = setTimeout(abort, deadline.aborted ? 0 : ATTEMPT_TIMEOUT_MS);
-    deadline.addEventListener("abort", abort);
-    const attempt: Attempt = { status: 0, retryAfterMs: 0 };
-    try {
-      // A redirect could turn the request into a GET, whose status 200 confirms nothing.
-      const init = { ...request, redirect: "manual", signal: controller.signal } as const;
-      // If the global fetch is a propagating one, this request must not count as a call.
-      const response = await scope.run({}, fetch, url, init);
-      const status = (attempt.status = response.status);
-      attempt.type = response.headers.get("content-type")?.split(";")[0];
-      attempt.retryAfterMs = 1000 * (Number(response.headers.get("retry-after")) || 0);
-      attempt.cause = status === 202 ? "still open" : `status ${status}, not from a coordinator`;
-      if (attempt.type?.endsWith("json")) attempt.body = parse(await response.text());
-    } catch (error) {
-      attempt.cause = error;
-    }
-    clearTimeout(timer);
-    deadline.removeEventListener("abort", abort);
-    // Discards a body that was not read.
-    abort();
-    return attempt;
+    return (method, path, body, options) =>
+      this.#coordinator.send(method, [xid, ...path], body, options);
   }
 }
 
-/** Returns the options of a new transaction with their defaults. */
-function startOf({ independent, xid = randomUUID(), ...options }: TransactionOptions) {
+/** Checks the options of a new transaction. `start` has the fields of its first request. */
+function startOf(name: string, options: TransactionOptions) {
+  checkOptions("a transaction", options, TRANSACTION_OPTIONS);
+  const { xid = randomUUID(), timeoutMs, labels, metadata, independent, signal } = options;
+  checkDuration("timeoutMs", timeoutMs);
   const { run, traceparent } = scope.getStore() ?? {};
   if (run && !independent) {
     throw new TypeError(
@@ -276,16 +171,6 @@ function startOf({ independent, xid = randomUUID(), ...options }: TransactionOpt
         "would not undo a second one; add the branches to it, or set `independent`",
     );
   }
-  return { ...options, xid, traceparent: options.traceparent ?? traceparent };
-}
-
-type Path = [xid: string, ...rest: string[]];
-
-interface Attempt {
-  status: number;
-  type?: string;
-  retryAfterMs: number;
-  body?: any;
-  /** Why the outcome is unknown, unless the response is a success or a problem. */
-  cause?: unknown;
+  const start = { name, timeout_ms: timeoutMs, labels, metadata };
+  return { xid, start, signal, traceparent: options.traceparent ?? traceparent };
 }

@@ -1,4 +1,5 @@
-import type { Transaction } from "./client.js";
+import { describe } from "./log.js";
+import type { Transaction } from "./transaction.js";
 
 /**
  * A final response of the coordinator. Only an error with a `transaction` means that the
@@ -32,9 +33,7 @@ export class OutcomeUnknown extends Error {
     address: string,
     cause: unknown,
   ) {
-    // The message of fetch is only "fetch failed".
-    const inner = (cause as { cause?: { code?: string } } | undefined)?.cause;
-    const why = `the coordinator at ${address}: ${inner?.code ?? inner ?? cause}`;
+    const why = `the coordinator at ${address}: ${describe(cause)}`;
     super(`the outcome of ${xid} is unknown (${why}); repeat the request with this xid`, { cause });
   }
 }

@@ -1,12 +1,9 @@
 // Calls the routines of the fence in the application's local transactions.
 
-import {
-  argumentsOf,
-  UNICODE_ON_MYSQL,
-  UNICODE_ON_POSTGRESQL,
-  withReason,
-} from "./character-sets.js";
+import type { Occasion } from "./call.js";
+import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
 import { LockWaits } from "./lock-waits.js";
+import type { PoolWaits } from "./pool-waits.js";
 
 /**
  * Opens local transactions in the database that has the fence and the business tables. C is the
@@ -30,18 +27,14 @@ export interface Done<C> {
   readonly transaction: C;
 }
 
-/**
- * The call for which a transaction is opened, or the key that was passed to `complete`. A request
- * for the whole fence, such as "inspect", has a `participant` instead of a branch.
- */
-export interface Occasion {
-  operation: string;
-  participant?: string;
-  xid?: string;
-  branch_id?: string;
-  action?: string;
-  database?: string;
-  metadata?: Record<string, string>;
+/** The transactions of a driver's pool also report when they have taken a connection. */
+export interface Runner<C> extends Transactions<C> {
+  run(
+    work: Work,
+    call: Occasion,
+    signal?: AbortSignal,
+    onConnection?: () => void,
+  ): PromiseLike<Done<C>>;
 }
 
 /** The database has not responded, or has rejected the commit. */
@@ -158,6 +151,8 @@ export interface Session<C> {
   send(statement: string): Promise<unknown>;
   /** Returns the only value of a query's result. */
   value(statement: string): Promise<string | null>;
+  /** Returns a text with escapes for the characters that the connection lacks. */
+  storable(text: string): Promise<string>;
   /** Returns the text that a routine returns. */
   call(routine: string, ...values: string[]): Promise<string | null>;
 }
@@ -174,13 +169,14 @@ const RESTORE_LOCK_WAIT =
 
 export class Fence<C> {
   readonly lockWaits = new LockWaits();
-  readonly #transactions: Transactions<C>;
+  readonly #transactions: Runner<C>;
   #isMySql: boolean | undefined;
 
   /** @param isPool the transactions are known to report a failed commit */
   constructor(
-    transactions: Transactions<C>,
+    transactions: Runner<C>,
     readonly isPool: boolean,
+    private readonly poolWaits: PoolWaits,
   ) {
     this.#transactions = transactions;
   }
@@ -195,12 +191,15 @@ export class Fence<C> {
     signal?: AbortSignal,
   ): Promise<T> {
     let outcome: { result: T; done: unknown } | { error: unknown } | undefined;
-    let [hasBegun, hasReturned] = [false, false];
+    let hasBegun = false;
+    let hasReturned = false;
+    const use = this.poolWaits.request(occasion.xid);
     const work = async (transaction: C): Promise<Done<C>> => {
       const done = { transaction };
       if (hasReturned) return done;
       if (hasBegun) throw new TypeError(WRONG_RUN);
       hasBegun = true;
+      use.begin();
       // A call that was abandoned in the pool's queue does not run.
       signal?.throwIfAborted();
       const query: Query = async (parts, ...values) => {
@@ -220,11 +219,13 @@ export class Fence<C> {
     };
     let returned: unknown;
     try {
-      returned = await this.#transactions.run(work as Work, occasion, signal);
+      const onConnection = this.isPool ? use.begin : undefined;
+      returned = await this.#transactions.run(work as Work, occasion, signal, onConnection);
     } catch (error) {
       if (!outcome || "result" in outcome) throw new DatabaseUnavailable(error);
     } finally {
       hasReturned = true;
+      use.end();
     }
     if (outcome && "error" in outcome) throw outcome.error;
     if (!outcome || returned !== outcome.done) throw new TypeError(WRONG_RUN);
@@ -252,14 +253,19 @@ export class Fence<C> {
    */
   async #inSavepoint<T>(transaction: C, query: Query, body: (session: Session<C>) => Promise<T>) {
     let lastRoutine = "";
-    const isUnicode = async () =>
-      `${onlyValue(await query([this.#isMySql ? UNICODE_ON_MYSQL : UNICODE_ON_POSTGRESQL]))}` ===
-      "yes";
+    let unicode: string | null | undefined;
+    const isUnicode = async () => {
+      unicode ??= onlyValue(
+        await query([this.#isMySql ? UNICODE_ON_MYSQL : UNICODE_ON_POSTGRESQL]),
+      );
+      return unicode === "yes";
+    };
     const call = async (routine: string, ...values: string[]) => {
       lastRoutine = routine;
       const head = `${this.#isMySql ? "CALL" : "SELECT"} ${routine}(`;
       const parts = [head, ...values.slice(1).map(() => ", "), ")"];
-      const sent = await argumentsOf(routine, values, isUnicode);
+      const sent: string[] = [];
+      for (const value of values) sent.push(await storable(value, isUnicode));
       const rows = await query(parts, ...sent).catch((cause) => {
         throw hasCode(cause, MISSING_CODES) ? new OutdatedRoutines(undefined, { cause }) : cause;
       });
@@ -272,7 +278,8 @@ export class Fence<C> {
       this.#isMySql ??= /^\d/.test(`${onlyValue(await query(["SELECT version()"]))}`);
       const send = (statement: string) => query([statement]);
       const value = (statement: string) => send(statement).then(onlyValue);
-      const result = await body({ transaction, isMySql: this.#isMySql, send, value, call });
+      const session = { transaction, isMySql: this.#isMySql, send, value, call };
+      const result = await body({ ...session, storable: (text) => storable(text, isUnicode) });
       // On PostgreSQL, trypact_ok has proved the same.
       const isProved = !this.#isMySql && lastRoutine === "trypact_ok";
       if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);

@@ -1,24 +1,39 @@
-import type { Branch, RequestOptions, Transaction } from "./client.js";
+import type { RequestOptions, SendOptions } from "./coordinator.js";
 import { OutcomeUnknown, TrypactError } from "./errors.js";
 import { parse, stringify } from "./json.js";
+import { checkOptions } from "./options.js";
 import type { IncomingCall } from "./propagation.js";
 import { freeId, Run, scope } from "./run.js";
+import {
+  awaitedParticipants,
+  type Branch,
+  decodeTransaction,
+  encodeBranch,
+} from "./transaction.js";
+import {
+  isDelivery,
+  type Transaction,
+  type WireBranch,
+  type WireTransaction,
+} from "./transaction.js";
 
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
 
-/** Repeats a request about one transaction. The body of a success has the field `field`. */
-export type Send = <T = Transaction>(
+/** Repeats a request about one transaction. */
+export type Send = <T = WireTransaction>(
   method: string,
   path: string[],
   body: object,
-  options?: RequestOptions & { field?: string },
+  options?: SendOptions,
 ) => Promise<T>;
 
 /** A transaction to which its initiator, or a service that has joined it, adds branches. */
 export abstract class ActiveTransaction {
   readonly xid: string;
   protected readonly branchIds = new Set<string>();
+  /** The participants of the Tries, for whose Confirms a commit waits. */
+  protected readonly participants = new Set<string>();
   /** The id of each Try without a result -> the reason. They prevent the commit. */
   readonly #unsettled = new Map<string, string>();
   readonly #failedIds = new Set<string>();
@@ -33,8 +48,10 @@ export abstract class ActiveTransaction {
   }
 
   /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */
-  async try({ id: given, ...branch }: Branch, { signal }: RequestOptions = {}): Promise<unknown> {
-    if (branch.topic || branch.kind === "message" || branch.kind === "notice") {
+  async try(branch: Branch, options: RequestOptions = {}): Promise<unknown> {
+    const signal = signalOf("try", options);
+    const { id: given, ...fields } = encodeBranch(branch);
+    if (isDelivery(branch)) {
       throw new TypeError("trypact: a message or notice has no Try; the initiator uses send");
     }
     const id = this.currentRun.prefix + (given ?? verbOf(branch));
@@ -42,14 +59,16 @@ export abstract class ActiveTransaction {
     if (!this.#failedIds.delete(id)) this.addId(id);
     this.#unsettled.set(id, `the Try of ${id} has no result`);
     const after = branch.after?.map((earlier) => this.currentRun.prefix + earlier);
-    const body = { ...branch, after, ...this.call };
+    const body = { ...fields, after, ...this.call };
+    const awaits = awaitedParticipants([branch]);
+    for (const participant of awaits) this.participants.add(participant);
     try {
-      const options = { signal, field: "result" };
+      const sending = { signal, awaits, field: "result" };
       const answer = await this.request<{ result: unknown }>(
         "PUT",
         ["branches", id],
         body,
-        options,
+        sending,
       );
       this.#unsettled.delete(id);
       return answer.result;
@@ -98,7 +117,7 @@ export abstract class ActiveTransaction {
 
 /** The transaction of an initiator, whose branches are added one by one. */
 export class Interactive extends ActiveTransaction {
-  readonly #deliveries: (Branch & { id: string })[] = [];
+  readonly #deliveries: WireBranch[] = [];
 
   /** `Client.begin` and `Client.run` create it from the fields with which they have started it. */
   constructor(
@@ -116,11 +135,13 @@ export class Interactive extends ActiveTransaction {
    * follows a Cancel, the coordinator stores it at once, so that a crash cannot lose it. The
    * branches in its `after` must then exist.
    */
-  async send(message: Branch, { signal }: RequestOptions = {}): Promise<void> {
+  async send(message: Branch, options: RequestOptions = {}): Promise<void> {
+    const signal = signalOf("send", options);
+    const fields = encodeBranch(message);
     this.currentRun.requireOpen();
     const id = message.id ?? freeId(verbOf(message), this.branchIds);
     // A copy, because the caller may change the payload before the commit.
-    const delivery = { ...(parse(stringify(message), true) as Branch), id };
+    const delivery = { ...(parse(stringify(fields), true) as WireBranch), id };
     this.addId(delivery.id);
     this.#deliveries.push(delivery);
     if ((delivery.on ?? "confirm") === "confirm") return;
@@ -135,25 +156,30 @@ export class Interactive extends ActiveTransaction {
 
   /** Decides Confirm with further messages or notices, and returns the confirmed transaction. */
   async commit(options: RequestOptions & { deliveries?: Branch[] } = {}): Promise<Transaction> {
+    checkOptions("commit", options, ["deliveries", "signal"]);
     const { deliveries = [], signal } = options;
     for (const message of deliveries) await this.send(message, { signal });
     const body = { ...this.end(), deliveries: this.#deliveries };
-    return this.request("POST", ["commit"], body, { signal });
+    const awaits = [...this.participants];
+    return decodeTransaction(await this.request("POST", ["commit"], body, { signal, awaits }));
   }
 
   /** Decides Cancel. Throws if the decision is Confirm. */
-  rollback(reason = "", { signal }: RequestOptions = {}): Promise<Transaction> {
+  async rollback(reason = "", options: RequestOptions = {}): Promise<Transaction> {
+    const signal = signalOf("rollback", options);
     this.currentRun.hasEnded = true;
-    return this.request("POST", ["rollback"], { reason: shorten(reason) }, { signal });
+    const body = { reason: shorten(reason) };
+    return decodeTransaction(await this.request("POST", ["rollback"], body, { signal }));
   }
 
   /** Runs the block, and then commits or rolls back, as `Client.run` describes. */
-  async run<R>(block: (transaction: this) => Promise<R>, options?: RequestOptions): Promise<R> {
+  async run<R>(block: (transaction: this) => Promise<R>, options: RequestOptions = {}): Promise<R> {
     let isCommitting = false;
     try {
+      const signal = signalOf("run", options);
       const value = await this.within(block);
       isCommitting = true;
-      await this.commit(options);
+      await this.commit({ signal });
       return value;
     } catch (error) {
       if (!(isCommitting && error instanceof OutcomeUnknown)) {
@@ -212,6 +238,12 @@ export class JoinedCall extends ActiveTransaction {
       await this.abandon(["calls", call_id, "end"], { failure, secret }, "ended");
     }
   }
+}
+
+/** Returns the only option of a request. Throws a TypeError for any other. */
+export function signalOf(method: string, options: RequestOptions): AbortSignal | undefined {
+  checkOptions(method, options, ["signal"]);
+  return options.signal;
 }
 
 function verbOf({ action, topic }: Branch): string {

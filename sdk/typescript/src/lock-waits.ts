@@ -2,7 +2,8 @@
 // that has had a lock timeout, or resembles such calls. See
 // docs/decisions/0046-short-waits-while-a-row-is-locked.md.
 
-import type { Call } from "./participant.js";
+import type { ArrivedCall, LockWait } from "./call.js";
+import { ExactDecimal } from "./json.js";
 
 // Waits are short for this long after a long wait has failed.
 const SHORT_WAITS_MS = 15_000;
@@ -10,9 +11,10 @@ const SHORT_WAITS_MS = 15_000;
 const PROBE_INTERVAL_MS = 5000;
 const RUNNING_MAX = 2;
 const WAITERS_MAX = 50_000;
-// After so many timeouts, a call with the same fields is a waiter from its first attempt.
+// After so many timeouts, a call whose payload has the same leaves is a waiter from its first attempt.
 const PATTERN_TIMEOUTS = 10;
-const PATTERN_CHARS_MAX = 4096;
+const LEAVES_MAX = 256;
+const LEAF_CHARS_MAX = 256;
 
 /** The answer to a waiter. */
 export class Locked extends Error {
@@ -26,15 +28,15 @@ export class Locked extends Error {
 
 export class LockWaits {
   readonly #waiters = new Set<string>();
-  /** For each handler, the JSON fields that its consecutive lock timeouts have in common. */
-  readonly #patterns = new Map<string, { fields: string[]; timeouts: number }>();
+  /** For each handler, the leaves that the payloads of its consecutive lock timeouts have in common. */
+  readonly #patterns = new Map<string, { leaves: string[]; timeouts: number }>();
   #running = 0;
   #shortUntil = 0;
   #probeAt = 0;
 
   /** Runs a call with its "lock_wait" for trypact_enter. `run` throws Locked after a timeout. */
-  async limit<T>(call: Call<unknown>, body: string, run: (wait: string) => Promise<T>): Promise<T> {
-    const key = `${call.xid} ${call.branch_id} ${call.operation}`;
+  async limit<T>(call: ArrivedCall, run: (wait: LockWait) => Promise<T>): Promise<T> {
+    const key = `${call.xid} ${call.branchId} ${call.operation}`;
     const route = `${call.action} ${call.operation}`;
     const now = performance.now();
     let isLong = now >= this.#shortUntil;
@@ -43,8 +45,10 @@ export class LockWaits {
       this.#patterns.clear();
     }
     const pattern = this.#patterns.get(route);
-    const matches = pattern && common(body, pattern.fields).length === pattern.fields.length;
-    const isWaiter = this.#waiters.has(key) || (matches && pattern.timeouts >= PATTERN_TIMEOUTS);
+    // Before the handler runs, because it may change the payload.
+    const leaves = leavesOf(call.payload);
+    const matches = pattern?.leaves.every((leaf) => leaves.has(leaf));
+    const isWaiter = this.#waiters.has(key) || (matches && pattern!.timeouts >= PATTERN_TIMEOUTS);
     if (isWaiter) {
       if (this.#running === RUNNING_MAX) throw new Locked();
       this.#running++;
@@ -57,10 +61,7 @@ export class LockWaits {
       return answer;
     } catch (error) {
       if (error instanceof Locked) {
-        if (!this.#waiters.has(key)) {
-          const { fields, timeouts = 0 } = this.#patterns.get(route) ?? {};
-          this.#patterns.set(route, { fields: common(body, fields), timeouts: timeouts + 1 });
-        }
+        if (!this.#waiters.has(key)) this.#addTimeout(route, leaves);
         this.#waiters.add(key);
         if (isLong) this.#shortUntil = performance.now() + SHORT_WAITS_MS;
       }
@@ -69,10 +70,25 @@ export class LockWaits {
       if (isWaiter) this.#running--;
     }
   }
+
+  #addTimeout(route: string, leaves: Set<string>): void {
+    const earlier = this.#patterns.get(route) ?? { leaves: [...leaves], timeouts: 0 };
+    const common = earlier.leaves.filter((leaf) => leaves.has(leaf));
+    this.#patterns.set(route, { leaves: common, timeouts: earlier.timeouts + 1 });
+  }
 }
 
-/** Splits the start of a body into pieces such as `"sku":"tea"`, and keeps those in `others`. */
-function common(body: string, others?: string[]): string[] {
-  const fields = new Set(body.slice(0, PATTERN_CHARS_MAX).split(/[,{}[\]]/));
-  return (others ?? [...fields]).filter((field) => fields.has(field));
+/**
+ * Returns the first values of a payload with their paths, such as `.lines[].sku=tea`. A path has no
+ * indexes, because the locked item may be at any position of a basket.
+ */
+function leavesOf(value: unknown, path = "", leaves = new Set<string>()): Set<string> {
+  if (typeof value !== "object" || value === null || value instanceof ExactDecimal) {
+    return leaves.add(`${path}=${value}`.slice(0, LEAF_CHARS_MAX));
+  }
+  for (const [key, inner] of Object.entries(value)) {
+    if (leaves.size >= LEAVES_MAX) break;
+    leavesOf(inner, Array.isArray(value) ? `${path}[]` : `${path}.${key}`, leaves);
+  }
+  return leaves;
 }

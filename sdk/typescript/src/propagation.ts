@@ -1,4 +1,5 @@
 import { TrypactError } from "./errors.js";
+import { checkOptions, checkSpelling } from "./options.js";
 import { watchBody } from "./response-body.js";
 import { NO_RESPONSE, scope } from "./run.js";
 
@@ -48,7 +49,9 @@ export interface CallOptions {
  * It throws in a handler, and after the end of the block. Outside of a transaction, the call only
  * removes copied headers.
  */
-export function beginCall({ id }: CallOptions = {}): OutgoingCall {
+export function beginCall(options: CallOptions = {}): OutgoingCall {
+  checkOptions("beginCall", options, ["id"]);
+  const { id } = options;
   const { run, isHandler, traceparent } = scope.getStore() ?? {};
   if (isHandler) {
     throw new TypeError(
@@ -112,6 +115,7 @@ export type PropagatingFetch = (
 export function propagating(base: typeof fetch = fetch): PropagatingFetch {
   return async (input, options) => {
     const { callId, ...init } = options ?? {};
+    checkSpelling("a propagating fetch", init, ["callId"]);
     const headers = new Headers(init.headers ?? (input as Request).headers);
     const call = beginCall({ id: callId });
     call.writeHeaders(headers);

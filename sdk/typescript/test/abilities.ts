@@ -61,7 +61,7 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   if (sql) await db.query(sql);
   if (then === "refuse") throw new Refuse("DECLINED");
   if (then === "raise") throw new RangeError("a private text");
-  if (then === "later") throw new RetryLater(1);
+  if (then === "later") throw new RetryLater({ delayMs: 1000 });
   if (then === "sleep") await setTimeout(600);
   if (then === "expire") return new Expiring(result, new Date(Date.now() + 1000));
   return then === "pend" ? PENDING : then === "false" ? false : result;
@@ -123,7 +123,7 @@ async function read(db: any, call: Call<string[]>) {
 
 async function initiate(_: unknown, { payload }: Call<unknown>) {
   const steps: Branch[] = [
-    { action: "python.echo", kind: "saga", payload, share_result: true },
+    { action: "python.echo", kind: "saga", payload, shareResult: true },
     { action: "library.read", kind: "saga", payload: ["echo"], after: ["echo"] },
   ];
   await client.execute("trip", steps, { xid: "one-shot" });
@@ -132,18 +132,27 @@ async function initiate(_: unknown, { payload }: Call<unknown>) {
   await tx.commit();
 }
 
+const CALL_TIMEOUTS_MS: Record<string, number> = {
+  "library.hurried": 300,
+  "library.locking": 1000,
+  "library.read": 2000,
+};
+
 function serve<P>(
   at: Participant<any>,
   name: string,
   run: Handler<any, P>,
   parse?: (json: any) => P,
 ) {
-  at.tcc(name, { parse, try: run, confirm: run, cancel: run });
-  at.saga(name, { parse, try: run, cancel: run });
-  at.message(name, { parse, deliver: run });
+  const options = { parse, callTimeoutMs: CALL_TIMEOUTS_MS[name] };
+  const topics = name === "library.work" ? ["order.paid"] : [];
+  at.tcc(name, { ...options, try: run, confirm: run, cancel: run });
+  at.saga(name, { ...options, try: run, cancel: run });
+  at.message(name, { ...options, topics, deliver: run });
 }
 
-const library = new Participant(open(process.env.DATABASE_URL!, 4), { client });
+const pool = open(process.env.DATABASE_URL!, 4);
+const library = new Participant(pool, { client });
 for (const [type, read] of Object.entries(READERS)) {
   const parse = (json: any): Field => ({ value: read(json), table: json.table });
   serve(library, `library.store_${type}`, (db, call) => store(db, call, read), parse);
@@ -174,18 +183,28 @@ async function control(path: string, { name, url, tenant, xid, operation, refuse
   if (path === "/add") databases.set(name, open(url, 2));
   else if (path === "/move") moved.set(tenant, name);
   else {
-    const key = { xid, branch_id: "work", operation };
+    const key = { xid, branchId: "work", operation };
     await library.complete(key, refuse && new Refuse(refuse), undo && (async () => {}));
   }
   return null;
 }
 
 const port = Number(process.env.PORT);
-createServer(async (request, response) => {
+const instanceUrl = process.env.INSTANCE_URL;
+const server = createServer(async (request, response) => {
   const { pathname, searchParams } = new URL(request.url!, "http://service");
-  if (pathname === "/library") return library.listener(request, response);
+  if (pathname === (instanceUrl ? "/trypact" : "/library"))
+    return library.listener(request, response);
   if (pathname === "/trypact") return bank.listener(request, response);
   const answer = control(pathname, Object.fromEntries(searchParams));
   const describe = (error: Error) => `${error.constructor.name}: ${error.message}`;
   response.end(JSON.stringify(await answer.catch(describe)));
 }).listen(port, "127.0.0.1", () => console.log("listening on", port));
+
+if (instanceUrl) {
+  const instance = library.register(server, instanceUrl);
+  process.once("SIGTERM", async () => {
+    await instance.stop();
+    server.close(() => pool.end());
+  });
+}

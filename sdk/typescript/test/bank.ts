@@ -6,11 +6,12 @@ import { once } from "node:events";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
 import type { TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import mysql from "mysql2/promise";
 import pg from "pg";
 
-import { type Call, Client, Participant } from "../src/index.js";
+import { type Call, Participant } from "../src/index.js";
 
 export const DIALECTS = ["PostgreSQL", "MySQL"] as const;
 export type Db = { query(sql: string): Promise<unknown> };
@@ -19,11 +20,20 @@ export function variable(name: string): string {
   return process.env[name] ?? assert.fail(`${name} is not set`);
 }
 
-export function openPool(t: TestContext, dialect: (typeof DIALECTS)[number]) {
+/** Polls a condition for up to 30 s. */
+export async function until(condition: () => unknown): Promise<void> {
+  const deadline = AbortSignal.timeout(30_000);
+  while (!(await condition())) {
+    assert.ok(!deadline.aborted, `still false: ${condition}`);
+    await sleep(20);
+  }
+}
+
+export function openPool(t: TestContext, dialect: (typeof DIALECTS)[number], size = 1) {
   const pool =
     dialect === "MySQL"
-      ? mysql.createPool({ uri: variable("MYSQL_URL"), connectionLimit: 1 })
-      : new pg.Pool({ connectionString: variable("POSTGRES_URL"), max: 1 });
+      ? mysql.createPool({ uri: variable("MYSQL_URL"), connectionLimit: size })
+      : new pg.Pool({ connectionString: variable("POSTGRES_URL"), max: size });
   t.after(() => pool.end());
   return pool;
 }
@@ -63,11 +73,10 @@ export class Bank {
   constructor(
     readonly t: TestContext,
     readonly dialect: (typeof DIALECTS)[number] = "PostgreSQL",
-    client = new Client(),
   ) {
     const pool = (this.pool = openPool(t, dialect));
     const log = (_: string, cause: unknown) => this.log.push(cause);
-    this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log, client });
+    this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log });
     const finish = async (db: Db, call: Call<{ cents: unknown }>) =>
       this.write(db, call.operation + (((await call.tryResult()) as Tried)?.cents ?? ""));
     const action = {

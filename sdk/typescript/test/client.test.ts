@@ -1,10 +1,15 @@
 import assert from "node:assert/strict";
-import type { ServerResponse } from "node:http";
+import { execFileSync } from "node:child_process";
+import { constants, mkdtempSync, openSync, closeSync, rmSync, writeFileSync } from "node:fs";
+import { open } from "node:fs/promises";
+import http, { type ServerResponse } from "node:http";
+import { tmpdir } from "node:os";
 import { text } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
 
-import { Client, type Key, PENDING, Refuse } from "../src/index.js";
-import { Bank, serve, variable } from "./bank.js";
+import { beginCall, Client, type Key, Participant, PENDING, propagating } from "../src/index.js";
+import { Refuse, RetryLater, type TrypactError } from "../src/index.js";
+import { Bank, openPool, serve, variable } from "./bank.js";
 
 type Fault = (response: ServerResponse) => void;
 
@@ -124,4 +129,94 @@ test("completion is reported", async (t) => {
   await bank.participant.complete(await key, new Refuse("NO"));
   await refused;
   assert.deepEqual(bank.log, []);
+});
+
+test("names are converted at the wire, and the application's keys are not", async (t) => {
+  const bank = await serveBank(t);
+  const data = { snake_case: "a", camelCase: "b", timeout_ms: "c" };
+  bank.finishTry = async (_, { branchId, metadata, payload }) => ({ branchId, metadata, payload });
+  const payload = { cents: 5, ...data };
+  const branch = { ...debit, id: "first", payload, attemptsMax: 3, retryForMs: 30_000 };
+  const options = { timeoutMs: 30_000, metadata: data, labels: data };
+  const { branches } = await new Client().execute("pay", [branch], options);
+  assert.deepEqual(branches[0]?.result, { branchId: "first", metadata: data, payload });
+
+  bank.finishTry = async () => new Refuse("NO");
+  const { transaction } = await new Client().execute("pay", [branch]).then(
+    () => assert.fail(),
+    (error: TrypactError) => error,
+  );
+  assert.deepEqual([transaction?.refusedBranchId, transaction?.failedBranchId], ["first", ""]);
+  assert.throws(() => (transaction as any).refused_branch_id, /use refusedBranchId/);
+});
+
+test("unknown option fails with the name of the right one", async (t) => {
+  const bank = await serveBank(t);
+  // As in JavaScript, where the compiler does not help.
+  const client: any = new Client();
+  const shop: any = bank.participant;
+  const tx = await client.begin("pay");
+  const deliver = async () => {};
+  const oldKey = { xid: "x", branch_id: "b", operation: "try" };
+  const mistakes: [() => unknown, RegExp][] = [
+    [() => client.execute("pay", [debit], { timeout_ms: 1 }), /timeout_ms; use timeoutMs/],
+    [() => client.run("pay", { timeout: 1 }, assert.fail), /timeout; use timeoutMs/],
+    [() => client.begin("pay", { deadline: 1 }), /deadline; allowed: xid, timeoutMs/],
+    [() => client.begin("pay", { timeoutMs: 1.5 }), /whole number of milliseconds/],
+    [() => client.begin("pay", "order-17"), /needs an object/],
+    [() => client.execute("pay", [{ ...debit, share_result: true }]), /use shareResult/],
+    [() => client.get("x", { timeoutMs: 1 }), /allowed: signal/],
+    [() => client.get("x", AbortSignal.abort()), /needs an object/],
+    [() => client.attempt("x", { timeoutMs: 1 }), /allowed: signal/],
+    [() => tx.try({ ...debit, retry_for_ms: 1 }), /use retryForMs/],
+    [() => tx.try(debit, { attempts_max: 1 }), /allowed: signal/],
+    [() => tx.send({ action: "bank.notify", delay_ms: 1 }), /use delayMs/],
+    [() => tx.commit({ deliveries: [{ topic: "a", delay: 1 }] }), /use delayMs/],
+    [() => tx.commit({ delivery: [] }), /allowed: deliveries/],
+    [() => tx.rollback("", { wait: true }), /allowed: signal/],
+    [() => new Client({ URL: "http://a" } as never), /use url/],
+    [() => new Participant(openPool(t, "MySQL") as never, { logger: 1 } as never), /allowed: /],
+    [() => shop.message("bank.a", { deliver, topic: "a" }), /use topics/],
+    [() => shop.message("bank.a", { deliver, call_timeout_ms: 1 }), /use callTimeoutMs/],
+    [() => shop.saga("bank.a", { try: deliver, cancel: deliver, topics: [] }), /no option topics/],
+    [() => shop.complete(oldKey, null), /use branchId/],
+    [() => new RetryLater(5 as never), /delayMs/],
+    [() => beginCall({ callId: "pay" } as never), /allowed: id/],
+    [() => propagating()("http://a", { call_id: "pay" } as never), /use callId/],
+  ];
+  for (const [mistake, message] of mistakes) {
+    await assert.rejects(async () => mistake(), { name: "TypeError", message });
+  }
+  bank.finishTry = async (_, call: any) => call.branch_id;
+  assert.match(await bank.call("try"), /handler_failed/);
+  assert.match(String(bank.log), /use branchId/);
+});
+
+test("client needs no global fetch, global agent or thread of libuv", async (t) => {
+  const folder = mkdtempSync(`${tmpdir()}/trypact-`);
+  writeFileSync(`${folder}/token`, "secret");
+  const tokens: unknown[] = [];
+  const address = await serve(t, (request, response) => {
+    tokens.push(request.headers.authorization);
+    // So that each request needs the address of the host again.
+    problem(404, "UNKNOWN_TRANSACTION", { connection: "close" })(response);
+  });
+  process.env.TRYPACT_TOKEN_FILE = `${folder}/token`;
+  const client = new Client({ url: address.replace("127.0.0.1", "localhost") });
+  delete process.env.TRYPACT_TOKEN_FILE;
+  await client.attempt("first");
+
+  t.mock.method(globalThis, "fetch", () => new Promise(() => {}));
+  t.mock.method(http.globalAgent as any, "addRequest", () => {});
+  // Each of the four threads blocks until the pipe has a writer.
+  execFileSync("mkfifo", [`${folder}/pipe`]);
+  const readers = [1, 2, 3, 4].map(() => open(`${folder}/pipe`, "r"));
+  t.after(async () => {
+    const writer = openSync(`${folder}/pipe`, constants.O_RDWR);
+    for (const reader of readers) await (await reader).close();
+    closeSync(writer);
+    rmSync(folder, { recursive: true });
+  });
+  await client.attempt("second");
+  assert.deepEqual(tokens, ["Bearer secret", "Bearer secret"]);
 });

@@ -1,6 +1,8 @@
-// The initiator of the README, which is only compiled.
+// Fragments of the README, which are only compiled.
 
-import { Client, outside, propagating, TrypactError } from "../src/index.js";
+import pg from "pg";
+
+import { Client, outside, Participant, propagating, TrypactError } from "../src/index.js";
 
 const branches = [
   { action: "seats.book", payload: { show: "hamlet", count: 2 } },
@@ -16,7 +18,7 @@ try {
 
 const client = new Client();
 const send = propagating(fetch);
-await client.run("order", { xid: "order-17", timeout_ms: 10_000 }, async (tx) => {
+await client.run("order", { xid: "order-17", timeoutMs: 10_000 }, async (tx) => {
   const response = await send("http://seats/bookings", { method: "POST" });
   if (!response.ok) throw new Error(await response.text());
   await tx.send({ action: "mail.thank", payload: "ada" });
@@ -37,4 +39,32 @@ export async function pay(): Promise<Response> {
   const debit = () => send("http://wallet/debits", { method: "POST", callId: "pay" });
   const response = await debit().catch(debit);
   return response;
+}
+
+export async function travel() {
+  await client.execute(
+    "trip",
+    [
+      { action: "air.book", id: "flight", kind: "saga", shareResult: true },
+      { action: "hotel.book", kind: "saga", after: ["flight"], retryForMs: 5000 },
+      { action: "mail.remind", kind: "message", delayMs: 60_000 },
+    ],
+    { timeoutMs: 20_000, metadata: { tenant: "acme" } },
+  );
+}
+
+export function subscribe(mail: Participant<pg.PoolClient>) {
+  mail.message<{ address: string }>("mail.thank", {
+    topics: ["order.paid"],
+    callTimeoutMs: 20_000,
+    async deliver(db, { payload }) {
+      await db.query("INSERT INTO letters (address) VALUES ($1)", [payload.address]);
+    },
+  });
+}
+
+export function openPools(url: string) {
+  const requestPool = new pg.Pool({ connectionString: url });
+  const shop = new Participant(new pg.Pool({ connectionString: url }));
+  return { requestPool, shop };
 }

@@ -2,7 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { createServer, type IncomingHttpHeaders, type IncomingMessage } from "node:http";
-import { json } from "node:stream/consumers";
+import { text } from "node:stream/consumers";
 
 import pg from "pg";
 
@@ -102,8 +102,16 @@ async function perform(steps: Step[] = [], tx?: unknown): Promise<unknown[]> {
   return results;
 }
 
+/** The scripts have the names of the wire. Payloads and labels keep their keys. */
+function withOptionNames(key: string, value: any): unknown {
+  if (key === "branches") return value.map((branch: object) => withOptionNames("branch", branch));
+  if (key !== "start" && key !== "branch") return value;
+  const camelCase = (name: string) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+  return Object.fromEntries(Object.entries(value).map(([name, it]) => [camelCase(name), it]));
+}
+
 async function run(request: IncomingMessage): Promise<unknown> {
-  const { key, get, start, steps, after } = (await json(request)) as any;
+  const { key, get, start, steps, after } = JSON.parse(await text(request), withOptionNames);
   if (request.url === "/join") return client.join(request, (tx) => perform(steps, tx));
   if (get) return client.get(get).then(({ decision, reason }) => [decision, reason]);
   const { name, branches, ...fields } = start;
@@ -123,9 +131,9 @@ shop.message<number>("shop.settle", {
   },
 });
 shop.saga<string>("shop.relay", {
-  try(_, { payload, branch_id }) {
-    const via = branch_id === "entry" ? "entry" : undefined;
-    const relayed = call({ url: payload, outside: branch_id === "outside", via });
+  try(_, { payload, branchId }) {
+    const via = branchId === "entry" ? "entry" : undefined;
+    const relayed = call({ url: payload, outside: branchId === "outside", via });
     return relayed.catch((error) => new Refuse(`${error}`));
   },
   cancel: async () => {},

@@ -9,9 +9,9 @@ import type mysql from "mysql2/promise";
 import pg from "pg";
 
 import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "../src/index.js";
-import { Client, ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
+import { ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
 import { Locked } from "../src/lock-waits.js";
-import { Refuse, RetryLater } from "../src/index.js";
+import { Refuse, ResultTooLarge, RetryLater } from "../src/index.js";
 import { parse, stringify } from "../src/json.js";
 import { Bank, type Db, DIALECTS, openPool, serve, signed } from "./bank.js";
 
@@ -111,11 +111,6 @@ const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]>
   "is frozen for too long": [(bank, db) => outwait(bank, db, execFileSync), UNAVAILABLE],
 };
 
-class OfflineClient extends Client {
-  override report: Client["report"] = (key, answer) =>
-    new Client({ url: "http://127.0.0.1:1" }).report(key, answer, { signal: AbortSignal.abort() });
-}
-
 for (const dialect of DIALECTS) {
   test(`refusal rolls back and is final on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);
@@ -202,16 +197,61 @@ for (const dialect of DIALECTS) {
 
   test(`handler can retry later and expire on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);
-    bank.finishTry = () => Promise.reject(new RetryLater(1.5));
-    const { status, headers } = await bank.fetch(signed(bank.body("try")));
+    bank.finishTry = () => Promise.reject(new RetryLater({ delayMs: 1500 }));
+    const response = await bank.fetch(signed(bank.body("try")));
+    const { status, headers } = response;
+    assert.deepEqual(await response.json(), { retry: "retry after 1500 ms", after_ms: 1500 });
     assert.deepEqual([status, headers.get("retry-after"), await bank.effects()], [503, "2", []]);
     bank.finishTry = async () => new Expiring(1, new Date("2100-01-01Z"));
     assert.match(await bank.call("try"), /^200 {"ok":1,"expires_at":"2100-01-01T00:00:00/);
   });
 
+  test(`result above 64 KiB fails its Try at once on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    // With its quotes, this text has 65,536 bytes.
+    const largest = "é".repeat(32_767);
+    bank.finishTry = async () => new Expiring(`${largest}x`, new Date("2100-01-01Z"));
+    const response = await bank.fetch(signed(bank.body("try")));
+    const refused = "RESULT_TOO_LARGE: the result has 65537 bytes; allowed: at most 65536";
+    assert.deepEqual(
+      [await response.json(), await bank.effects()],
+      [{ refused, failed: true }, []],
+    );
+
+    bank.xid += "+";
+    bank.finishTry = async () => largest;
+    assert.equal(await bank.call("try"), `200 {"ok":"${largest}"}`);
+
+    bank.xid += "+";
+    bank.finishTry = async () => PENDING;
+    await bank.call("try");
+    const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
+    await assert.rejects(bank.participant.complete(key, `${largest}x`), ResultTooLarge);
+    assert.equal(await bank.call("try"), '202 {"pending":true}');
+  });
+
+  test(`call does not depend on the layout of its JSON on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    // PostgreSQL rejects this payload, and the routines cut a call at the keys of these fields.
+    const data = '"payload" : {"cents": 5, "text": "\\u0000", "metadata":1}, "metadata":{}';
+    for (const operation of ["try", "cancel"]) {
+      const fields = {
+        xid: bank.xid,
+        branch_id: "b",
+        action: "bank.debit",
+        kind: "tcc",
+        operation,
+      };
+      const body = ` {${data}, ${JSON.stringify(fields).slice(1)}`;
+      bank.finishTry = async () => null;
+      assert.deepEqual(await (await bank.fetch(signed(body))).json(), { ok: null });
+    }
+    assert.deepEqual(await bank.effects(), ["cancel", "try"]);
+  });
+
   test(`pending operation is completed once on ${dialect}`, async (t) => {
-    const bank = new Bank(t, dialect, new OfflineClient());
-    const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+    const bank = new Bank(t, dialect);
+    const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
     const effect = (db: Db) => bank.write(db, "completed");
     bank.finishTry = async () => PENDING;
     await assert.rejects(bank.participant.complete(key, 1, effect), CompletionTooEarly);
@@ -225,9 +265,9 @@ for (const dialect of DIALECTS) {
   });
 
   test(`declined Try is undone by its Cancel, or else by the effect, on ${dialect}`, async (t) => {
-    const bank = new Bank(t, dialect, new OfflineClient());
+    const bank = new Bank(t, dialect);
     const decline = () => {
-      const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+      const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
       return bank.participant.complete(key, new Refuse("NO"), (db) => bank.write(db, "effect"));
     };
     bank.finishTry = async () => PENDING;
@@ -248,7 +288,7 @@ for (const dialect of DIALECTS) {
 
 test("Try whose result is false fails without an effect", async (t) => {
   const bank = new Bank(t);
-  const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+  const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
   for (const result of [false, { ok: false }, new Expiring(false, new Date())]) {
     bank.finishTry = async () => result;
     assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
@@ -261,7 +301,7 @@ test("Try whose result is false fails without an effect", async (t) => {
 
 test("Try fails without an effect when its Cancel would receive another result", async (t) => {
   const bank = new Bank(t);
-  const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+  const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
   // The driver reads the day as a Date at local midnight.
   const { rows } = (await bank.pool.query("SELECT DATE '2028-02-29' AS day")) as pg.QueryResult;
   for (const result of [rows[0], new Map([["cents", 5]]), [new Set([5])], Buffer.from("a")]) {
@@ -289,7 +329,7 @@ test("other handler or effect whose result is false fails without an effect", as
   result = PENDING;
   await bank.call("confirm", "hold");
   result = { ok: false };
-  const key = { xid: bank.xid, branch_id: "b", operation: "confirm" } as const;
+  const key = { xid: bank.xid, branchId: "b", operation: "confirm" } as const;
   await assert.rejects(bank.participant.complete(key, false), /stays pending/);
   await assert.rejects(bank.participant.complete(key, null, handler), /stays pending/);
   assert.equal((await bank.effects()).length, 1);
@@ -299,7 +339,7 @@ test("participant without a secret rejects a call that is signed with the empty 
   for (const secret of ["", " ", "whsec_"]) {
     const participant = new Participant(new pg.Pool(), { secret, log: ignore });
     const response = await participant.fetch(new Request("http://bank", signed("[]", 0, "")));
-    assert.match(`${response.status} ${await response.text()}`, /^401 .*no signing secret/);
+    assert.match(`${response.status} ${await response.text()}`, /^401 .*register, or set/);
   }
 });
 

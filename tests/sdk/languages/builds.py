@@ -70,10 +70,15 @@ def start_seats(database_url: str) -> Service:
     return Service([require("node")[0], TS_EXAMPLE / "dist" / "seats.js"], database_url)
 
 
-def start_typescript_recipes(database_url: str, coordinator_url: str) -> Service:
-    """Build and start the service with the README's recipes. Needs the marker `node`."""
+def typescript_recipes_command(program: str) -> list[str | Path]:
+    """Build the programs with the README's recipes, and return the command of one."""
     build_typescript()
     assert (TS_RECIPES / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
     build_once("typescript-recipes", lambda: npm(TS_RECIPES, "run", "build"))
-    program = (require("node")[0], TS_RECIPES / "dist" / "service.js")
+    return [require("node")[0], TS_RECIPES / "dist" / f"{program}.js"]
+
+
+def start_typescript_recipes(database_url: str, coordinator_url: str) -> Service:
+    """Build and start the service with the README's recipes. Needs the marker `node`."""
+    program = typescript_recipes_command("service")
     return Service(["env", f"TRYPACT_URL={coordinator_url}", *program], database_url)

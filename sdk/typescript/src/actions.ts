@@ -1,0 +1,143 @@
+// The actions of a Participant: their handlers, and what an instance registers of them.
+
+import { Refuse } from "./answers.js";
+import { type ArrivedCall, type Call, forApplication, type Operation } from "./call.js";
+import { checkDuration, checkOptions, checkSpelling } from "./options.js";
+import { type Kind, participantOf } from "./transaction.js";
+
+/**
+ * Writes the effect of an operation with `db`, and must neither commit nor roll back.
+ * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
+ * JSON value of at most 64 KiB. No handler may return `false` or `{ ok: false }`; throw a Refuse
+ * or RetryLater instead.
+ */
+export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
+
+/** The handlers of an action, and its options. */
+export type Action<C, P, O extends Operation> = Record<O, Handler<C, P>> & {
+  /** Checks the payload and gives it its type. If it throws, the call is refused as failed. */
+  parse?: (payload: any) => P | Promise<P>;
+  /** How long the coordinator waits for each call. Only `register` sends it. */
+  callTimeoutMs?: number;
+};
+
+export type MessageAction<C, P> = Action<C, P, "deliver"> & {
+  /** The topics whose messages the action receives. Only `register` sends them. */
+  topics?: readonly string[];
+};
+
+/** The functions for one operation of an action. */
+export interface Route<C> {
+  handle: Handler<C, any>;
+  parse?: (payload: any) => unknown;
+}
+
+/** An action in the request with which an instance registers. */
+export interface WireAction {
+  verb: string;
+  kinds: Kind[];
+  topics?: string[];
+  call_timeout_ms?: number;
+}
+
+type AnyAction<C> = Partial<MessageAction<C, any> & Record<Operation, Handler<C, any>>>;
+
+const OPERATIONS: Record<Kind, Operation[]> = {
+  tcc: ["try", "confirm", "cancel"],
+  saga: ["try", "cancel"],
+  message: ["deliver"],
+  notice: ["deliver"],
+};
+const NAME = /^[a-z][a-z0-9_]*\.[a-z][a-z0-9_]*$/;
+
+export class Actions<C> {
+  readonly #routes = new Map<string, Route<C>>();
+  /** Participant -> verb -> action. */
+  readonly #declared = new Map<string, Map<string, WireAction>>();
+  #isFrozen = false;
+
+  add(name: string, kind: Kind, action: AnyAction<C>): void {
+    if (this.#isFrozen) {
+      throw new TypeError(
+        `trypact: ${name} is added after register, so the coordinator would not call it; add ` +
+          "all actions first",
+      );
+    }
+    if (!NAME.test(name)) {
+      throw new TypeError(
+        `trypact: the action name ${name} is invalid; allowed: PARTICIPANT.VERB, each of ` +
+          "lower-case letters, digits and underscores",
+      );
+    }
+    checkAction(name, kind, action);
+    for (const operation of OPERATIONS[kind]) {
+      const route = `${name} ${kind} ${operation}`;
+      const handle = action[operation];
+      if (this.#routes.has(route) || typeof handle !== "function") {
+        throw new TypeError(`trypact: ${route} needs exactly one handler`);
+      }
+      this.#routes.set(route, { handle: handle.bind(action), parse: action.parse?.bind(action) });
+    }
+    this.#declare(name, kind, action);
+  }
+
+  routeOf({ action, kind, operation }: ArrivedCall): Route<C> | undefined {
+    return this.#routes.get(`${action} ${kind} ${operation}`);
+  }
+
+  serves(participant: string): boolean {
+    return this.#declared.has(participant);
+  }
+
+  /** Accepts no more actions, and returns those of each participant. */
+  freeze(): Map<string, WireAction[]> {
+    if (this.#declared.size === 0) {
+      throw new TypeError("trypact: register needs an action; add all actions first");
+    }
+    this.#isFrozen = true;
+    return new Map([...this.#declared].map(([name, verbs]) => [name, [...verbs.values()]]));
+  }
+
+  #declare(name: string, kind: Kind, { topics, callTimeoutMs }: AnyAction<C>): void {
+    const participant = participantOf(name);
+    const verb = name.slice(participant.length + 1);
+    const verbs = this.#declared.get(participant) ?? new Map<string, WireAction>();
+    const declared = verbs.get(verb) ?? { verb, kinds: [] };
+    declared.call_timeout_ms ??= callTimeoutMs;
+    if (callTimeoutMs !== undefined && callTimeoutMs !== declared.call_timeout_ms) {
+      throw new TypeError(`trypact: the kinds of ${name} differ in callTimeoutMs; allowed: one`);
+    }
+    declared.kinds.push(kind);
+    if (topics) declared.topics = [...topics];
+    this.#declared.set(participant, verbs.set(verb, declared));
+  }
+}
+
+/** Returns the call for the application, with the payload that the action's `parse` returns. */
+export async function parsed<T extends ArrivedCall>(route: Route<any>, call: T): Promise<T> {
+  try {
+    const payload = route.parse ? await route.parse(call.payload) : call.payload;
+    return forApplication({ ...call, payload });
+  } catch (error) {
+    if (error instanceof Refuse) throw error;
+    // A repetition would have the same payload, so this is a refusal.
+    throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
+  }
+}
+
+function checkAction(name: string, kind: Kind, action: AnyAction<any>): void {
+  const place = `the action ${name}`;
+  const allowed: string[] = [...OPERATIONS[kind], "parse", "callTimeoutMs"];
+  if (OPERATIONS[kind].includes("deliver")) allowed.push("topics");
+  // Handlers may use further methods of their object, and the fields of their class.
+  if (Object.getPrototypeOf(action) === Object.prototype) {
+    const values = Object.entries(action).filter(([, value]) => typeof value !== "function");
+    checkOptions(place, Object.fromEntries(values), allowed);
+  } else {
+    checkSpelling(place, action, allowed);
+  }
+  checkDuration("callTimeoutMs", action.callTimeoutMs);
+  if (action.topics !== undefined && !Array.isArray(action.topics)) {
+    throw new TypeError(`trypact: the topics of ${name} are no array; allowed: ["order.paid"]`);
+  }
+}

@@ -1,0 +1,85 @@
+// The ways in which a handler or a completion ends.
+
+import { checkDuration, checkOptions } from "./options.js";
+
+const RESULT_BYTES_MAX = 64 * 1024;
+
+/** Thrown to refuse a call. Refusing a Try cancels the transaction. */
+export class Refuse extends Error {
+  /** @param failed the reason is a technical one */
+  constructor(
+    readonly reason: string,
+    readonly failed = false,
+  ) {
+    super(reason);
+  }
+}
+
+/** Thrown to be called again after a delay, by default of one second. */
+export class RetryLater extends Error {
+  readonly delayMs: number;
+
+  constructor(options: { delayMs?: number } = {}) {
+    checkOptions("RetryLater", options, ["delayMs"]);
+    // A back-off with jitter has a fraction.
+    const delayMs = Math.max(0, Math.ceil(options.delayMs ?? 1000));
+    checkDuration("delayMs", delayMs);
+    super(`retry after ${delayMs} ms`);
+    this.delayMs = delayMs;
+  }
+}
+
+/** Returned to commit the handler's writes, and leave the operation to `complete`. */
+export const PENDING = Symbol("PENDING");
+
+/** The result of a tcc Try whose reservation expires. The coordinator decides before `at`. */
+export class Expiring {
+  constructor(
+    readonly result: unknown,
+    readonly at: Date,
+  ) {}
+}
+
+/** A result has more than 64 KiB as JSON. Nothing was written. */
+export class ResultTooLarge extends Error {
+  override readonly name = "ResultTooLarge";
+}
+
+/** The handler has not committed its PENDING yet. Repeat the completion later. */
+export class CompletionTooEarly extends Error {
+  override message = "trypact: the operation is not pending yet";
+}
+
+/** The operation has ended, so its completion must not be repeated. Nothing was written. */
+export class NotPending extends Error {}
+
+/** The operation already has its result or its refusal. */
+export class AlreadyCompleted extends NotPending {
+  override message = "trypact: the operation is already complete";
+}
+
+/** The branch was cancelled, so the result is no longer needed. */
+export class CancelledBeforeCompletion extends NotPending {
+  override message = "trypact: the branch was cancelled before its completion";
+}
+
+/** Returns a result without its expiry. */
+export function valueOf(result: unknown): unknown {
+  return result instanceof Expiring ? result.result : result;
+}
+
+/** Throws if a result reads as a failure, because the operation would count as done. */
+export function rejectFalse(result: unknown, remedy: string): void {
+  const value = valueOf(result);
+  if (value === false || (value as { ok?: unknown } | null)?.ok === false) {
+    throw new TypeError(`the result is false, which is no success; ${remedy}`);
+  }
+}
+
+/** Throws ResultTooLarge unless the fence can store this JSON. */
+export function checkResultSize(json: string): void {
+  const bytes = Buffer.byteLength(json);
+  if (bytes > RESULT_BYTES_MAX) {
+    throw new ResultTooLarge(`the result has ${bytes} bytes; allowed: at most ${RESULT_BYTES_MAX}`);
+  }
+}

@@ -1,0 +1,155 @@
+// A call as its handler sees it, and as the coordinator sends it.
+
+import { parse, stringify } from "./json.js";
+import { withoutWireNames } from "./options.js";
+import { type Kind, participantOf } from "./transaction.js";
+
+export type Operation = "try" | "confirm" | "cancel" | "deliver";
+
+/** Identifies an operation. Store it to complete a pending operation. */
+export interface Key {
+  xid: string;
+  branchId: string;
+  operation: Operation;
+  /** With several databases, the name of the branch's database. */
+  database?: string;
+}
+
+/** A call of the coordinator, with a payload of type P. */
+export interface Call<P> extends Key {
+  action: string;
+  kind: Kind;
+  /** 1 for the first call of this operation. */
+  attempt: number;
+  /** How long the coordinator waits for the answer before it repeats the call. */
+  timeoutMs: number;
+  /** For a Deliver, the decision of the transaction. */
+  decision: "confirm" | "cancel" | null;
+  /** The name of the token that started the transaction. */
+  initiator: string;
+  metadata: Record<string, string>;
+  traceparent: string | undefined;
+  payload: P;
+  /** In a Confirm or Cancel, returns the result of the branch's Try, which `parse` checks. */
+  tryResult<R = unknown>(parse?: (result: any) => R): Promise<R>;
+  /**
+   * Returns the result of an earlier step, which `parse` checks and converts. All calls of a branch
+   * receive the same results. Throws if the result is missing.
+   */
+  resultOf<R = unknown>(branchId: string, parse?: (result: any) => R): R;
+  /** Whether the call has a step's result. After a Cancel, a message lacks that of a failed one. */
+  hasResultOf(branchId: string): boolean;
+  /**
+   * Calls a function after the handler's local transaction commits or rolls back. Use it instead of
+   * `finally` to release a lock or to evict a cache, because the commit follows the handler's end.
+   * The functions are awaited before the call is answered, the last one first. An error is logged.
+   */
+  afterTransaction(callback: () => unknown): void;
+}
+
+/** A call before its local transaction has begun. */
+export type ArrivedCall<P = unknown> = Omit<Call<P>, "tryResult" | "afterTransaction">;
+
+/**
+ * The call for which a transaction is opened, or the key that was passed to `complete`. A request
+ * for the whole fence, whose operation is "inspect", has a `participant` instead of a branch.
+ */
+export interface Occasion {
+  operation: Operation | "inspect";
+  participant?: string;
+  xid?: string;
+  branchId?: string;
+  action?: string;
+  database?: string;
+  metadata?: Record<string, string>;
+}
+
+export type LockWait = "long" | "short";
+
+/** The fields that the library reads. Those of an Inspect, and any newer ones, only pass through. */
+interface WireFields {
+  xid: string;
+  branch_id: string;
+  action: string;
+  kind: Kind;
+  operation: Operation | "inspect";
+  attempt: number;
+  timeout_ms: number;
+  decision: Call<unknown>["decision"];
+  initiator: string;
+  database?: string;
+  participant?: string;
+  tried?: boolean;
+}
+
+interface WireCall extends WireFields {
+  shared_results?: { branch_id: string; result: string }[];
+  metadata: Record<string, string>;
+  payload: unknown;
+}
+
+/** The decoded body of a call or an Inspect. */
+export class CallRequest {
+  readonly call: ArrivedCall;
+  readonly participant: string;
+  readonly isInspection: boolean;
+  /** Whether this is a Cancel whose Try has answered OK. */
+  readonly wasTried: boolean;
+  readonly #fields: WireFields;
+
+  /** Throws if the body is not a JSON object. */
+  constructor(body: string, traceparent: string | undefined) {
+    const { shared_results = [], metadata, payload, ...fields } = parse(body) as WireCall;
+    this.#fields = fields;
+    this.isInspection = fields.operation === "inspect";
+    this.participant = this.isInspection ? `${fields.participant}` : participantOf(fields.action);
+    this.wasTried = fields.tried === true;
+    const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
+    this.call = {
+      xid: fields.xid,
+      branchId: fields.branch_id,
+      action: fields.action,
+      kind: fields.kind,
+      operation: fields.operation as Operation,
+      attempt: fields.attempt,
+      timeoutMs: fields.timeout_ms,
+      decision: fields.decision,
+      initiator: fields.initiator,
+      database: fields.database,
+      metadata,
+      traceparent,
+      payload,
+      resultOf: (branchId, convert = (result) => result) =>
+        convert(sharedResult(results, branchId, fields.branch_id)),
+      hasResultOf: (branchId) => results.has(branchId),
+    };
+  }
+
+  get occasion(): Occasion {
+    const { database } = this.call;
+    if (!this.isInspection) return forApplication(this.call);
+    return { operation: "inspect", participant: this.participant, database };
+  }
+
+  /**
+   * Returns the argument CALL of the fence's routines. It lacks the application's data, which could
+   * have characters or sizes that the database rejects, and would then block a Cancel.
+   */
+  forRoutines(lockWait?: LockWait): string {
+    return stringify({ ...this.#fields, lock_wait: lockWait, payload: null });
+  }
+}
+
+/** Returns the copy of a call that the application's code receives. */
+export function forApplication<T extends ArrivedCall>(call: T): T {
+  return withoutWireNames({ ...call }, { branch_id: "branchId", timeout_ms: "timeoutMs" });
+}
+
+function sharedResult(results: Map<string, string>, branchId: string, ownId: string): unknown {
+  const result = results.get(branchId);
+  if (result !== undefined) return parse(result);
+  throw new Error(
+    `the call has not received a result of "${branchId}"; that branch needs shareResult, a ` +
+      `place in the \`after\` of "${ownId}", and a successful Try with a result in JSON`,
+  );
+}

@@ -1,0 +1,230 @@
+// Sends the library's requests to the coordinator.
+//
+// They use nothing that the application can exhaust. The global fetch and the global agents may
+// have a limit of connections, which the application's own calls fill while they wait for these
+// requests. Asynchronous reads of a file wait for libuv's four threads, behind bcrypt or zlib.
+
+import dns from "node:dns";
+import { readFileSync } from "node:fs";
+import http from "node:http";
+import https from "node:https";
+import type { LookupFunction } from "node:net";
+import { text } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { SecureContextOptions } from "node:tls";
+
+import { OutcomeUnknown, TrypactError } from "./errors.js";
+import { parse, stringify } from "./json.js";
+import { checkOptions } from "./options.js";
+import { WaitingRequest } from "./pool-waits.js";
+import { decodeTransaction, type WireTransaction } from "./transaction.js";
+
+const DEFAULT_DEADLINE_MS = 60_000;
+// The coordinator responds within 30 s, so a longer silence means a dead connection.
+const ATTEMPT_TIMEOUT_MS = 35_000;
+// Below the usual limits of proxies, which could close a connection just as it is used again.
+const IDLE_CONNECTION_MS = 4000;
+const LOOKUP_PATIENCE_MS = 500;
+
+export interface ClientOptions {
+  /** By default TRYPACT_URL, or else the address of `trypact dev`. */
+  url?: string;
+  /**
+   * By default the content of the file TRYPACT_TOKEN_FILE, or else TRYPACT_TOKEN. The file is read
+   * for each request, so that it can be replaced.
+   */
+  token?: string;
+  /** For an https URL, Node's options such as `ca`, or `cert` and `key` of a client certificate. */
+  tls?: SecureContextOptions;
+}
+
+export interface RequestOptions {
+  /** Ends the repetitions; by default after one minute. */
+  signal?: AbortSignal;
+}
+
+export interface SendOptions extends RequestOptions {
+  /** A field that the body of a success has; by default "decision". */
+  field?: string;
+  traceparent?: string;
+  /** The participants whose handlers must run before the response. */
+  awaits?: readonly string[];
+}
+
+export type Path = [xid: string, ...rest: string[]];
+
+interface Request {
+  method: string;
+  /** The segments after /v1. */
+  path: string[];
+  headers: Record<string, string>;
+  body: string | undefined;
+}
+
+export interface Response {
+  /** 0 without a complete response. */
+  status: number;
+  type?: string;
+  retryAfterMs: number;
+  body?: any;
+  /** Why the outcome is unknown, unless the response is a success or a problem. */
+  cause?: unknown;
+}
+
+export class TokenUnreadable extends Error {}
+
+export class Coordinator {
+  readonly url: string;
+  readonly #token: string;
+  readonly #tokenFile: string | undefined;
+  readonly #protocol: typeof http | typeof https;
+  readonly #agent: http.Agent;
+
+  constructor(options: ClientOptions) {
+    checkOptions("Client", options, ["url", "token", "tls"]);
+    const { url = process.env.TRYPACT_URL, token, tls } = options;
+    this.url = (url || "http://127.0.0.1:7080").replace(/\/$/, "");
+    if (!/^https?:\/\/[^@/]+(\/|$)/.test(this.url)) {
+      throw new TypeError("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST");
+    }
+    this.#token = token ?? process.env.TRYPACT_TOKEN ?? "";
+    this.#tokenFile = token === undefined ? process.env.TRYPACT_TOKEN_FILE : undefined;
+    this.#protocol = this.url.startsWith("https:") ? https : http;
+    if (tls && this.#protocol === http) {
+      throw new TypeError("trypact: the option tls has no effect; allowed: an https URL with it");
+    }
+    const connections = { keepAlive: true, timeout: IDLE_CONNECTION_MS, maxSockets: Infinity };
+    this.#agent = new this.#protocol.Agent({ ...tls, ...connections, lookup: patientLookup() });
+  }
+
+  /** Returns the headers of a request, with the current token. Throws TokenUnreadable. */
+  headers(traceparent?: string): Record<string, string> {
+    const headers: Record<string, string> = { "content-type": "application/json" };
+    const token = this.#readToken().trim();
+    if (token) headers.authorization = `Bearer ${token}`;
+    if (traceparent) headers.traceparent = traceparent;
+    // An attempt would take this error for a failed connection, and would be repeated.
+    for (const [name, value] of Object.entries(headers)) http.validateHeaderValue(name, value);
+    return headers;
+  }
+
+  /** Repeats a request about a transaction until its outcome is known, and returns its body. */
+  async send<T = WireTransaction>(
+    method: string,
+    path: Path,
+    value: unknown,
+    options: SendOptions = {},
+  ): Promise<T> {
+    const { signal = AbortSignal.timeout(DEFAULT_DEADLINE_MS), field = "decision" } = options;
+    const request = {
+      method,
+      path: ["transactions", ...path],
+      headers: this.headers(options.traceparent),
+      body: value === undefined ? undefined : stringify(value),
+    };
+    const waiting = new WaitingRequest(path[0], options.awaits ?? [], signal);
+    try {
+      return await this.#repeat(request, field, waiting);
+    } finally {
+      waiting.end();
+    }
+  }
+
+  /** Sends a request once, and follows no redirect. It never rejects. */
+  async attempt(request: Request, timeoutMs: number, deadline?: AbortSignal): Promise<Response> {
+    const controller = new AbortController();
+    const abort = () => controller.abort(deadline?.reason);
+    const giveUp = () => controller.abort(new Error(`no response within ${timeoutMs} ms`));
+    const timer = setTimeout(giveUp, timeoutMs);
+    deadline?.addEventListener("abort", abort);
+    if (deadline?.aborted) abort();
+    try {
+      return await readResponse(await this.#open(request, controller.signal));
+    } catch (error) {
+      return { status: 0, retryAfterMs: 0, cause: controller.signal.reason ?? error };
+    } finally {
+      clearTimeout(timer);
+      deadline?.removeEventListener("abort", abort);
+    }
+  }
+
+  async #repeat(request: Request, field: string, waiting: WaitingRequest) {
+    const { xid, signal } = waiting;
+    const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.url, cause);
+    let mayHaveEffect = false;
+    for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
+      const response = await this.attempt(request, ATTEMPT_TIMEOUT_MS, signal);
+      const { status, type, body } = response;
+      if (status === 200 && type === "application/json" && body?.[field] !== undefined) return body;
+      const problem = problemOf(xid, response);
+      if (problem?.transaction || (problem && [409, 410, 422].includes(status))) throw problem;
+      if (problem && isRejection(problem)) {
+        // A rejection, for example of an expired token, does not undo an earlier attempt.
+        throw mayHaveEffect && request.method !== "GET" ? unknown(problem) : problem;
+      }
+      mayHaveEffect ||= !problem || status >= 500;
+      await sleep(response.retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
+        throw mayHaveEffect ? unknown(waiting.interruption ?? problem ?? response.cause) : problem;
+      });
+    }
+  }
+
+  #open({ method, path, headers, body }: Request, signal: AbortSignal) {
+    const url = `${this.url}/v1/${path.map(encodeURIComponent).join("/")}`;
+    return new Promise<http.IncomingMessage>((resolve, reject) => {
+      const options = { method, headers, signal, agent: this.#agent };
+      this.#protocol.request(url, options, resolve).on("error", reject).end(body);
+    });
+  }
+
+  #readToken(): string {
+    if (!this.#tokenFile) return this.#token;
+    try {
+      return readFileSync(this.#tokenFile, "utf8");
+    } catch (cause) {
+      throw new TokenUnreadable(`trypact: TRYPACT_TOKEN_FILE: ${cause}; allowed: a readable file`);
+    }
+  }
+}
+
+async function readResponse(message: http.IncomingMessage): Promise<Response> {
+  const status = message.statusCode!;
+  const type = message.headers["content-type"]?.split(";")[0];
+  const retryAfterMs = 1000 * (Number(message.headers["retry-after"]) || 0);
+  const cause = status === 202 ? "still open" : `status ${status}, not from a coordinator`;
+  if (type?.endsWith("json")) {
+    return { status, type, retryAfterMs, cause, body: parse(await text(message)) };
+  }
+  message.destroy();
+  return { status, type, retryAfterMs, cause };
+}
+
+function problemOf(xid: string, { status, type, body }: Response): TrypactError | undefined {
+  if (type !== "application/problem+json" || typeof body?.code !== "string") return undefined;
+  const transaction = body.transaction && decodeTransaction(body.transaction);
+  return new TrypactError(xid, status, body.code, body.detail, body.reason, transaction);
+}
+
+function isRejection({ status, code }: TrypactError): boolean {
+  // Waiting for a participant that is down would hold the reservations of other branches.
+  return code === "PARTICIPANT_UNAVAILABLE" || (status < 500 && status !== 408 && status !== 429);
+}
+
+/** Returns a `dns.lookup` for one host, which repeats its last answer while libuv's pool is busy. */
+function patientLookup(): LookupFunction {
+  let last: Parameters<Parameters<LookupFunction>[2]> | undefined;
+  return (host, options, callback) => {
+    let isAnswered = false;
+    const answer: typeof callback = (...values) => {
+      if (!isAnswered) callback(...values);
+      isAnswered = true;
+    };
+    const timer = last && setTimeout(() => answer(...last!), LOOKUP_PATIENCE_MS);
+    dns.lookup(host, options, (...values) => {
+      clearTimeout(timer);
+      const [error] = values;
+      if (!error) last = values;
+      answer(...values);
+    });
+  };
+}

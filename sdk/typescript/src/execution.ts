@@ -1,0 +1,180 @@
+// Runs a handler or a completion behind the fence.
+
+import { parsed, type Route } from "./actions.js";
+import { AlreadyCompleted, CancelledBeforeCompletion, CompletionTooEarly } from "./answers.js";
+import { checkResultSize, Expiring, PENDING, Refuse, rejectFalse } from "./answers.js";
+import { ResultTooLarge, RetryLater, valueOf } from "./answers.js";
+import type { CallRequest, Key, LockWait } from "./call.js";
+import { Callbacks } from "./callbacks.js";
+import { type Fence, isLockTimeout, lend, ROUTINES_VERSION, type Session } from "./fence.js";
+import { TemporaryFailure, TransactionEnded } from "./fence.js";
+import { DOUBTFUL_RUNS_MAX, DoubtfulRefusal } from "./interruptions.js";
+import { Interruptions, postgresLockWaitMs } from "./interruptions.js";
+import { parse, stringifyResult } from "./json.js";
+import { Locked } from "./lock-waits.js";
+import type { Log } from "./log.js";
+import { scope } from "./run.js";
+
+const REFUSE_INSTEAD = "to refuse, throw new Refuse(reason)";
+const RETRY_INSTEAD = "to be called again, throw new RetryLater({ delayMs })";
+const STAYS_PENDING = "the operation stays pending; to refuse, pass new Refuse(reason)";
+const NOT_UNDONE =
+  "trypact: the Try stays pending, because its refusal would keep its writes: no Cancel follows " +
+  "a pivot or a step after it; allowed: an effect that undoes these writes, or that does nothing " +
+  "if there are none";
+
+/** The errors for the results of `trypact_finish` that have written nothing. */
+const NOT_PENDING = new Map<string | null, new () => Error>([
+  ["too_early", CompletionTooEarly],
+  ["already_completed", AlreadyCompleted],
+  ["cancelled", CancelledBeforeCompletion],
+]);
+
+/** The local transactions for one call. */
+export class Execution<C> {
+  /** The argument CALL of the routines. */
+  readonly #call: string;
+  /** The last run of the handler, unless the fence has answered without it. */
+  #handling: Promise<unknown> | undefined;
+
+  /** @param closed aborts when the coordinator no longer waits for the answer */
+  constructor(
+    private readonly fence: Fence<C>,
+    private readonly route: Route<C>,
+    private readonly request: CallRequest,
+    private readonly closed: AbortSignal,
+    private readonly log: Log,
+  ) {
+    this.#call = request.forRoutines();
+  }
+
+  /** Returns the JSON of the answer, after its commit. */
+  async answer(): Promise<string | null> {
+    const { fence, request } = this;
+    try {
+      const answer = await fence.lockWaits.limit(request.call, (wait) => this.#transact(wait, 1));
+      if (!this.#handling || fence.isPool) return answer;
+      return await fence.checkCommit(request.occasion, this.#enter);
+    } catch (error) {
+      if (error instanceof TransactionEnded && error.mayBeDeadlock) await this.#blockBranch(error);
+      if (error instanceof Refuse) return this.#refuse(error);
+      if (!(error instanceof ResultTooLarge)) throw error;
+      // A repetition would return the same result, so this is a refusal.
+      this.log(`trypact: ${request.call.action} has failed in ${request.call.xid}`, error);
+      return this.#refuse(new Refuse(`RESULT_TOO_LARGE: ${error.message}`, true));
+    }
+  }
+
+  readonly #enter = (session: Session<C>) => session.call("trypact_enter", this.#call);
+
+  #refuse({ reason, failed }: Refuse): Promise<string | null> {
+    const routine = failed ? "trypact_fail" : "trypact_refuse";
+    const refuse = (session: Session<C>) => session.call(routine, this.#call, reason);
+    return this.fence.transact(this.request.occasion, refuse);
+  }
+
+  /** Prevents a second run of a handler that has continued in autocommit mode. */
+  async #blockBranch(ended: TransactionEnded): Promise<void> {
+    if (!this.#handling) return;
+    const hasThrown = await this.#handling.then(
+      () => false,
+      (thrown) => !(thrown instanceof Refuse),
+    );
+    // A nested transaction hides the deadlock behind the error of its own rollback.
+    if (hasThrown) throw new TemporaryFailure("the transaction has ended", { cause: ended });
+    // A committed trypact_enter blocks the branch; it fails if the handler has committed it.
+    await this.fence.transact(this.request.occasion, this.#enter).catch(() => {});
+  }
+
+  async #transact(wait: LockWait, run: number): Promise<string | null> {
+    const { fence, request } = this;
+    const callbacks = new Callbacks(this.log);
+    const work = async (session: Session<C>) => {
+      // So that a ping reports outdated routines.
+      if (request.isInspection) await session.call("trypact_require", ROUTINES_VERSION);
+      const answer = await session.call("trypact_enter", request.forRoutines(wait));
+      if (answer !== null) return answer;
+      const result = await this.#runHandler(session, callbacks, wait, run === DOUBTFUL_RUNS_MAX);
+      return this.#store(session, result);
+    };
+    try {
+      return await fence.transact(request.occasion, work, this.closed).finally(callbacks.run);
+    } catch (error) {
+      if (error instanceof DoubtfulRefusal) return this.#transact(wait, run + 1);
+      throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
+    }
+  }
+
+  /** Returns the handler's result, unless the handler has caught a deadlock or a lock timeout. */
+  async #runHandler(session: Session<C>, callbacks: Callbacks, wait: LockWait, isLastRun: boolean) {
+    const { route } = this;
+    const { call } = this.request;
+    const tryResult = async (convert = (result: any) => result) =>
+      convert(parse(`${await session.call("trypact_try_result", this.#call)}`));
+    const argument = { ...call, tryResult, afterTransaction: callbacks.add };
+    const handle = async (db: C) => route.handle(db, await parsed(route, argument));
+    const handler = { isHandler: true, traceparent: call.traceparent };
+    const interruptions = new Interruptions(session);
+    const business = (db: C) => scope.run(handler, handle, db);
+    const handling = lend(session.transaction, business, interruptions.note);
+    this.#handling = handling;
+    const ending = await handling.catch((error) => error);
+    if (!(ending instanceof RetryLater || isLockTimeout(ending))) await interruptions.check();
+    if (ending instanceof Refuse && !this.fence.isPool) {
+      await interruptions.checkRefusalOfOrm(postgresLockWaitMs(wait, call.timeoutMs), isLastRun);
+    }
+    return handling;
+  }
+
+  async #store(session: Session<C>, result: unknown): Promise<string | null> {
+    const isTry = this.request.call.operation === "try";
+    // A Refuse that is returned instead of thrown must not become a success.
+    if (result instanceof Error) throw result;
+    rejectFalse(result, isTry ? REFUSE_INSTEAD : RETRY_INSTEAD);
+    if (result === PENDING) return session.call("trypact_pending", this.#call);
+    const json = await session.storable(stringifyResult(isTry ? valueOf(result) : null));
+    checkResultSize(json);
+    if (!(result instanceof Expiring)) return session.call("trypact_ok", this.#call, json);
+    return session.call("trypact_ok_until", this.#call, json, result.at.toISOString());
+  }
+}
+
+/** Ends a pending operation, as `Participant.complete` describes. Returns the answer to report. */
+export async function complete<C>(
+  fence: Fence<C>,
+  key: Key,
+  result: unknown,
+  effect?: (db: C) => Promise<unknown>,
+): Promise<object> {
+  const answer = answerOf(result);
+  const finish = async (session: Session<C>) => {
+    // The routine decodes a reason, so the escapes of a character set must be part of its text.
+    const refused = result instanceof Refuse ? await session.storable(result.reason) : undefined;
+    if ("ok" in answer) checkResultSize(await session.storable(stringifyResult(answer.ok)));
+    const json = stringifyResult({ ...answer, refused });
+    return session.call("trypact_finish", key.xid, key.branchId, key.operation, json);
+  };
+  await fence.transact(key, async (session) => {
+    const outcome = await finish(session);
+    const Failure = NOT_PENDING.get(outcome);
+    if (Failure) throw new Failure();
+    if (outcome !== "completed") return;
+    if (!effect) {
+      if (result instanceof Refuse && key.operation === "try") throw new TypeError(NOT_UNDONE);
+      return;
+    }
+    const interruptions = new Interruptions(session);
+    rejectFalse(await lend(session.transaction, effect, interruptions.note), STAYS_PENDING);
+    await interruptions.check();
+  });
+  if (!fence.isPool) await fence.checkCommit(key, finish);
+  return answer;
+}
+
+function answerOf(result: unknown): object {
+  rejectFalse(result, STAYS_PENDING);
+  if (result instanceof Refuse) return { refused: result.reason, failed: result.failed };
+  if (result instanceof Error) throw result;
+  const ok = valueOf(result) ?? null;
+  return result instanceof Expiring ? { ok, expires_at: result.at.toISOString() } : { ok };
+}

@@ -1,0 +1,217 @@
+// Keeps a process registered with the coordinator. See "Instances" in docs/reference/http.md.
+
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
+import type { Server } from "node:net";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import type { WireAction } from "./actions.js";
+import { type Coordinator, type Response, TokenUnreadable } from "./coordinator.js";
+import { stringify } from "./json.js";
+import { describe, type Log } from "./log.js";
+import type { Keys } from "./signature.js";
+
+// An instance gets no calls after 15 s without a heartbeat, so several attempts must fit into it.
+const REQUEST_TIMEOUT_MS = 3000;
+const BACKOFF_BASE_MS = 100;
+const BACKOFF_MAX_MS = 3000;
+// Without a readable token, a process cannot learn that the token of its key was revoked.
+const UNCONFIRMED_KEY_MS = 15_000;
+
+const OLD_COORDINATOR =
+  "the status is 404, so the coordinator is older than 0.4, or the URL is not that of its " +
+  "--http-listen; upgrade it, or use `trypact participant add`";
+
+/** The registration of this process, which `Participant.register` returns. */
+export class Instance {
+  readonly #registrations: Registration[];
+  readonly #runningCalls: ReadonlySet<Promise<unknown>>;
+  readonly #stopping = new AbortController();
+  readonly #deregistered: Promise<void>;
+
+  constructor(
+    server: Server,
+    registrations: Registration[],
+    runningCalls: ReadonlySet<Promise<unknown>>,
+  ) {
+    this.#registrations = registrations;
+    this.#runningCalls = runningCalls;
+    this.#deregistered = this.#run(server);
+  }
+
+  /** Whether the coordinator has accepted the process, for example for a readiness probe. */
+  get isRegistered(): boolean {
+    return !this.isStopped && this.#registrations.every((each) => each.hasKey);
+  }
+
+  /** Whether `stop` was called, or the server has closed. */
+  get isStopped(): boolean {
+    return this.#stopping.signal.aborted;
+  }
+
+  /**
+   * Deregisters, so that the other instances get the new calls, and waits for the running calls.
+   * Close the server afterwards. It never rejects, and can be called more than once.
+   */
+  async stop(): Promise<void> {
+    this.#stopping.abort();
+    await this.#deregistered;
+    await Promise.allSettled(this.#runningCalls);
+  }
+
+  async #run(server: Server): Promise<void> {
+    const { signal } = this.#stopping;
+    const stop = () => this.#stopping.abort();
+    if (!server.listening) {
+      // `once(server, ...)` would hide an error such as EADDRINUSE from the process.
+      const listening = new Promise((resolve) => server.once("listening", resolve));
+      await Promise.race([listening, once(signal, "abort")]);
+    }
+    server.once("close", stop);
+    // The event "close" follows only after the last connection has ended.
+    const continues = () => {
+      if (!server.listening) stop();
+      return !signal.aborted;
+    };
+    await Promise.all(this.#registrations.map((each) => each.run(continues, signal)));
+    server.off("close", stop);
+  }
+}
+
+/** What the registrations of one process share. */
+export interface RegistrationContext {
+  url: string;
+  coordinator: Coordinator;
+  keys: Keys;
+  log: Log;
+}
+
+interface Registered {
+  call_key: string;
+  next_heartbeat_ms: number;
+  journal_position: string;
+  warning: string;
+}
+
+/** The heartbeats for one participant's name. */
+export class Registration {
+  hasKey = false;
+  readonly #path: string[];
+  #journalPosition: string | undefined;
+  #confirmedAt = 0;
+  #mayBeRegistered = false;
+  /** The failures since the last success, each of which is logged once. */
+  readonly #loggedFailures = new Set<string>();
+  #loggedWarning = "";
+
+  constructor(
+    private readonly participant: string,
+    private readonly actions: WireAction[],
+    private readonly context: RegistrationContext,
+  ) {
+    const processId = `${Date.now()}-${randomBytes(4).toString("hex")}`;
+    this.#path = ["participants", participant, "instances", processId];
+    this.#setKey("");
+  }
+
+  /** Sends heartbeats as long as `continues` is true, and then deregisters. */
+  async run(continues: () => boolean, stopping: AbortSignal): Promise<void> {
+    let backoffMs = BACKOFF_BASE_MS;
+    while (continues()) {
+      const nextHeartbeatMs = await this.#sendHeartbeat();
+      const delayMs = nextHeartbeatMs ?? backoffMs;
+      backoffMs = nextHeartbeatMs ? BACKOFF_BASE_MS : Math.min(2 * backoffMs, BACKOFF_MAX_MS);
+      // Slightly early, and at random, so that instances do not synchronize.
+      const jitter = 0.8 + 0.2 * Math.random();
+      await sleep(delayMs * jitter, null, { signal: stopping, ref: false }).catch(() => {});
+    }
+    // The key stays valid, because calls that were sent before the end may still arrive.
+    if (this.#mayBeRegistered) await this.#deregister();
+  }
+
+  /** Returns the time until the next heartbeat, or undefined after a failure. */
+  async #sendHeartbeat(): Promise<number | undefined> {
+    const { url, log } = this.context;
+    const body = { url, actions: this.actions, journal_position: this.#journalPosition };
+    const response = await this.#request("PUT", stringify(body));
+    // After a timeout, the coordinator may have stored the registration.
+    this.#mayBeRegistered ||= response.status < 400;
+    if (response.status !== 200 || typeof response.body?.call_key !== "string") {
+      this.#recordFailure(response);
+      return undefined;
+    }
+    const registered: Registered = response.body;
+    this.#setKey(registered.call_key);
+    this.#journalPosition = registered.journal_position;
+    this.#confirmedAt = performance.now();
+    this.#loggedFailures.clear();
+    if (registered.warning && registered.warning !== this.#loggedWarning) {
+      log(`trypact: the coordinator has a warning for ${this.participant}`, registered.warning);
+    }
+    this.#loggedWarning = registered.warning;
+    return registered.next_heartbeat_ms;
+  }
+
+  #recordFailure(response: Response): void {
+    const isDenied = response.status === 401 || response.status === 403;
+    const isOld = performance.now() - this.#confirmedAt > UNCONFIRMED_KEY_MS;
+    // A thief of a revoked token may have its key too.
+    if (isDenied || (isOld && response.cause instanceof TokenUnreadable)) this.#setKey("");
+    const reason = reasonOf(response);
+    if (this.#loggedFailures.has(reason)) return;
+    this.#loggedFailures.add(reason);
+    const { coordinator, log } = this.context;
+    const subject = `the registration of ${this.participant} at ${coordinator.url}`;
+    log(`trypact: ${subject} has failed and is retried`, reason);
+  }
+
+  async #deregister(): Promise<void> {
+    const response = await this.#request("DELETE");
+    if (response.status === 200 || !this.hasKey) return;
+    this.context.log(`trypact: ${this.participant} could not deregister`, reasonOf(response));
+  }
+
+  async #request(method: string, body?: string): Promise<Response> {
+    const { coordinator } = this.context;
+    try {
+      const request = { method, path: this.#path, headers: coordinator.headers(), body };
+      return await coordinator.attempt(request, REQUEST_TIMEOUT_MS);
+    } catch (cause) {
+      return { status: 0, retryAfterMs: 0, cause };
+    }
+  }
+
+  #setKey(key: string): void {
+    this.context.keys.setCallKey(this.participant, key);
+    this.hasKey = key !== "";
+  }
+}
+
+/** Throws a TypeError unless these are the arguments of `register`. It quotes no password. */
+export function checkInstance(server: Server, url: string): void {
+  if (typeof server?.listening !== "boolean") {
+    throw new TypeError(
+      "trypact: register needs a server of Node; allowed: the result of createServer or of " +
+        "Express's app.listen, Fastify's app.server, or NestJS's app.getHttpServer()",
+    );
+  }
+  if (!isInstanceUrl(url)) {
+    throw new TypeError(
+      "trypact: the instance's URL is invalid; allowed: http(s)://HOST[:PORT]/trypact, with a " +
+        "host at which the coordinator reaches this process, and without a user or a query",
+    );
+  }
+}
+
+function isInstanceUrl(url: string): boolean {
+  if (typeof url !== "string" || !URL.canParse(url)) return false;
+  const { protocol, hostname, username, password, search } = new URL(url);
+  // "undefined" comes from a template with a missing environment variable.
+  const hasHost = !["0.0.0.0", "[::]", "undefined"].includes(hostname);
+  return ["http:", "https:"].includes(protocol) && hasHost && !(username || password || search);
+}
+
+function reasonOf({ status, body, cause }: Response): string {
+  if (status === 404) return OLD_COORDINATOR;
+  return typeof body?.detail === "string" ? `${body.code}: ${body.detail}` : describe(cause);
+}

@@ -1,0 +1,53 @@
+// Checks the names of options, because JavaScript ignores a misspelt one, such as a timeout.
+
+/** Throws a TypeError unless `options` is an object that has only allowed fields. */
+export function checkOptions(place: string, options: unknown, allowed: readonly string[]): void {
+  if (typeof options !== "object" || options === null || options instanceof AbortSignal) {
+    throw new TypeError(`trypact: ${place} needs an object; allowed: { ${allowed.join(", ")} }`);
+  }
+  checkSpelling(place, options, allowed);
+  const unknown = Object.keys(options).find((name) => !allowed.includes(name));
+  if (unknown !== undefined) {
+    throw new TypeError(
+      `trypact: ${place} has no option ${unknown}; allowed: ${allowed.join(", ")}`,
+    );
+  }
+}
+
+/** Throws a TypeError for a field that resembles an option, in an object that has other fields. */
+export function checkSpelling(place: string, options: object, allowed: readonly string[]): void {
+  for (const name of Object.keys(options)) {
+    if (allowed.includes(name)) continue;
+    const intended = allowed.find((option) => stemOf(option) === stemOf(name));
+    if (intended) throw new TypeError(`trypact: ${place} has no option ${name}; use ${intended}`);
+  }
+}
+
+/** Throws a TypeError unless a value is missing or a whole number of milliseconds. */
+export function checkDuration(name: string, value: unknown): void {
+  if (value === undefined || (Number.isSafeInteger(value) && (value as number) >= 0)) return;
+  throw new TypeError(`trypact: ${name} is ${value}; allowed: a whole number of milliseconds`);
+}
+
+/**
+ * Makes a read of a field's wire name throw, and returns the object. JavaScript would read
+ * `undefined`, and a handler would store it as NULL.
+ */
+export function withoutWireNames<T extends object>(object: T, names: Record<string, string>): T {
+  for (const [wireName, name] of Object.entries(names)) {
+    Object.defineProperty(object, wireName, {
+      get() {
+        throw new TypeError(`trypact: the field ${wireName} does not exist; use ${name}`);
+      },
+    });
+  }
+  return object;
+}
+
+/** Returns a name without its case, its separators, and a unit or a plural at its end. */
+function stemOf(name: string): string {
+  return name
+    .toLowerCase()
+    .replace(/[_-]/g, "")
+    .replace(/(ms|seconds|s)$/, "");
+}

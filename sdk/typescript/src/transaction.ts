@@ -1,0 +1,155 @@
+// Branches and transactions as an initiator sees them, and their forms on the wire.
+
+import { checkDuration, checkOptions, withoutWireNames } from "./options.js";
+
+export type Kind = "tcc" | "saga" | "message" | "notice";
+export type Decision = "undecided" | "confirm" | "cancel";
+export type TransactionState = "trying" | "confirming" | "cancelling" | "confirmed" | "cancelled";
+export type BranchState =
+  | "registered"
+  | "trying"
+  | "tried"
+  | "refused"
+  | "confirming"
+  | "confirmed"
+  | "cancelling"
+  | "cancelled"
+  | "delivering"
+  | "delivered"
+  | "undelivered"
+  | "not_needed"
+  | "skipped";
+
+/** A branch, which needs an `action` or a `topic`. */
+export interface Branch {
+  /** Such as "seats.book". */
+  action?: string;
+  /** Sends a message to each subscriber of this topic. */
+  topic?: string;
+  /** Any JSON value. Its keys are sent as they are. */
+  payload?: unknown;
+  /** By default the verb of the action. */
+  id?: string;
+  /** By default "tcc", or "message" for a topic and in `send`. */
+  kind?: Kind;
+  /** The ids of the branches that this one follows. */
+  after?: readonly string[];
+  /** The decision after which a message or notice is delivered; by default "confirm". */
+  on?: "confirm" | "cancel" | "any";
+  /** Delays a message or notice after the decision. */
+  delayMs?: number;
+  /** Marks a saga step that cannot be compensated, so that its answer decides the transaction. */
+  pivot?: boolean;
+  /** The number of failed calls after which a Try or a notice is given up. */
+  attemptsMax?: number;
+  /** The time after which a failing Try or notice is given up. */
+  retryForMs?: number;
+  /** Passes the result of the Try to the branches that name this one in `after`. */
+  shareResult?: boolean;
+}
+
+/** The state of a transaction. */
+export interface Transaction {
+  xid: string;
+  name: string;
+  state: TransactionState;
+  decision: Decision;
+  /** Why the transaction is cancelled; otherwise empty. */
+  reason: string;
+  /** The branch whose refusal has cancelled the transaction; otherwise empty. */
+  refusedBranchId: string;
+  /** The branch whose failure has cancelled the transaction; otherwise empty. */
+  failedBranchId: string;
+  branches: BranchOutcome[];
+}
+
+/** The state of a branch. */
+export interface BranchOutcome {
+  id: string;
+  kind: Kind;
+  action: string;
+  state: BranchState;
+  /** The result of the Try, with the participant's keys; null if it has none. */
+  result: unknown;
+  /** Only for a result that is not JSON, which a participant over gRPC can return. */
+  resultBase64?: string;
+  reason: string;
+}
+
+const WIRE_NAMES = {
+  action: "action",
+  topic: "topic",
+  payload: "payload",
+  id: "id",
+  kind: "kind",
+  after: "after",
+  on: "on",
+  delayMs: "delay_ms",
+  pivot: "pivot",
+  attemptsMax: "attempts_max",
+  retryForMs: "retry_for_ms",
+  shareResult: "share_result",
+} as const satisfies Record<keyof Branch, string>;
+
+export type WireBranch = { [Name in keyof Branch as (typeof WIRE_NAMES)[Name]]: Branch[Name] };
+
+export interface WireTransaction {
+  xid: string;
+  name: string;
+  state: TransactionState;
+  decision: Decision;
+  reason: string;
+  refused_branch_id: string;
+  failed_branch_id: string;
+  branches: (Omit<BranchOutcome, "resultBase64"> & { result_base64?: string })[];
+  secret?: string;
+}
+
+/** Returns a branch as the coordinator reads it. Throws a TypeError for an unknown option. */
+export function encodeBranch(branch: Branch): WireBranch {
+  checkOptions("a branch", branch, Object.keys(WIRE_NAMES));
+  checkDuration("delayMs", branch.delayMs);
+  checkDuration("retryForMs", branch.retryForMs);
+  const names = Object.entries(WIRE_NAMES) as [keyof Branch, string][];
+  return Object.fromEntries(names.map(([name, wireName]) => [wireName, branch[name]]));
+}
+
+export function decodeTransaction(wire: WireTransaction): Transaction {
+  const transaction = {
+    xid: wire.xid,
+    name: wire.name,
+    state: wire.state,
+    decision: wire.decision,
+    reason: wire.reason,
+    refusedBranchId: wire.refused_branch_id,
+    failedBranchId: wire.failed_branch_id,
+    branches: wire.branches.map(decodeBranchOutcome),
+  };
+  return withoutWireNames(transaction, {
+    refused_branch_id: "refusedBranchId",
+    failed_branch_id: "failedBranchId",
+  });
+}
+
+/** Returns the participants whose handlers must run before a request with these branches ends. */
+export function awaitedParticipants(branches: readonly Branch[]): string[] {
+  return branches
+    .filter((branch) => !isDelivery(branch))
+    .map(({ action }) => participantOf(String(action)));
+}
+
+export function isDelivery({ topic, kind }: Branch): boolean {
+  return Boolean(topic) || kind === "message" || kind === "notice";
+}
+
+/** Returns "seats" for "seats.book". */
+export function participantOf(action: string): string {
+  return action.split(".")[0]!;
+}
+
+function decodeBranchOutcome(wire: WireTransaction["branches"][number]): BranchOutcome {
+  const { id, kind, action, state, result, reason } = wire;
+  const outcome: BranchOutcome = { id, kind, action, state, result, reason };
+  if (wire.result_base64 !== undefined) outcome.resultBase64 = wire.result_base64;
+  return withoutWireNames(outcome, { result_base64: "resultBase64" });
+}
