@@ -103,6 +103,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     }
     try {
       prepareTry(body);
+      requireMayWait();
       String path = "/branches/" + CoordinatorHttp.escape(id);
       JsonNode answer = client.coordinator.repeat("PUT", xid, path, body, "result");
       JsonNode json = answer.get("result");
@@ -134,6 +135,17 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   /** Throws if this thread must not call a service with this transaction. */
   synchronized void checkCall() {
     requireOpen();
+    requireMayWait();
+  }
+
+  /**
+   * Throws if this thread holds a connection that a branch may need; see {@link ParticipantPools}.
+   */
+  void requireMayWait() {
+    String reason = ParticipantPools.reasonAgainstWaiting();
+    if (reason != null) {
+      throw reject(reason);
+    }
   }
 
   /**

@@ -8,6 +8,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Objects;
 import java.util.UUID;
+import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
@@ -29,7 +30,9 @@ public final class Client {
     private Payloads payloads = Json.DEFAULT;
     // It follows no redirect, which could turn a request into a GET whose 200 confirms nothing.
     private final HttpClient.Builder http =
-        HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1);
+        HttpClient.newBuilder()
+            .version(HttpClient.Version.HTTP_1_1)
+            .executor(Executors.newCachedThreadPool(Client::newThread));
 
     private Builder() {}
 
@@ -114,6 +117,14 @@ public final class Client {
 
   public static Builder builder() {
     return new Builder();
+  }
+
+  /** A thread would inherit the class loader of a request, and Tomcat would report it as a leak. */
+  private static Thread newThread(Runnable task) {
+    var thread = new Thread(null, task, "trypact-client", 0, false);
+    thread.setDaemon(true);
+    thread.setContextClassLoader(Client.class.getClassLoader());
+    return thread;
   }
 
   private static Supplier<String> tokenOfEnvironment() {

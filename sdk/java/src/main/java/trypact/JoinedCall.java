@@ -120,10 +120,10 @@ final class JoinedCall extends ActiveTransaction {
 
   @Override
   void checkCall() {
-    super.checkCall();
     if (CallerState.CURRENT.isInLocalTransaction() && !CallerState.CURRENT.isReadOnly()) {
       throw reject(INSIDE_LOCAL_TRANSACTION);
     }
+    super.checkCall();
   }
 
   @Override

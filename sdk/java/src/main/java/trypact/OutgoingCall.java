@@ -49,8 +49,9 @@ public final class OutgoingCall {
    * <p>The invocation must return the same object as an {@link #attempt}, or throw after all of its
    * attempts have thrown. Any other ending prevents the commit.
    *
-   * @throws IllegalStateException in a handler, after the end of the block, and in a writing
-   *     {@code @Transactional} method of a service that has joined
+   * @throws IllegalStateException in a handler, after the end of the block, in a writing
+   *     {@code @Transactional} method of a service that has joined, and while the thread holds a
+   *     connection that a tcc or saga handler of this process needs
    */
   public static <R, E extends Throwable> R run(Invocation<R, E> invocation) throws E {
     return run(new Object(), invocation);

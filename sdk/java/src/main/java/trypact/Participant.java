@@ -19,7 +19,9 @@ import java.net.URI;
 import java.sql.Connection;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.ConcurrentHashMap;
@@ -114,6 +116,7 @@ public final class Participant {
   public <P> Participant tcc(
       String action, Class<P> type, Handler<P> reserve, Handler<P> confirm, Handler<P> cancel) {
     actions.add(action, Kind.TCC, type, Map.of(TRY, reserve, CONFIRM, confirm, CANCEL, cancel));
+    ParticipantPools.add(this);
     return this;
   }
 
@@ -121,6 +124,7 @@ public final class Participant {
   public <P> Participant saga(
       String action, Class<P> type, Handler<P> step, Handler<P> compensate) {
     actions.add(action, Kind.SAGA, type, Map.of(TRY, step, CANCEL, compensate));
+    ParticipantPools.add(this);
     return this;
   }
 
@@ -352,6 +356,11 @@ public final class Participant {
     interruptions.checkSuccess();
     fence.transactions.flush();
     Routines.requireUnbroken(db, mark);
+  }
+
+  /** Returns the transactions of each current database. */
+  Collection<? extends Transactions> transactions() {
+    return single == null ? databases.values() : List.of(single.transactions);
   }
 
   private Fence fenceOf(String name) {

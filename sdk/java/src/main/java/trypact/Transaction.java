@@ -146,6 +146,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     if (branches.length == 0 || !isEmpty()) {
       throw new IllegalArgumentException("pass all branches to execute, and at least one");
     }
+    if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
+      requireMayWait();
+    }
     Client.warnInsideLocalTransaction();
     var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();
     return new Outcome(put(options.deepCopy().putPOJO("branches", fields)), client.payloads);
@@ -172,8 +175,12 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
 
   /** Confirms the transaction with further messages; returns only if it is confirmed. */
   public synchronized Outcome commit(Branch... messages) {
-    Client.warnInsideLocalTransaction();
     Arrays.stream(messages).forEach(this::add);
+    // The commit waits for the Confirms, but not for the deliveries.
+    if (branchIds.size() > deliveries.size() || hasSuccessfulCalls()) {
+      requireMayWait();
+    }
+    Client.warnInsideLocalTransaction();
     end();
     ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
     start();

@@ -24,6 +24,14 @@ public interface Transactions {
   /** Throws if the configuration is wrong, so that the service does not start. Must not connect. */
   default void validate() {}
 
+  /**
+   * Returns the source of the connections, or null. With it, the client rejects a thread that would
+   * wait for a branch while Spring holds one of these connections for that thread.
+   */
+  default DataSource dataSource() {
+    return null;
+  }
+
   /** Returns transactions of plain JDBC. With Spring, use SpringTransactions instead. */
   static Transactions jdbc(DataSource database) {
     if (Router.of(database) != null) {
@@ -31,6 +39,11 @@ public interface Transactions {
           "a routing DataSource would use its default for all calls; pass the pool of each database, or use SpringTransactions");
     }
     return new Transactions() {
+      @Override
+      public DataSource dataSource() {
+        return database;
+      }
+
       @Override
       public <T> T run(Envelope call, Work<T> work) throws Exception {
         try (Connection connection = database.getConnection()) {

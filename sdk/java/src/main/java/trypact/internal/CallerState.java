@@ -1,7 +1,18 @@
 package trypact.internal;
 
-/** The local transaction that the application has open on the current thread. */
+import java.util.List;
+import java.util.function.Supplier;
+import javax.sql.DataSource;
+
+/** The local transaction and the connections that the application has on the current thread. */
 public interface CallerState {
+  /** The reason for which a thread holds a connection. */
+  enum Holder {
+    NONE,
+    TRANSACTION,
+    ENTITY_MANAGER
+  }
+
   /** That of Spring if the application has Spring. Otherwise no local transaction is visible. */
   CallerState CURRENT = load();
 
@@ -13,6 +24,15 @@ public interface CallerState {
   /** Whether that transaction is declared as read-only. */
   default boolean isReadOnly() {
     return false;
+  }
+
+  /**
+   * Returns the holder of this thread's connection to one of the pools.
+   *
+   * @param pools is called only if the thread has any resource
+   */
+  default Holder holderOf(Supplier<List<DataSource>> pools) {
+    return Holder.NONE;
   }
 
   private static CallerState load() {

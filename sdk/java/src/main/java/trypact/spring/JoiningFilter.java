@@ -17,7 +17,8 @@ import trypact.Transaction;
 import trypact.TrypactException;
 
 /**
- * Makes the transaction of each request the {@link Transaction#current} one. Declare it as a bean.
+ * Makes the transaction of each request the {@link Transaction#current} one. Spring Boot installs
+ * it.
  *
  * <p>A request joins only if its code uses the transaction, with {@link Transaction#current}, a
  * propagating call or {@link Client#join}. After any other request the caller cannot commit,

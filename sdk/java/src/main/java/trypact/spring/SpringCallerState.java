@@ -1,10 +1,28 @@
 package trypact.spring;
 
+import java.util.List;
+import java.util.Map;
+import java.util.function.Supplier;
+import javax.sql.DataSource;
+import org.hibernate.engine.spi.SharedSessionContractImplementor;
+import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
+import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
 import trypact.internal.CallerState;
 
-/** Shows the client the transactions of Spring. {@link CallerState} loads it by its name. */
+/**
+ * Shows the client the transactions of Spring. {@link CallerState} loads it by its name. The nested
+ * classes are loaded only if the application has their libraries.
+ */
 final class SpringCallerState implements CallerState {
+  private static final boolean HAS_JDBC =
+      isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
+  private static final boolean HAS_HIBERNATE =
+      isPresent("org.springframework.orm.jpa.EntityManagerHolder")
+          && isPresent("org.hibernate.Session");
+
   @Override
   public boolean isInLocalTransaction() {
     return TransactionSynchronizationManager.isActualTransactionActive();
@@ -13,5 +31,54 @@ final class SpringCallerState implements CallerState {
   @Override
   public boolean isReadOnly() {
     return TransactionSynchronizationManager.isCurrentTransactionReadOnly();
+  }
+
+  @Override
+  public Holder holderOf(Supplier<List<DataSource>> pools) {
+    Map<Object, Object> resources = TransactionSynchronizationManager.getResourceMap();
+    if (resources.isEmpty() || !HAS_JDBC) {
+      return Holder.NONE;
+    }
+    List<DataSource> needed = pools.get();
+    if (needed.stream().anyMatch(Jdbc::holdsConnection)) {
+      return Holder.TRANSACTION;
+    }
+    if (HAS_HIBERNATE && Hibernate.holdsConnection(resources, needed)) {
+      return Holder.ENTITY_MANAGER;
+    }
+    return Holder.NONE;
+  }
+
+  private static boolean isPresent(String name) {
+    return ClassUtils.isPresent(name, SpringCallerState.class.getClassLoader());
+  }
+
+  private static final class Jdbc {
+    /** The manager of JPA binds this holder too, for as long as its transaction is open. */
+    static boolean holdsConnection(DataSource pool) {
+      return TransactionSynchronizationManager.getResource(pool) instanceof ConnectionHolder holder
+          && holder.getConnectionHandle() != null;
+    }
+  }
+
+  /**
+   * Spring lets a session of Hibernate keep its connection from the first query until it is closed,
+   * which with open-in-view is the end of the request.
+   */
+  private static final class Hibernate {
+    static boolean holdsConnection(Map<Object, Object> resources, List<DataSource> pools) {
+      for (var resource : resources.entrySet()) {
+        if (resource.getKey() instanceof EntityManagerFactoryInfo factory
+            && pools.stream().anyMatch(pool -> pool == factory.getDataSource())
+            && resource.getValue() instanceof EntityManagerHolder holder
+            && holder.getEntityManager().isOpen()
+            && holder.getEntityManager().getDelegate()
+                instanceof SharedSessionContractImplementor session
+            && session.getJdbcCoordinator().getLogicalConnection().isPhysicallyConnected()) {
+          return true;
+        }
+      }
+      return false;
+    }
   }
 }

@@ -4,6 +4,7 @@ import java.util.AbstractMap;
 import java.util.HashMap;
 import java.util.Set;
 import java.util.function.Consumer;
+import javax.sql.DataSource;
 import trypact.Envelope;
 import trypact.Transactions;
 import trypact.internal.Router;
@@ -82,6 +83,11 @@ final class SpringTenants<K> extends AbstractMap<String, Transactions> {
         clear.run();
         restore(before);
       }
+    }
+
+    @Override
+    public DataSource dataSource() {
+      return transactions.dataSource();
     }
 
     @Override

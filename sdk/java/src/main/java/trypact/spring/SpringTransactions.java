@@ -44,8 +44,8 @@ public final class SpringTransactions implements Transactions {
       Function<Envelope, TransactionDefinition> definitions) {
     if (!(manager instanceof TransactionGuard.Guarded)) {
       throw new IllegalArgumentException(
-          "Spring would ignore the attributes of @Transactional in handlers; add"
-              + " @Import(TransactionGuard.class) to a configuration class");
+          "Spring would ignore the attributes of @Transactional in handlers; without Spring Boot,"
+              + " add @Import(TransactionGuard.class) to a configuration class");
     }
     this.manager = manager;
     this.database = database;
@@ -72,6 +72,11 @@ public final class SpringTransactions implements Transactions {
   public SpringTransactions withReplicas() {
     hasReplicas = true;
     return this;
+  }
+
+  @Override
+  public DataSource dataSource() {
+    return database;
   }
 
   @Override

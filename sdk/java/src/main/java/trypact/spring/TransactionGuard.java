@@ -8,7 +8,8 @@ import org.springframework.transaction.PlatformTransactionManager;
 
 /**
  * Shows {@link SpringTransactions} which transactions a handler requests, because Spring silently
- * drops the attributes of a method that joins. Add it with {@code @Import(TransactionGuard.class)}.
+ * drops the attributes of a method that joins. Without Spring Boot, add it with
+ * {@code @Import(TransactionGuard.class)}.
  *
  * <p>Each transaction manager gets a proxy with its interfaces, which only delegates outside of
  * handlers. Spring's own {@code validateExistingTransaction} would affect the whole application.

@@ -79,7 +79,22 @@ public class TrypactAutoConfiguration {
       client.sslContext(sslContext(bundles, TrypactProperties.SSL_BUNDLE, properties.sslBundle));
     }
     configurers.orderedStream().forEach(configurer -> configurer.configure(client));
-    return client.build();
+    return buildOutsideTomcat(client);
+  }
+
+  /**
+   * Tomcat creates the joining filter, and so the client, with a class loader of its own. At
+   * shutdown it would report the client's thread, which inherits that loader, as a leak.
+   */
+  private static Client buildOutsideTomcat(Client.Builder client) {
+    Thread thread = Thread.currentThread();
+    ClassLoader before = thread.getContextClassLoader();
+    thread.setContextClassLoader(Client.class.getClassLoader());
+    try {
+      return client.build();
+    } finally {
+      thread.setContextClassLoader(before);
+    }
   }
 
   static SSLContext sslContext(ObjectProvider<SslBundles> bundles, String property, String name) {

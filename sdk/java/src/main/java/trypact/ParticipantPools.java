@@ -1,0 +1,66 @@
+package trypact;
+
+import java.util.Collection;
+import java.util.Collections;
+import java.util.List;
+import java.util.Objects;
+import java.util.Set;
+import java.util.WeakHashMap;
+import javax.sql.DataSource;
+import trypact.internal.CallerState;
+
+/**
+ * The pools of connections that the tcc and saga handlers of this process need.
+ *
+ * <p>A thread must not wait for a branch while it holds one of their connections, because enough
+ * concurrent orders would hold all of them, and wait for Tries that get none. Each such wait is
+ * rejected, so that the first order shows the fault. That includes the branches of other services,
+ * which can call back, or hold their own connections while they wait for this process.
+ *
+ * <p>Handlers of messages do not count, because no caller waits for them.
+ */
+final class ParticipantPools {
+  private static final String PROBLEM =
+      "this thread would wait for a branch while %s holds a connection that the handlers of this"
+          + " service need, so concurrent orders would block each other; %s";
+  private static final String IN_TRANSACTION =
+      PROBLEM.formatted(
+          "its transaction of Spring",
+          "remove @Transactional from this method and its callers, and read or write in a"
+              + " @Transactional method that returns before the branch, the call or the commit");
+  private static final String IN_ENTITY_MANAGER =
+      PROBLEM.formatted("its open EntityManager", "set spring.jpa.open-in-view=false");
+
+  // Weak, because a participant has no end, and a test run creates many.
+  private static final Set<Participant> PARTICIPANTS =
+      Collections.newSetFromMap(new WeakHashMap<>());
+
+  private ParticipantPools() {}
+
+  static synchronized void add(Participant participant) {
+    PARTICIPANTS.add(participant);
+  }
+
+  /** Returns the reason and the remedy if this thread must not wait for a branch, or else null. */
+  static String reasonAgainstWaiting() {
+    return switch (CallerState.CURRENT.holderOf(ParticipantPools::pools)) {
+      case NONE -> null;
+      case TRANSACTION -> IN_TRANSACTION;
+      case ENTITY_MANAGER -> IN_ENTITY_MANAGER;
+    };
+  }
+
+  private static List<DataSource> pools() {
+    return participants().stream()
+        .map(Participant::transactions)
+        .flatMap(Collection::stream)
+        .map(Transactions::dataSource)
+        .filter(Objects::nonNull)
+        .distinct()
+        .toList();
+  }
+
+  private static synchronized List<Participant> participants() {
+    return List.copyOf(PARTICIPANTS);
+  }
+}
