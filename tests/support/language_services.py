@@ -111,6 +111,7 @@ class Service:
         secret: its signing secret.
         ready: a pattern in its output when it accepts requests.
         port: its port, or 0 for a free one.
+        participant_port: the port of its path `/trypact`, if that has its own.
     """
 
     def __init__(
@@ -121,11 +122,13 @@ class Service:
         secret: str = SECRET,
         ready: str = "listening on",
         port: int = 0,
+        participant_port: int = 0,
     ) -> None:
         self.database_url = database_url
         self.secret = secret
         self.port = port or free_port()
         self.url = f"http://127.0.0.1:{self.port}"
+        self.participant_url = f"http://127.0.0.1:{participant_port or self.port}/trypact"
         self._command = command
         self._ready = ready
         self.start()

@@ -55,6 +55,7 @@ def check_commands(
         "TRYPACT_SERVER": server,
         "TRYPACT_LISTEN": server,
         "TRYPACT_HTTP_LISTEN": f"127.0.0.1:{ports['7080']}",
+        "TRYPACT_URL": f"http://127.0.0.1:{ports['7080']}",
         "TRYPACT_CONSOLE_LISTEN": "off",
     }
 

@@ -194,7 +194,7 @@ async def test_coordinator_cleans_the_fence_of_a_library(
     url = request.getfixturevalue(f"{database}_url")
     install_fence(url)
     with start(url) as service:
-        await check_cleanup(tmp_path, Fence(name, url), f"{service.url}/trypact")
+        await check_cleanup(tmp_path, Fence(name, url), service.participant_url)
 
 
 @contextlib.asynccontextmanager

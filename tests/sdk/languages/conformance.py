@@ -132,7 +132,7 @@ async def check_conformance(
         request_timeout=SECONDS_MAX,
     )
     crashes = Case(_Crashes(service).crash_before_commit, frozenset({Kind.TCC}))
-    target = HttpTarget(f"{service.url}/trypact", key_of(service.secret))
+    target = HttpTarget(service.participant_url, key_of(service.secret))
     try:
         report = await run_cases(target, subject, (*CASES, *SIGNATURE_CASES, crashes))
         before = service.get(probe)

@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 
 from tests.support.language_services import Service, build_once, run_tool
 from tests.support.repository import ROOT
+from tests.support.servers.process import free_port
 from tests.support.servers.programs import require
 
 LIBRARY = ROOT / "sdk" / "java"
@@ -35,12 +36,15 @@ def build() -> None:
     build_once("java", _build)
 
 
-def start_wallet(database_url: str, secret: str, port: int = 0) -> Service:
-    """Build and start the example. Needs the marker `maven`."""
+def start_wallet(database_url: str, secret: str) -> Service:
+    """Build and start the example with a fixed URL. Needs the marker `maven`."""
     build()
+    port = free_port()
     command = [*_java(), f"-XX:SharedArchiveFile={_ARCHIVE}", "-jar", _JAR]
+    command.append(f"--trypact.participant.port={port}")
+    command.append(f"--trypact.participant.signing-secret={secret}")
     ready = "Started WalletApplication"
-    return Service(command, database_url, secret=secret, ready=ready, port=port)
+    return Service(command, database_url, secret=secret, ready=ready, participant_port=port)
 
 
 def jdbc_url(server: str, database_url: str) -> str:
@@ -100,5 +104,5 @@ def _build() -> None:
     run_tool(
         [*_java(), *record, "-jar", _JAR, "--spring.sql.init.mode=never"],
         EXAMPLE,
-        {"DATABASE_URL": "mysql://unused", "TRYPACT_SIGNING_SECRET": "unused"},
+        {"DATABASE_URL": "mysql://unused"},
     )
