@@ -5,9 +5,9 @@ command registers it with `trypact dev`, and prints the value for TRYPACT_SIGNIN
 
     trypact participant add fees --url http://127.0.0.1:8083/trypact --action charge:tcc
 
-Then `python fastapi_participant.py` serves that URL. With any secret, it shows its totals:
+Then `python fastapi_participant.py` serves that URL. It also shows its totals:
 
-    $ env TRYPACT_SIGNING_SECRET=whsec_ZXhhbXBsZQ== uvicorn fastapi_participant:app --port 8000 &
+    $ uvicorn fastapi_participant:app --port 8000 &
     $ curl -s localhost:8000/fees
     {"pending":0,"earned":0}
 """
@@ -64,7 +64,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
-# Verifies calls with TRYPACT_SIGNING_SECRET.
+# Verifies calls with TRYPACT_SIGNING_SECRET. A process that registers its own URL with
+# `fees.http_instance` needs neither the secret nor the command.
 app.add_route("/trypact", fees.asgi())
 
 

@@ -18,6 +18,7 @@ from trypact import errors
 from trypact.action import Action
 from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
+from trypact.client._own_participants import admission
 from trypact.client._propagation import (
     TransactionContext,
     bind_transaction,
@@ -75,6 +76,9 @@ class BranchRegistrar:
         self._exit_stack = ExitStack()
         # None before the block, True inside, False after it.
         self._entered: bool | None = None
+        self._opening_thread = threading.get_ident()
+        # By action: a tcc branch, for whose Confirm the commit may wait.
+        self._to_confirm: dict[str, Branch] = {}
 
     def _enter(self) -> None:
         """Enter the block's context managers. Raises InvalidRequest if entered before."""
@@ -129,13 +133,20 @@ class BranchRegistrar:
         branch = self._with_id(branch)
         # Set here, because the steps below do not run if the caller never awaits them.
         self._context.unsettled[branch.id] = f"the Try of {branch.id} was never awaited"
-        return self._try_steps(branch, action.result if isinstance(action, Action) else returns)
+        if branch.kind is Kind.TCC:
+            self._to_confirm[branch.action] = branch
+        admit = admission(self._rpc_client, [branch], self._opening_thread)
+        result_type = action.result if isinstance(action, Action) else returns
+        return self._try_steps(branch, result_type, admit)
 
-    def _try_steps(self, branch: Branch, returns: Any) -> RpcSteps[Any]:
+    def _try_steps(self, branch: Branch, returns: Any, admit: RpcSteps[None]) -> RpcSteps[Any]:
         # Again: a task may run this after the end of the block.
         self._require_open(branch.action)
         unsettled = self._context.unsettled
         try:
+            yield from admit
+            # These steps may have waited.
+            self._require_open(branch.action)
             outcome = yield from self._register(branch)
         except errors.AlreadyCancelled as error:
             raise _as_refusal((yield from self._cancellation_error(error))) from error
@@ -422,7 +433,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             begin = initiator_pb2.BeginRequest(begin=self._begin)
             yield from self._call_and_begin(_rpc.BEGIN, begin)
 
-    def _commit(self) -> RpcSteps[None]:
+    def _commit(self, admit: RpcSteps[None]) -> RpcSteps[None]:
         """Send Commit. Does nothing for a block without branches and deliveries."""
         if unsettled := self._unsettled_error():
             yield from self._rollback(str(unsettled))
@@ -440,6 +451,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             run_id=self._context.run_id if call_ids else "",
         )
         try:
+            yield from admit
             yield from self._ensure_begun()
             outcome = yield from self._rpc_client.call_for_outcome(
                 _rpc.COMMIT, request, self.xid, on_reply=self._warn_unless_checked
@@ -483,7 +495,12 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
         self._context.has_ended = True
-        return self._commit() if error is None else self._rollback(describe_exit(error))
+        if error is not None:
+            return self._rollback(describe_exit(error))
+        # The block may have taken a connection after its last Try.
+        awaits_confirms = self._wait_until in (parse_wait_until(None), WaitUntil.SETTLED.number)
+        awaited = self._to_confirm.values() if awaits_confirms else ()
+        return self._commit(admission(self._rpc_client, awaited))
 
 
 class JoinedTransactionBase(BranchRegistrar):

@@ -12,6 +12,7 @@ from trypact._validation import require_number, require_text
 from trypact.call import encode_value
 from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
+from trypact.client._own_participants import admission
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch
 from trypact.client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
@@ -92,8 +93,11 @@ def execute(
     request = initiator_pb2.ExecuteRequest(
         begin=begin, wait_until=parse_wait_until(wait_until), xid_is_new=xid_is_new
     )
-    for branch in with_ids(branches):
+    listed = with_ids(branches)
+    for branch in listed:
         write_branch(branch, request.branches.add())
+    if request.wait_until != WaitUntil.BEGUN.number:
+        yield from admission(rpc_client, listed)
     warn_of_open_transaction(begin.name)
     outcome = yield from rpc_client.call_for_outcome(_rpc.EXECUTE, request, begin.xid)
     return raise_if_cancelled(outcome)

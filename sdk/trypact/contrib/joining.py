@@ -7,7 +7,6 @@ Only unary methods can join, because the end of a stream would not show the call
 were added.
 """
 
-import asyncio
 import functools
 import inspect
 import re
@@ -17,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
+from trypact._threads import in_own_thread
 from trypact.action import Action
 from trypact.client._propagation import (
     TransactionContext,
@@ -138,7 +138,7 @@ def _bind_async(method: Any) -> Any:
             with _incoming_call(context) as transaction:
                 response = await method(*arguments)
                 if end := _end_of_call(transaction, context):
-                    await (end() if inspect.iscoroutinefunction(end) else asyncio.to_thread(end))
+                    await (end() if inspect.iscoroutinefunction(end) else in_own_thread(end))
                 return response
         except TrypactError as error:
             return await context.abort(*status_of(error))

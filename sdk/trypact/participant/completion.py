@@ -11,11 +11,11 @@ result to the coordinator. The report only saves time: if it is lost, the coordi
 participant again, and the fence returns the result.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from trypact._threads import in_own_thread
 from trypact.call import PENDING, Ok, Refused, decode_result, encode_checked
 from trypact.client.outcome import ReportResult
 from trypact.enums import Decision, Operation
@@ -200,7 +200,7 @@ class AsyncPendingCompleter:
 
                 outcome = await greenlet_spawn(pending.commit, self._fence, effect, undo)
             else:
-                outcome = await asyncio.to_thread(pending.commit, self._fence, effect, undo)
+                outcome = await in_own_thread(lambda: pending.commit(self._fence, effect, undo))
         try:
             reported = await self._client.report(*pending, **_report_of(outcome))
         except _REPORT_ERRORS as error:

@@ -13,6 +13,7 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
+from trypact._threads import in_own_thread
 from trypact.client._routes import Routes
 from trypact.client._rpc import connect
 from trypact.clock import now_us
@@ -323,8 +324,8 @@ async def _local_address(target: str, family: socket.AddressFamily) -> str:
     # "dns:///HOST:PORT", "ipv4:HOST:PORT,HOST:PORT" and "HOST:PORT" are targets.
     address = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*/)?", "", target).split(",")[0]
     host, _, port = address.rpartition(":")
-    found = await asyncio.get_running_loop().getaddrinfo(
-        host.strip("[]"), int(port), family=family, type=socket.SOCK_DGRAM
+    found = await in_own_thread(
+        lambda: socket.getaddrinfo(host.strip("[]"), int(port), family, socket.SOCK_DGRAM)
     )
     used_family, kind, protocol, _, remote = found[0]
     with socket.socket(used_family, kind, protocol) as route:

@@ -168,7 +168,11 @@ class Environment(Client):
         self._bridge = bridge = self._new_bridge()
         self._started_at_us = clock.now_us()
         self._rpc_client = RpcClient(
-            self.endpoint, self._rpc_client.request_timeout, bridge.loop.time, lambda: 0.5
+            self.endpoint,
+            self._rpc_client.request_timeout,
+            bridge.loop.time,
+            lambda: 0.5,
+            is_simulated=True,
         )
         for name, participant in self._participants.items():
             self._endpoints[name] = InProcessParticipant(participant, threads=self._threads)

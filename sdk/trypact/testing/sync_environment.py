@@ -52,7 +52,13 @@ def opened_on_thread(
     thread = threading.Thread(target=loop.run_forever, name="trypact-environment", daemon=True)
     opened = SyncEnvironment(environment, loop, request_timeout)
     stand_in = StandIn(
-        partial(RpcClient, opened.endpoint, clock=lambda: environment.elapsed, random=lambda: 0.5),
+        partial(
+            RpcClient,
+            opened.endpoint,
+            clock=lambda: environment.elapsed,
+            random=lambda: 0.5,
+            is_simulated=True,
+        ),
         lambda step: opened.run(lambda _: run_steps(_only(step))),
     )
     with ExitStack() as stack:

@@ -332,7 +332,7 @@ async def test_frameworks_page_fragment_adds_routes(
     from fastapi import FastAPI
     from flask import Flask
 
-    mounting, in_flask, _ = fragments("docs/how-to/frameworks.md", "Participants")
+    mounting, in_flask, *_ = fragments("docs/how-to/frameworks.md", "Participants")
     monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
     configure()
     names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}

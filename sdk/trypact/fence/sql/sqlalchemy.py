@@ -8,6 +8,7 @@ from sqlalchemy import Connection, MetaData, Table
 from trypact._database.adapters.guard import SqlTransaction
 from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.dialects import backend_of
+from trypact._database.engine_pool import EnginePool
 from trypact._database.time_limits import TimeLimits
 from trypact.clock import now_us
 from trypact.fence.sql.engines import require_file
@@ -49,6 +50,10 @@ class SqlAlchemyFence(SqlFence[Connection]):
 
 class _DurableDatabase(SqlAlchemyDatabase):
     """Rejects SQLite in memory only at a call, because an application's other tests may use it."""
+
+    def __init__(self, source: "SyncSource | AsyncSource") -> None:
+        super().__init__(source)
+        self.pool = EnginePool(self.engine)
 
     def begin(  # type: ignore[override]
         self, limits: TimeLimits, **options: bool

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TypeVar
 
 from trypact._database.outage_log import OutageLog
+from trypact._threads import in_own_thread
 from trypact.enums import Kind, from_wire
 from trypact.errors import FenceUnavailable
 from trypact.fence.inspection import Cleanup, ExpiredRow, InspectedPage, InspectedRow, InspectQuery
@@ -135,7 +136,7 @@ class FenceInspector:
 
     async def close(self) -> None:
         """Wait for the running query of a fence that blocks."""
-        await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
+        await in_own_thread(lambda: self._thread.shutdown(cancel_futures=True))
 
     async def _read(self, database: str, query: Callable[[], ResultT]) -> ResultT:
         turn = self._turns[database]

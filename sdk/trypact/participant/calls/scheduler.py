@@ -33,6 +33,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple, TypeVarTuple
 
 from trypact._database.errors import causes, is_lock_timeout
+from trypact._threads import in_own_thread
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, RetryLater
@@ -203,7 +204,7 @@ class Scheduler:
                 for task in late:
                     task.cancel()
                 await asyncio.wait(late)
-        await asyncio.to_thread(self._threads.shutdown)
+        await in_own_thread(self._threads.shutdown)
 
     def _add(self, queued: _QueuedCall) -> None:
         """Queue a call, or have it wait for an earlier call of its branch."""

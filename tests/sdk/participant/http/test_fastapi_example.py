@@ -1,6 +1,6 @@
 """The example of a participant inside FastAPI, with a real coordinator."""
 
-import shlex
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,10 +9,11 @@ import pytest
 import trypact
 
 from tests.support.language_services import Service, run_tool
-from tests.support.servers.process import BIN, ServerProcess, free_port, start_coordinator
+from tests.support.servers.process import BIN, free_port, start_coordinator
 from tests.support.sessions import EXAMPLES
 
-COMMAND = (sys.executable, EXAMPLES / "fastapi_participant.py")
+EXAMPLE = EXAMPLES / "fastapi_participant.py"
+COMMAND = (sys.executable, EXAMPLE)
 
 
 @pytest.fixture
@@ -22,15 +23,13 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[str]:
     process.kill()
 
 
-def test_example_registers_as_its_warning_shows_and_survives_a_kill(
+def test_example_registers_as_its_docstring_shows_and_survives_a_kill(
     coordinator: str, tmp_path: Path
 ) -> None:
     port = free_port()
     url = f"http://127.0.0.1:{port}/trypact"
-    without_secret = ServerProcess(COMMAND, {"PORT": "0"}, folder=tmp_path)
-    shown = without_secret.wait_for(r"this command prints: trypact (.+)")[1]
-    without_secret.kill()
-    add = [BIN / "trypact", *shlex.split(shown.replace("URL", url))]
+    (shown,) = re.findall(r"trypact (participant add .+)", EXAMPLE.read_text())
+    add = [BIN / "trypact", *shown.replace(":8083", f":{port}").split()]
     secret = run_tool(add, tmp_path, {"TRYPACT_SERVER": coordinator}).strip()
     database = f"sqlite:///{tmp_path}/fees.db"
 

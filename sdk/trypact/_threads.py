@@ -1,0 +1,27 @@
+"""Runs blocking functions on threads of trypact.
+
+The default executor of an event loop belongs to the application. Its threads may all wait in a
+`SyncClient` for the very work that trypact would queue behind them.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import cache
+from typing import TypeVar
+
+ResultT = TypeVar("ResultT")
+
+
+async def in_own_thread(function: Callable[[], ResultT]) -> ResultT:
+    """Do the same as `asyncio.to_thread`, without the default executor."""
+    loop = asyncio.get_running_loop()
+    return await loop.run_in_executor(_executor_of(os.getpid()), copy_context().run, function)
+
+
+@cache
+def _executor_of(process_id: int) -> ThreadPoolExecutor:
+    """Return one executor for each process, because threads do not survive a fork."""
+    return ThreadPoolExecutor(thread_name_prefix="trypact")

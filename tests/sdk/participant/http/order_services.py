@@ -1,0 +1,270 @@
+"""Order services that are also participants, each with the defaults of its framework.
+
+`POST /VIEW/XID/HOLDS` reads from the database, keeps the connection if HOLDS is 1, and then runs a
+transaction with an action of its own process. The response has the error's class and message, or
+"confirmed". The variables are NAME, URL, COORDINATOR and DATABASE_URL.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from types import SimpleNamespace
+from typing import Annotated, Any
+
+import trypact
+from sqlalchemy import create_engine, make_url, text
+from trypact.fence import SqlAlchemyFence
+
+NAME = os.environ["NAME"]
+COORDINATOR = os.environ["COORDINATOR"]
+DATABASE = make_url(os.environ["DATABASE_URL"]).set(drivername="postgresql+psycopg")
+READ = "SELECT 1"
+# A busy machine must not cancel an order.
+TIMEOUT_S = 120
+
+sync_client = trypact.SyncClient(COORDINATOR, request_timeout=TIMEOUT_S)
+client = trypact.Client(COORDINATOR, request_timeout=TIMEOUT_S)
+urlpatterns: list[Any] = []
+
+
+def participant(name: str, fence: Any, execute: Callable[[Any, str], Any]) -> trypact.Participant:
+    def statement(call: trypact.Call[Any]) -> str:
+        return f"INSERT INTO effects VALUES ('{call.xid}', '{call.operation}')"
+
+    def write(call: trypact.Call[Any], connection: Any) -> None:
+        execute(connection, statement(call))
+
+    async def write_async(call: trypact.Call[Any], connection: Any) -> None:
+        await execute(connection, statement(call))
+
+    handler: Any = write_async if fence.is_async else write
+    fees = trypact.Participant(name, fence=fence)
+    fees.tcc("charge")(SimpleNamespace(try_=handler, confirm=handler, cancel=handler))
+    fees.saga("book")(SimpleNamespace(try_=handler, cancel=handler))
+    fees.message("note")(handler)
+    return fees
+
+
+def execute_text(connection: Any, sql: str) -> Any:
+    return connection.execute(text(sql))
+
+
+def answer(order: Callable[[], object]) -> str:
+    try:
+        order()
+    except trypact.TrypactError as error:
+        return f"{type(error).__name__}: {error}"
+    return "confirmed"
+
+
+async def answer_async(order: Awaitable[object]) -> str:
+    try:
+        await order
+    except trypact.TrypactError as error:
+        return f"{type(error).__name__}: {error}"
+    return "confirmed"
+
+
+def charge(xid: str, name: str = NAME, **options: Any) -> None:
+    sync_client.execute("order", [trypact.tcc(f"{name}.charge")], xid=xid, **options)
+
+
+async def charge_async(xid: str, name: str = NAME) -> None:
+    async with client.transaction("order", xid=xid) as tx:
+        await asyncio.gather(tx.try_(f"{name}.charge"))
+
+
+def book_on_thread(xid: str) -> None:
+    with sync_client.transaction("order", xid=xid) as tx, ThreadPoolExecutor() as threads:
+        threads.submit(lambda: tx.try_(f"{NAME}.book", kind="saga")).result()
+
+
+def note(xid: str) -> None:
+    with sync_client.transaction("order", xid=xid) as tx:
+        tx.message(f"{NAME}.note", on="any")
+
+
+SYNC_VIEWS: dict[str, Callable[[str], None]] = {
+    "sync": charge,
+    "thread": book_on_thread,
+    "message": note,
+    "begun": lambda xid: charge(xid, wait_until="begun"),
+}
+
+
+def flask_shop() -> tuple[Any, trypact.Participant]:
+    """Return an application with the route, and its participant."""
+    from flask import Flask
+    from flask_sqlalchemy import SQLAlchemy
+    from werkzeug.middleware.dispatcher import DispatcherMiddleware
+
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = DATABASE
+    db = SQLAlchemy(app)
+    with app.app_context():
+        fees = participant(NAME, SqlAlchemyFence(db.session), execute_text)
+    app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/trypact": fees.wsgi()})  # type: ignore[method-assign]
+
+    @app.post("/async/<xid>/<int:holds>")
+    async def async_view(xid: str, holds: int) -> str:
+        return await answer_async(charge_async(xid))
+
+    @app.post("/<view>/<xid>/<int:holds>")
+    def sync_view(view: str, xid: str, holds: int) -> str:
+        if holds:
+            db.session.execute(text(READ))
+        return answer(lambda: SYNC_VIEWS[view](xid))
+
+    @app.cli.command("order")
+    def command() -> None:
+        db.session.execute(text(READ))
+        print(answer(lambda: charge("command")))
+
+    return app, fees
+
+
+def django_shop() -> trypact.Participant:
+    """Configure a project with the route and a pool, and return its participant."""
+    import django
+    from django.conf import settings
+    from django.db import connection
+    from django.http import HttpResponse
+    from django.urls import path
+
+    database = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": DATABASE.database,
+        "USER": DATABASE.username,
+        "HOST": DATABASE.host,
+        "PORT": DATABASE.port,
+        "OPTIONS": {"pool": True},
+    }
+    settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, DATABASES={"default": database})
+    django.setup()
+    from trypact.fence import DjangoFence
+
+    def sync_view(request: Any, view: str, xid: str, holds: int) -> Any:
+        connection.cursor().execute(READ)
+        if not holds:
+            connection.close()
+        return HttpResponse(answer(lambda: SYNC_VIEWS[view](xid)))
+
+    async def async_view(request: Any, xid: str, holds: int) -> Any:
+        return HttpResponse(await answer_async(charge_async(xid)))
+
+    fees = participant(NAME, DjangoFence(), lambda handle, sql: handle.cursor().execute(sql))
+    urlpatterns.append(path("trypact", fees.django_view()))
+    urlpatterns.append(path("async/<xid>/<int:holds>", async_view))
+    urlpatterns.append(path("<view>/<xid>/<int:holds>", sync_view))
+    return fees
+
+
+class FastApiShop:
+    """An application with a participant for each kind of pool, and one over gRPC."""
+
+    def __init__(self) -> None:
+        from psycopg_pool import ConnectionPool
+        from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+        from sqlalchemy.orm import sessionmaker
+        from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence
+
+        self._sessions = sessionmaker(create_engine(DATABASE))
+        self._async_sessions = async_sessionmaker(create_async_engine(DATABASE))
+        self._pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
+        fence = SqlAlchemyFence(self._sessions)
+        self.fees = participant(NAME, fence, execute_text)
+        self._over_grpc = participant("grpc", fence, execute_text)
+        self._others = [
+            participant("async", AsyncSqlAlchemyFence(self._async_sessions), execute_text),
+            participant("psycopg", PsycopgFence(self._pool.connection), lambda c, s: c.execute(s)),
+        ]
+
+    def application(self, lifespan_of_fees: Any) -> Any:
+        from fastapi import FastAPI
+        from fastapi.responses import PlainTextResponse
+
+        @asynccontextmanager
+        async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+            async with AsyncExitStack() as stack:
+                await stack.enter_async_context(self._over_grpc.serve(coordinator=COORDINATOR))
+                for each in self._others:
+                    url = f"{os.environ['URL']}/{each.name}"
+                    await stack.enter_async_context(
+                        each.http_instance(url, coordinator=COORDINATOR)
+                    )
+                await stack.enter_async_context(lifespan_of_fees(app))
+                yield
+
+        app = FastAPI(lifespan=lifespan, default_response_class=PlainTextResponse)
+        app.add_route("/trypact", self.fees.asgi())
+        for each in self._others:
+            app.add_route(f"/{each.name}", each.asgi())
+
+        # It runs the endpoints in another task than that of the server.
+        @app.middleware("http")
+        async def pass_on(request: Any, call_next: Any) -> Any:
+            return await call_next(request)
+
+        self._add_session_endpoints(app)
+        self._add_other_endpoints(app)
+        return app
+
+    def _add_session_endpoints(self, app: Any) -> None:
+        from fastapi import Depends
+
+        def get_session() -> Iterator[Any]:
+            with self._sessions() as session:
+                yield session
+
+        def sign_in(holds: int, session: Annotated[Any, Depends(get_session)]) -> None:
+            session.execute(text(READ))
+            if not holds:
+                session.commit()
+
+        signed_in = [Depends(sign_in)]
+
+        @app.post("/sync/{xid}/{holds}", dependencies=signed_in)
+        def sync_endpoint(xid: str) -> str:
+            return answer(lambda: charge(xid))
+
+        @app.post("/async/{xid}/{holds}", dependencies=signed_in)
+        async def async_endpoint(xid: str) -> str:
+            return await answer_async(charge_async(xid))
+
+        @app.post("/grpc/{xid}/{holds}", dependencies=signed_in)
+        def grpc_endpoint(xid: str) -> str:
+            return answer(lambda: charge(xid, "grpc"))
+
+        @app.post("/commit/{xid}/{holds}")
+        def read_after_the_try(xid: str, session: Annotated[Any, Depends(get_session)]) -> str:
+            def order() -> None:
+                with sync_client.transaction("order", xid=xid) as tx:
+                    tx.try_(f"{NAME}.charge")
+                    session.execute(text(READ))
+
+            return answer(order)
+
+    def _add_other_endpoints(self, app: Any) -> None:
+        @app.post("/async_session/{xid}/{holds}")
+        async def async_session_endpoint(xid: str, holds: int) -> str:
+            async with self._async_sessions() as session:
+                await session.execute(text(READ))
+                if not holds:
+                    await session.commit()
+                return await answer_async(charge_async(xid, "async"))
+
+        @app.post("/psycopg/{xid}/{holds}")
+        def psycopg_endpoint(xid: str, holds: int) -> str:
+            with self._pool.connection() as connection:
+                connection.execute(READ)
+                if holds:
+                    return answer(lambda: charge(xid, "psycopg"))
+            return answer(lambda: charge(xid, "psycopg"))
+
+        @app.post("/hidden/{xid}/{holds}")
+        async def read_on_a_thread_of_asyncio(xid: str) -> str:
+            with closing(self._sessions()) as session:
+                await asyncio.to_thread(session.execute, text(READ))
+                return await answer_async(charge_async(xid))
