@@ -12,9 +12,9 @@ import pytest
 import trypact
 from trypact.v1 import registry_pb2
 
-from tests.support.http_participant import USE, Deployment, Service, deployed
+from tests.support.http_participant import USE, Deployment, Service, deployed, response
 from tests.support.servers.process import free_address, free_port
-from tests.support.waiting import until
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.long
 
@@ -85,6 +85,29 @@ async def test_repeated_request_is_a_heartbeat_and_its_absence_a_lapse(tmp_path:
 
     assert again["call_key"] == first["call_key"]
     assert repr(entries).count("register endpoint") == 1
+
+
+async def test_first_heartbeat_retries_the_calls_that_came_before_the_call_key(
+    tmp_path: Path,
+) -> None:
+    flags = {"backoff_base_ms": "1h", "backoff_cap_ms": "1h"}
+    async with with_http(tmp_path, **flags) as site, Service() as service:
+        service.script["t", "confirm"] = [response(503, {"error": "not_registered"})]
+        await register(site, service, "1-a")
+        executing = asyncio.create_task(site.client.execute("pay", USE, xid="t"))
+
+        async def is_in_backoff() -> bool:
+            if "confirm" not in service.operations("t"):
+                return False
+            transaction = await site.server.coordinator.initiators.get("t")
+            return transaction.branches[0].in_backoff
+
+        await until(is_in_backoff)
+        await register(site, service, "1-a")
+        async with asyncio.timeout(SECONDS_MAX):
+            await executing
+
+    assert service.operations("t") == ["try", "confirm", "confirm"]
 
 
 async def test_workers_of_one_port_are_instances_that_leave_separately(site: Deployment) -> None:

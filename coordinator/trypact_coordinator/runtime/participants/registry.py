@@ -95,8 +95,8 @@ class Registry:
         find: returns a page of a search for transactions.
         clock: the journal's time.
         settings: the heartbeat interval and timeout.
-        on_reconnect: called with a participant's name when an instance registers, and when its
-            heartbeats arrive again after a timeout.
+        on_reconnect: called with a participant's name when an instance registers, at the first
+            heartbeat of an instance over HTTP, and when heartbeats arrive again after a timeout.
         request_exchange: called after a late heartbeat, so that other coordinators do not reject
             requests for the instance.
         tokens: decide which instances are revoked.
@@ -454,7 +454,9 @@ class Registry:
             known.reporting.add(instance)
             self._request_exchange()
         self._put(replace(row, renewed_at=now), registers=False)
-        if not was_live:
+        # The retries after its registration can reach an instance before its call key does.
+        is_first_over_http = row.is_http and row.renewed_at == row.registered_at
+        if not was_live or is_first_over_http:
             self._on_reconnect(participant)
         return True
 
