@@ -1,8 +1,11 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { once } from "node:events";
 import { constants, mkdtempSync, openSync, closeSync, rmSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import http, { type ServerResponse } from "node:http";
+import https from "node:https";
+import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { text } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
@@ -219,4 +222,23 @@ test("client needs no global fetch, global agent or thread of libuv", async (t) 
   });
   await client.attempt("second");
   assert.deepEqual(tokens, ["Bearer secret", "Bearer secret"]);
+});
+
+test("client verifies the server, and presents its certificate", async (t) => {
+  const subject = "-subj /CN=shop -addext subjectAltName=IP:127.0.0.1";
+  const command = `req -x509 -newkey ed25519 -nodes -keyout - -out - ${subject}`;
+  const pem = execFileSync("openssl", command.split(" "), { stdio: "pipe" });
+  const tls = { ca: pem, cert: pem, key: pem };
+  const server = https.createServer({ ...tls, requestCert: true }, (_, response) =>
+    problem(404, "UNKNOWN_TRANSACTION")(response),
+  );
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  const url = `https://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  assert.equal(await new Client({ url, tls }).attempt("first"), "first");
+
+  const deadline = new AbortController();
+  server.once("tlsClientError", () => deadline.abort());
+  const distrustful = new Client({ url, tls: { cert: pem, key: pem } });
+  await assert.rejects(distrustful.get("first", { signal: deadline.signal }), /self.signed/);
 });

@@ -1,6 +1,7 @@
 // A service in Node's cluster mode, for instance.test.ts. Its primary replaces no worker.
 
 import cluster from "node:cluster";
+import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -10,9 +11,12 @@ import pg from "pg";
 import { Participant } from "../src/index.js";
 
 if (cluster.isPrimary) {
-  const workers = [cluster.fork(), cluster.fork(), cluster.fork()];
-  for (const worker of workers) {
+  // One after another, so that the test stops the oldest worker first, as a rolling restart does.
+  for (let count = 0; count < 3; count++) {
+    const worker = cluster.fork();
     worker.on("exit", (code) => console.log(`ended ${worker.process.pid} ${code}`));
+    await once(worker, "message");
+    console.log(`registered ${worker.process.pid}`);
   }
 } else {
   const pool = new pg.Pool({ connectionString: process.env.POSTGRES_URL });
@@ -20,7 +24,7 @@ if (cluster.isPrimary) {
   shop.saga("cluster.work", { try: async () => process.pid, cancel: async () => {} });
   // All workers get the same port.
   const server = createServer(shop.listener).listen(0, "127.0.0.1");
-  await new Promise((resolve) => server.once("listening", resolve));
+  await once(server, "listening");
   const { port } = server.address() as AddressInfo;
   const instance = shop.register(server, `http://127.0.0.1:${port}/trypact`);
   process.once("SIGTERM", async () => {
@@ -28,5 +32,5 @@ if (cluster.isPrimary) {
     server.close(() => pool.end().then(() => cluster.worker!.disconnect()));
   });
   while (!instance.isRegistered) await sleep(20);
-  console.log(`registered ${process.pid}`);
+  process.send!("registered");
 }

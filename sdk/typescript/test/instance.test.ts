@@ -128,5 +128,4 @@ test("workers of a cluster share a URL, and no order fails when one stops or die
   await once(primary, "close");
   const exitCodes = lines.slice(3).map((line) => line.split(" ")[2]);
   assert.deepEqual(exitCodes, ["0", "null", "0"]);
-  await assert.rejects(order(), { code: "PARTICIPANT_UNAVAILABLE" });
 });

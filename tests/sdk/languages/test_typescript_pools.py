@@ -62,7 +62,7 @@ def test_orders_on_a_shared_pool_fail_with_the_remedy(place_orders: PlaceOrders,
     assert set(endings) - set(failures) <= taken(url)
 
 
-@pytest.mark.soak_with("mariadb", *LAYERS[1:])
+@pytest.mark.soak
 @pytest.mark.parametrize("layer", LAYERS)
 @pytest.mark.parametrize("server", ["postgres", "mariadb"])
 def test_orders_are_confirmed_when_the_participant_has_its_own_pool(
