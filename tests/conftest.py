@@ -26,6 +26,7 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.rabbitmq import RabbitMqServer
 from tests.support.servers.redis import RedisCluster, RedisSentinel, RedisServer
 from tests.support.servers.rocketmq import RocketMqServer
+from tests.support.servers.zookeeper import ZooKeeperServer
 from tests.support.stopped_clock import StoppedClock
 from tests.system.upgrade.last_release import (
     ReleaseUnavailable,
@@ -199,6 +200,14 @@ def rabbitmq_server() -> Iterator[RabbitMqServer]:
 def kafka_server() -> Iterator[KafkaServer]:
     """A Kafka server for this session, one for each xdist worker."""
     server = KafkaServer()
+    yield server
+    server.remove()
+
+
+@pytest.fixture
+def zookeeper_server() -> Iterator[ZooKeeperServer]:
+    """An empty ZooKeeper server for one test."""
+    server = ZooKeeperServer()
     yield server
     server.remove()
 

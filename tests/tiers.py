@@ -67,6 +67,7 @@ MARKER_OF_FIXTURE = {
     "rabbitmq_server": "rabbitmq",
     "kafka_server": "kafka",
     "rocketmq_server": "rocketmq",
+    "zookeeper_server": "zookeeper",
     "chromium": "chromium",
 }
 # The values of parameters with which a fixture selects a server at run time.

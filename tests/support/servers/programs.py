@@ -51,6 +51,12 @@ PROGRAMS = {
         f"{CACHE}/kafka:{_PATH}",
         advice="install Java 17 and Maven, and run tools/servers.sh",
     ),
+    # Without the last jar, the server has no log, and so no line that shows its start.
+    "zookeeper": Program(
+        ("java", "zookeeper.jar", "slf4j-simple.jar"),
+        "default-jdk-headless libzookeeper-java",
+        f"{_PATH}:/usr/share/java",
+    ),
     # Builds the library for Java, and fetches the jars of Kafka.
     "maven": Program(("mvn", "javac"), "default-jdk-headless maven"),
     "chromium": Program(("chromium",), "chromium"),
