@@ -1,0 +1,36 @@
+package shop.account;
+
+import org.apache.dubbo.config.annotation.DubboService;
+import shop.api.Accounts;
+import trypact.Branch;
+import trypact.Call;
+import trypact.Refusal;
+import trypact.Transaction;
+
+@DubboService
+public class AccountService implements Accounts {
+  record Debit(String user, long cents) {}
+
+  private final AccountMapper accounts;
+
+  AccountService(AccountMapper accounts) {
+    this.accounts = accounts;
+  }
+
+  @Override
+  public void debit(String user, long cents) {
+    Transaction.current().add(Branch.saga("account.debit", new Debit(user, cents)));
+  }
+
+  Call.Accepted take(Call<Debit> call) {
+    if (!accounts.take(call.payload())) {
+      throw new Refusal("no_money");
+    }
+    return call.ok();
+  }
+
+  Call.Accepted refund(Call<Debit> call) {
+    accounts.refund(call.payload());
+    return call.ok();
+  }
+}

@@ -1,0 +1,5 @@
+package shop.api;
+
+public interface Accounts {
+  void debit(String user, long cents);
+}

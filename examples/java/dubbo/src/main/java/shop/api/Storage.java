@@ -1,0 +1,5 @@
+package shop.api;
+
+public interface Storage {
+  void sell(String user, String item, int count);
+}

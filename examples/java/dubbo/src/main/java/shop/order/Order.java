@@ -1,0 +1,10 @@
+package shop.order;
+
+/** The caller chooses the id, so that a repeated request places no second order. */
+record Order(long id, String user, String item, int count) {
+  Order {
+    if (user == null || user.length() > 64 || item == null || item.length() > 64 || count <= 0) {
+      throw new IllegalArgumentException("an order needs a user, an item and a positive count");
+    }
+  }
+}

@@ -1,0 +1,16 @@
+package shop.order;
+
+import org.apache.dubbo.config.spring.context.annotation.EnableDubbo;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.context.annotation.Bean;
+import trypact.spring.ParticipantConfigurer;
+
+/** Starts the transactions, and is the participant `order`, which receives their decisions. */
+@SpringBootApplication
+@EnableDubbo
+public class OrderApplication {
+  @Bean
+  ParticipantConfigurer actions(OrderService orders) {
+    return participant -> participant.message("order.settle", Order.class, orders::settle);
+  }
+}

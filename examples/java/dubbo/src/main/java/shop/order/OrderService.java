@@ -1,0 +1,50 @@
+package shop.order;
+
+import java.time.Duration;
+import org.apache.dubbo.config.annotation.DubboReference;
+import org.springframework.stereotype.Service;
+import shop.api.Storage;
+import trypact.Branch;
+import trypact.Call;
+import trypact.Client;
+import trypact.Decision;
+import trypact.DeliverOn;
+import trypact.Transaction;
+
+@Service
+class OrderService {
+  /** The decision is UNDECIDED if the request must be repeated. */
+  record Result(Decision decision, String reason) {}
+
+  private final Client client;
+  private final OrderMapper orders;
+  @DubboReference private Storage storage;
+
+  OrderService(Client client, OrderMapper orders) {
+    this.client = client;
+    this.orders = orders;
+  }
+
+  Result place(Order order) {
+    String xid = client.attempt("order-" + order.id());
+    Transaction transaction = client.transaction("order", xid).timeout(Duration.ofSeconds(20));
+    try {
+      return transaction.run(
+          tx -> {
+            tx.add(Branch.message("order.settle", order).on(DeliverOn.ANY));
+            orders.save(xid, order, "pending");
+            storage.sell(order.user(), order.item(), order.count());
+            return new Result(Decision.CONFIRM, "");
+          });
+    } catch (RuntimeException failed) {
+      var outcome = client.get(xid);
+      return new Result(outcome.decision(), outcome.reason());
+    }
+  }
+
+  Call.Accepted settle(Call<Order> call) {
+    String status = call.decision() == Decision.CONFIRM ? "placed" : "cancelled";
+    orders.save(call.xid(), call.payload(), status);
+    return call.ok();
+  }
+}

@@ -1,0 +1,7 @@
+CREATE TABLE IF NOT EXISTS stock (
+  item VARCHAR(64) PRIMARY KEY,
+  cents BIGINT NOT NULL,
+  free INT NOT NULL,
+  held INT NOT NULL
+);
+INSERT INTO stock VALUES ('tea', 500, 100, 0) ON DUPLICATE KEY UPDATE item = item;

@@ -1,0 +1,128 @@
+package trypact.dubbo;
+
+import static org.apache.dubbo.common.constants.CommonConstants.BROADCAST_CLUSTER;
+import static org.apache.dubbo.common.constants.CommonConstants.CLUSTER_KEY;
+import static org.apache.dubbo.rpc.Constants.MOCK_KEY;
+import static org.apache.dubbo.rpc.cluster.Constants.FORCE_KEY;
+
+import java.util.Arrays;
+import java.util.concurrent.CompletableFuture;
+import org.apache.dubbo.common.stream.StreamObserver;
+import org.apache.dubbo.rpc.AppResponse;
+import org.apache.dubbo.rpc.AsyncRpcResult;
+import org.apache.dubbo.rpc.Invocation;
+import org.apache.dubbo.rpc.InvokeMode;
+import org.apache.dubbo.rpc.Invoker;
+import org.apache.dubbo.rpc.Result;
+import org.apache.dubbo.rpc.RpcContext;
+import org.apache.dubbo.rpc.RpcException;
+import org.apache.dubbo.rpc.protocol.dubbo.FutureAdapter;
+import org.apache.dubbo.rpc.support.RpcUtils;
+import trypact.OutgoingCall;
+
+/**
+ * Passes the current transaction on in the calls of a reference.
+ *
+ * <p>It encloses the mock and the cluster strategy, so that all retries and forks of a call have
+ * one id. {@link AttemptFilter} marks the results of real requests, and any other result, as from
+ * `mock` or `failsafe`, prevents the commit.
+ */
+final class PropagatingInvoker<T> extends DelegatingInvoker<T> {
+  private static final int SUCCESS = 200;
+  private static final int ERROR_OF_SERVICE = 409;
+
+  PropagatingInvoker(Invoker<T> next) {
+    super(next);
+  }
+
+  @Override
+  public Result invoke(Invocation invocation) {
+    Result result = OutgoingCall.run(call -> send(call, invocation));
+    // Not earlier, because a fork that begins before the end of `run` discards the status.
+    if (invocation.get(OutgoingCall.class) instanceof OutgoingCall call) {
+      recordStatus(call, (AsyncRpcResult) result, invocation);
+    }
+    return result;
+  }
+
+  /** Returns the message for a call that cannot belong to a transaction. */
+  static String rejection(Invocation invocation, String reason) {
+    return "the call %s.%s cannot carry a transaction, because %s, or wrap the call in"
+            .formatted(invocation.getServiceName(), RpcUtils.getMethodName(invocation), reason)
+        + " Transaction.outside if it changes nothing that a Cancel would have to undo";
+  }
+
+  private Result send(OutgoingCall call, Invocation invocation) {
+    removeFromContext(Route.ATTACHMENT);
+    call.writeHeaders(
+        invocation::getAttachment,
+        invocation::setAttachment,
+        PropagatingInvoker::removeFromContext);
+    if (!call.isInTransaction()) {
+      return next.invoke(invocation);
+    }
+    invocation.setAttachment(Route.ATTACHMENT, Route.of(getUrl().getApplication(), invocation));
+    invocation.put(OutgoingCall.class, call);
+    try {
+      requireOneResponse(invocation);
+      return next.invoke(invocation);
+    } catch (RuntimeException error) {
+      // Without a provider no filter runs, and `run` would blame a fallback for the exception.
+      return call.attempt(
+          () -> {
+            throw error;
+          });
+    }
+  }
+
+  /** Dubbo would copy the attachment from these contexts, over the value of the invocation. */
+  private static void removeFromContext(String name) {
+    RpcContext.getServerAttachment().removeAttachment(name);
+    RpcContext.getClientAttachment().removeAttachment(name);
+  }
+
+  /** Rejects a call that never has exactly one response of a service. */
+  private void requireOneResponse(Invocation invocation) {
+    String mock = getUrl().getMethodParameter(RpcUtils.getMethodName(invocation), MOCK_KEY, "");
+    String reason = null;
+    if (mock.trim().startsWith(FORCE_KEY)) {
+      reason = "its forced mock replaces the service; remove the mock";
+    } else if (BROADCAST_CLUSTER.equalsIgnoreCase(getUrl().getParameter(CLUSTER_KEY))) {
+      reason = "the providers of a broadcast would count as one; choose another cluster";
+    } else if (Arrays.stream(invocation.getArguments())
+        .anyMatch(StreamObserver.class::isInstance)) {
+      reason = "a stream does not show when the service has finished; call a unary method";
+    }
+    if (reason != null) {
+      throw new IllegalStateException(rejection(invocation, reason));
+    }
+  }
+
+  /** Records the status before the application can see the response. */
+  private void recordStatus(OutgoingCall call, AsyncRpcResult result, Invocation invocation) {
+    boolean isSynchronous = RpcUtils.getInvokeMode(getUrl(), invocation) == InvokeMode.SYNC;
+    // `whenCompleteWithContext` would restore the RpcContext that Dubbo's filters have just
+    // cleared.
+    CompletableFuture<AppResponse> recorded =
+        result
+            .getResponseFuture()
+            .whenComplete((response, error) -> call.setStatus(statusOf(response, isSynchronous)));
+    if (!isSynchronous) {
+      RpcContext.getServiceContext().setFuture(new FutureAdapter<>(recorded));
+    }
+  }
+
+  /**
+   * The caller may go on after an exception of the service, but only in a synchronous call, because
+   * it may never read a future. An RpcException can also come from the transport.
+   */
+  private static int statusOf(AppResponse response, boolean isSynchronous) {
+    if (response == null || response.getException() instanceof RpcException) {
+      return OutgoingCall.NO_RESPONSE;
+    }
+    if (response.hasException()) {
+      return isSynchronous ? ERROR_OF_SERVICE : OutgoingCall.NO_RESPONSE;
+    }
+    return SUCCESS;
+  }
+}
