@@ -164,7 +164,8 @@ export class Coordinator {
       }
       mayHaveEffect ||= !problem || status >= 500;
       await sleep(response.retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        throw mayHaveEffect ? unknown(waiting.interruption ?? problem ?? response.cause) : problem;
+        const error = waiting.interruption ?? problem ?? response.cause;
+        throw mayHaveEffect ? unknown(error) : error;
       });
     }
   }

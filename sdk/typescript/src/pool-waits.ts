@@ -32,8 +32,8 @@ const exhaustedPools = new Set<PoolWaits>();
 export class WaitingRequest {
   /** The handler that has sent the request, and holds a connection meanwhile. */
   readonly handler = scope.getStore()?.isHandler ? scope.getStore() : undefined;
-  /** Why the library has ended the wait. */
-  interruption: string | undefined;
+  /** The error for a request without an effect, if the library has ended its wait. */
+  interruption: TrypactError | undefined;
   readonly #controller = new AbortController();
 
   /** Throws PARTICIPANT_UNAVAILABLE if the request would wait for an exhausted pool. */
@@ -43,7 +43,7 @@ export class WaitingRequest {
     private readonly deadline: AbortSignal,
   ) {
     if ([...exhaustedPools].some((pool) => pool.isNeededBy(this))) {
-      throw new TrypactError(xid, 0, "PARTICIPANT_UNAVAILABLE", EXHAUSTED);
+      throw exhaustion(xid);
     }
     if (participants.length > 0) waitingRequests.add(this);
     deadline.addEventListener("abort", this.#abort);
@@ -56,7 +56,7 @@ export class WaitingRequest {
   }
 
   interrupt(): void {
-    this.interruption = EXHAUSTED;
+    this.interruption = exhaustion(this.xid);
     this.#controller.abort();
   }
 
@@ -66,6 +66,10 @@ export class WaitingRequest {
   }
 
   readonly #abort = () => this.#controller.abort(this.deadline.reason);
+}
+
+function exhaustion(xid: string): TrypactError {
+  return new TrypactError(xid, 0, "PARTICIPANT_UNAVAILABLE", EXHAUSTED);
 }
 
 /** One local transaction, from its request for a connection until its end. */

@@ -10,7 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type pg from "pg";
 
 import { beginCall, Client, Participant } from "../src/index.js";
-import { type Db, openPool, until } from "./bank.js";
+import { type Db, openPool, serve, until } from "./bank.js";
 
 const REMEDY = { name: "OutcomeUnknown", message: /a pool or an ORM client of its own/ };
 // Longer than the library needs to recognise a standstill.
@@ -63,6 +63,23 @@ describe("wait for an own handler", { concurrency: true }, () => {
       await holding(pool, () => client.join({ headers }, (tx) => tx.try(branch)));
     });
     await assert.rejects(ordered, REMEDY);
+  });
+
+  test("fails with the remedy while the coordinator rejects it as overloaded", async (t) => {
+    const { pool, branch } = await openShop(t, "overloaded");
+    const headers = { "content-type": "application/problem+json", "retry-after": "60" };
+    const url = await serve(t, (_, response) =>
+      response.writeHead(429, headers).end('{"code": "OVERLOADED"}'),
+    );
+    await holding(pool, () =>
+      Promise.all([
+        assert.rejects(client.execute("order", [branch]), REMEDY),
+        assert.rejects(new Client({ url }).execute("order", [branch]), {
+          ...REMEDY,
+          name: "TrypactError",
+        }),
+      ]),
+    );
   });
 
   test("fails in a handler that holds the last connection", async (t) => {
