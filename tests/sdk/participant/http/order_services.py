@@ -128,6 +128,7 @@ def flask_shop() -> tuple[Any, trypact.Participant]:
 def django_shop() -> trypact.Participant:
     """Configure a project with the route and a pool, and return its participant."""
     import django
+    from asgiref.sync import sync_to_async
     from django.conf import settings
     from django.db import connection
     from django.http import HttpResponse
@@ -152,6 +153,8 @@ def django_shop() -> trypact.Participant:
         return HttpResponse(answer(lambda: SYNC_VIEWS[view](xid)))
 
     async def async_view(request: Any, xid: str, holds: int) -> Any:
+        if holds:
+            await sync_to_async(lambda: connection.cursor().execute(READ))()
         return HttpResponse(await answer_async(charge_async(xid)))
 
     fees = participant(NAME, DjangoFence(), lambda handle, sql: handle.cursor().execute(sql))
