@@ -207,6 +207,7 @@ class AutoConfigurationTest {
           TRYPACT_TOKEN=hidden TRYPACT_TOKEN_FILE=pom.xml | set only one of them
           --trypact.tokenFile=missing                 | names no readable file
           --trypact.deadline=60                       | with its unit
+          --spring.jackson.time-zone=GMT+8            | add spring-boot-starter-json
           --trypact.deadline=0s                       | a positive time
           --trypact.ssl-bundle=ca                     | begin with https://
           TRYPACT_URL=https://host TRYPACT_SSL_BUNDLE=ca | define spring.ssl.bundle.pem.ca

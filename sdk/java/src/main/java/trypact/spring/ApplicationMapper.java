@@ -8,6 +8,8 @@ import java.util.function.Supplier;
 import org.springframework.beans.factory.NoUniqueBeanDefinitionException;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.boot.SpringBootVersion;
+import org.springframework.boot.context.properties.bind.Bindable;
+import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.http.MediaType;
 import org.springframework.http.converter.HttpMessageConverter;
@@ -76,7 +78,19 @@ final class ApplicationMapper implements Supplier<Object>, SmartInitializingSing
                 .formatted(several.getBeanNamesFound()));
       }
     }
+    rejectUnusedSettings();
     return Optional.empty();
+  }
+
+  /** Other services with the same settings would send names and times that this one misreads. */
+  private void rejectUnusedSettings() {
+    var settings = Bindable.mapOf(String.class, Object.class);
+    if (Binder.get(context.getEnvironment()).bind("spring.jackson", settings).isBound()) {
+      throw new IllegalStateException(
+          "the properties spring.jackson.* would not apply to payloads, because the application has"
+              + " no mapper; add spring-boot-starter-json (in Spring Boot 4,"
+              + " spring-boot-starter-jackson), or remove them");
+    }
   }
 
   private boolean isPresent(String name) {
