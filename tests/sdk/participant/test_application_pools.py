@@ -91,7 +91,9 @@ async def test_request_may_hold_a_connection_in_a_test_environment(world: World)
     @app.post("/order")
     async def order() -> bool:
         with bank.engine.connect():
-            return (await env.execute("order", [FREEZE])).confirmed
+            async with env.transaction("order") as tx:
+                await tx.try_("bank.freeze", {"amount": 1})
+        return tx.outcome.confirmed
 
     async with (
         Environment([bank.participant]) as env,

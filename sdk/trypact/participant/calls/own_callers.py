@@ -70,10 +70,9 @@ class OwnCallers:
         if held is not None and is_web_request():
             return self._reject(self._connection_error(action, held))
         # With several databases, the one that the call will use is not known.
-        pool = pools[0]
-        may_block = len(pools) == 1 and pool.is_exhausted()
+        may_block = len(pools) == 1 and pools[0].is_exhausted()
         is_watched = may_block and (self._is_served() or is_web_request())
-        return self._wait_for_progress(action, pool if is_watched else ObservedPool())
+        return self._wait_for_progress(action, pools[0] if is_watched else ObservedPool())
 
     def _wait_for_progress(self, action: str, pool: ObservedPool) -> RpcSteps[None]:
         progress = pool.progress()
