@@ -37,7 +37,7 @@ from trypact._database.redis import (
 )
 from trypact.call import ENDED_TRANSACTION, IncomingCall, require_finished
 from trypact.clock import now_us
-from trypact.errors import FenceUnavailable, ParticipantError
+from trypact.errors import FenceUnavailable, ParticipantError, RetryLater
 from trypact.fence import rules
 from trypact.fence.fence import Fence
 from trypact.fence.inspection import (
@@ -316,6 +316,8 @@ class _Pipeline(Pipeline):
         self.rows: dict[Key, FenceRow | None] = {}
         # The error of a rejected command, which a handler may have caught.
         self.rejected: ParticipantError | None = None
+        # The first error of a read after which another attempt can succeed; it may be caught too.
+        self.interruption: Exception | None = None
 
     @property
     def watching(self) -> bool:
@@ -356,7 +358,12 @@ class _Pipeline(Pipeline):
                 f"{name} before multi() could not be rolled back; allowed: read first, then call "
                 "multi(), then write"
             )
-        reply = super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+        try:
+            reply = super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+        except exceptions.RedisError as error:
+            if isinstance(error, exceptions.WatchError) or is_server_error(error):
+                self.interruption = self.interruption or error
+            raise
         connection: Any = self.connection
         connection.register_connect_callback(self._reject_reconnect)
         return reply
@@ -587,7 +594,13 @@ class _Transaction:
 
     def run(self, handler: Callable[[Pipeline], ResultT], subject: str) -> ResultT:
         self._subject = subject
-        result = handler(self.handle)
+        try:
+            result = handler(self.handle)
+        except Exception as error:
+            if not isinstance(error, RetryLater):
+                self._raise_interruption()
+            raise
+        self._raise_interruption()
         require_finished(result, subject)
         self._require_intact()
         return result
@@ -625,6 +638,11 @@ class _Transaction:
             return _row_of(stored)
         pipeline.rows[key] = rules.complete_row(key, rules.new_row(call), now_us, call.not_after_us)
         return None
+
+    def _raise_interruption(self) -> None:
+        """Raise the error of a read, because the handler's answer may rest on its missing reply."""
+        if self.handle.interruption is not None:
+            raise self.handle.interruption
 
     def _require_intact(self) -> None:
         if self.handle.rejected is not None:

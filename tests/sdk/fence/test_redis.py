@@ -15,7 +15,7 @@ from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
 from trypact.fence.inspection import InspectQuery
 
-from tests.sdk.fence.stock import Gate, Shop, open_store
+from tests.sdk.fence.stock import Gate, Shop, open_store, refused_by
 from tests.support.databases import REDIS_STOCK, RedisStock
 from tests.support.servers.redis import DEPLOYMENTS, RedisSentinel, RedisServer
 from tests.support.waiting import SECONDS_MAX
@@ -90,9 +90,32 @@ def test_redis_fence_rejects_a_try_that_watches_again_after_losing_the_watch_of_
     assert shop.run("cancel") == Ok()
     gate.open()
 
-    with pytest.raises(ParticipantError):
-        tried.result(SECONDS_MAX)
+    if loss == "disconnect":
+        assert refused_by(tried.result(SECONDS_MAX)) == "ALREADY_CANCELLED"
+    else:
+        with pytest.raises(ParticipantError):
+            tried.result(SECONDS_MAX)
     assert (shop.status, shop.stock) == ("CANCELLED", (10, 0, 0))
+
+
+def test_redis_fence_repeats_a_handler_that_has_caught_a_lost_connection(shop: Shop) -> None:
+    endings: list[object] = []
+
+    def reserve(pipeline: Any) -> object:
+        if endings:
+            pipeline.connection.disconnect()
+        try:
+            pipeline.watch(REDIS_STOCK)
+        except redis.RedisError:
+            if isinstance(ending := endings.pop(), Exception):
+                raise ending from None
+            return ending
+        pipeline.multi()
+        return b"reserved"
+
+    for number, ending in enumerate([Refuse("out_of_stock"), PENDING, b"nothing reserved"]):
+        endings.append(ending)
+        assert shop.run("try", reserve, xid=f"x{number}") == Ok(b"reserved"), ending
 
 
 def test_redis_fence_accepts_either_concurrent_confirm_or_cancel(shop: Shop, gate: Gate) -> None:
