@@ -92,7 +92,7 @@ def is_lock_timeout(error: Exception) -> bool:
 
 
 def is_interruption(error: Exception, statement: str) -> bool:
-    """Whether a concurrent transaction or a lost connection has kept a statement from its result.
+    """Whether a conflict, a timeout or a lost connection has kept a statement from its result.
 
     The failure of a lock with NOWAIT does not count, because it is the result that was requested.
     """
@@ -104,7 +104,7 @@ def is_interruption(error: Exception, statement: str) -> bool:
         is_invalidated = getattr(error, "connection_invalidated", False)
         return is_invalidated or "OperationalError" in class_names(error)
     is_lost = code.startswith(_LOST_STATES) if isinstance(code, str) else code in _LOST_NUMBERS
-    return is_lost or code in _RETRYABLE | _IDLE_TOO_LONG
+    return is_lost or code in _RETRYABLE | _IDLE_TOO_LONG | _CANCELLED
 
 
 def is_violation(error: Exception) -> bool:

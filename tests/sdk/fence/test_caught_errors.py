@@ -103,7 +103,7 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Service]
 
 def test_fence_repeats_a_handler_that_has_caught_a_transient_error(service: Service) -> None:
     """The checks share one test, because most of its time is the setup of the database."""
-    for check in (deadlocks, completer, lock_timeout, lost_connection, serialization, refusals):
+    for check in (deadlocks, completer, lock_timeout, lost_connection, raised_codes, refusals):
         with connect(service.url) as run:
             run("UPDATE stock SET sellable = 10, frozen = 0 WHERE sku = 'a'")
             run("DELETE FROM trypact_fence")
@@ -153,10 +153,11 @@ def lost_connection(service: Service, shop: Shop) -> None:
     assert shop.status is None
 
 
-def serialization(service: Service, shop: Shop) -> None:
-    if service.is_postgres:
+def raised_codes(service: Service, shop: Shop) -> None:
+    # The second is the code of `statement_timeout`, which can end a wait for a lock.
+    for name in ("serialization_failure", "query_canceled") if service.is_postgres else ():
         with pytest.raises(FenceUnavailable):
-            failure = "DO 'BEGIN RAISE serialization_failure; END'"
+            failure = f"DO 'BEGIN RAISE {name}; END'"
             shop.run("try", service.handler(failure, nested=True))
         assert shop.status is None
 
