@@ -64,6 +64,10 @@ final class Actions {
     }
   }
 
+  static String participantOf(String action) {
+    return action.split("\\.", 2)[0];
+  }
+
   boolean serves(String participant) {
     return byName.keySet().stream().anyMatch(name -> name.startsWith(participant + "."));
   }

@@ -7,6 +7,7 @@ import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.security.SecureRandom;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -103,7 +104,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     }
     try {
       prepareTry(body);
-      requireMayWait();
+      requireMayWait(branch);
       String path = "/branches/" + CoordinatorHttp.escape(id);
       JsonNode answer = client.coordinator.repeat("PUT", xid, path, body, "result");
       JsonNode json = answer.get("result");
@@ -141,8 +142,9 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   /**
    * Throws if this thread holds a connection that a branch may need; see {@link ParticipantPools}.
    */
-  void requireMayWait() {
-    String reason = ParticipantPools.reasonAgainstWaiting();
+  void requireMayWait(Branch... starting) {
+    var actions = Arrays.stream(starting).filter(each -> !each.isDelivery()).map(Branch::action);
+    String reason = ParticipantPools.reasonAgainstWaiting(actions.toList());
     if (reason != null) {
       throw reject(reason);
     }

@@ -91,6 +91,10 @@ public final class Branch {
     return with(copy -> copy.put("retry_for_ms", Durations.toMillis("retryFor", time)));
   }
 
+  String action() {
+    return fields.path("action").asText();
+  }
+
   boolean isDelivery() {
     return kind == Kind.MESSAGE || kind == Kind.NOTICE;
   }

@@ -56,6 +56,11 @@ final class CallRequest {
     return text("operation").equals(operation.wireName());
   }
 
+  /** Returns the participant that the request calls or inspects. */
+  String participant() {
+    return is(Operation.INSPECT) ? text("participant") : Actions.participantOf(text("action"));
+  }
+
   Map<String, String> metadata() {
     var metadata = new HashMap<String, String>();
     for (var entry : fields.path("metadata").properties()) {

@@ -26,6 +26,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
+import java.util.function.Predicate;
 import java.util.function.UnaryOperator;
 import trypact.Actions.Route;
 import trypact.internal.Failures;
@@ -210,15 +211,18 @@ public final class Participant {
     if (Arrays.equals(bytes, PING)) {
       return error(401, "invalid_signature");
     }
-    if (signatures.lacksCallKey() && headers.apply("webhook-signature") != null) {
-      // Without Retry-After, so that the coordinator calls another instance.
-      return error(503, "not_registered");
-    }
     CallRequest call;
     try {
-      signatures.verify(headers, bytes);
+      Predicate<String> mayCall = signatures.verify(headers, bytes);
       call = new CallRequest(bytes, headers.apply("traceparent"));
+      if (!mayCall.test(call.participant())) {
+        throw new SecurityException("the call key belongs to another participant");
+      }
     } catch (SecurityException error) {
+      if (signatures.lacksCallKey() && headers.apply("webhook-signature") != null) {
+        // Without Retry-After, so that the coordinator calls another instance.
+        return error(503, "not_registered");
+      }
       String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
       LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
       return error(401, "invalid_signature");
@@ -235,7 +239,7 @@ public final class Participant {
             + call.text("xid");
     Route<?> route = actions.routeOf(call);
     // An Inspect needs no route, because `trypact_enter` answers it.
-    if (route == null && !(call.is(INSPECT) && actions.serves(call.text("participant")))) {
+    if (route == null && !(call.is(INSPECT) && actions.serves(call.participant()))) {
       LOG.log(ERROR, "no handler for " + subject);
       return error(500, "no_handler");
     }
@@ -361,6 +365,10 @@ public final class Participant {
   /** Returns the transactions of each current database. */
   Collection<? extends Transactions> transactions() {
     return single == null ? databases.values() : List.of(single.transactions);
+  }
+
+  boolean serves(String action) {
+    return actions.serves(Actions.participantOf(action));
   }
 
   private Fence fenceOf(String name) {

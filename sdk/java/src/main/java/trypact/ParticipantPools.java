@@ -17,7 +17,8 @@ import trypact.internal.CallerState;
  * rejected, so that the first order shows the fault. That includes the branches of other services,
  * which can call back, or hold their own connections while they wait for this process.
  *
- * <p>Handlers of messages do not count, because no caller waits for them.
+ * <p>Handlers of messages do not count, because no caller waits for them. A handler cannot release
+ * its own connection, so it may wait for the branches of other services.
  */
 final class ParticipantPools {
   private static final String PROBLEM =
@@ -30,6 +31,9 @@ final class ParticipantPools {
               + " @Transactional method that returns before the branch, the call or the commit");
   private static final String IN_ENTITY_MANAGER =
       PROBLEM.formatted("its open EntityManager", "set spring.jpa.open-in-view=false");
+  private static final String IN_HANDLER =
+      PROBLEM.formatted(
+          "its handler", "call the code of this service's action directly, or send it a message");
 
   // Weak, because a participant has no end, and a test run creates many.
   private static final Set<Participant> PARTICIPANTS =
@@ -41,13 +45,22 @@ final class ParticipantPools {
     PARTICIPANTS.add(participant);
   }
 
-  /** Returns the reason and the remedy if this thread must not wait for a branch, or else null. */
-  static String reasonAgainstWaiting() {
+  /**
+   * Returns the reason and the remedy if this thread must not wait for a branch, or else null.
+   *
+   * @param actions those whose Tries the thread is about to start
+   */
+  static String reasonAgainstWaiting(List<String> actions) {
     return switch (CallerState.CURRENT.holderOf(ParticipantPools::pools)) {
       case NONE -> null;
+      case HANDLER -> actions.stream().anyMatch(ParticipantPools::isOwn) ? IN_HANDLER : null;
       case TRANSACTION -> IN_TRANSACTION;
       case ENTITY_MANAGER -> IN_ENTITY_MANAGER;
     };
+  }
+
+  private static boolean isOwn(String action) {
+    return participants().stream().anyMatch(participant -> participant.serves(action));
   }
 
   private static List<DataSource> pools() {

@@ -1,15 +1,19 @@
 package trypact;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 import com.sun.net.httpserver.HttpsConfigurator;
 import com.sun.net.httpserver.HttpsServer;
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.net.InetSocketAddress;
+import java.time.Duration;
 import java.util.concurrent.ExecutorService;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -29,12 +33,35 @@ public final class ParticipantServer implements AutoCloseable {
   // repeated.
   private static final int THREADS_MAX = 1024;
   private static final long GRACE_S = 10;
+  // Without a limit, a sender without any key could occupy all threads with incomplete requests.
+  private static final Duration READ_LIMIT = Duration.ofSeconds(10);
   private static final String NO_DELAY = "sun.net.httpserver.nodelay";
+
+  /**
+   * A thread that reads a request. An interrupt closes its connection, and never hits a handler.
+   */
+  private static final class Reading {
+    private Thread thread = Thread.currentThread();
+
+    synchronized void interrupt() {
+      if (thread != null) {
+        thread.interrupt();
+      }
+    }
+
+    synchronized void end() {
+      thread = null;
+      Thread.interrupted();
+    }
+  }
 
   private final HttpServer server;
   private final ExecutorService threads;
+  private final ScheduledThreadPoolExecutor timer =
+      new ScheduledThreadPoolExecutor(1, task -> new Thread(task, "trypact-read-limit"));
+  private final ThreadLocal<Reading> reading = new ThreadLocal<>();
 
-  private ParticipantServer(HttpServer server, Participant participant) {
+  ParticipantServer(HttpServer server, Participant participant, Duration readLimit) {
     var count = new AtomicInteger();
     this.server = server;
     this.threads =
@@ -45,7 +72,8 @@ public final class ParticipantServer implements AutoCloseable {
             SECONDS,
             new SynchronousQueue<>(),
             task -> new Thread(task, "trypact-call-" + count.incrementAndGet()));
-    server.setExecutor(threads);
+    timer.setRemoveOnCancelPolicy(true);
+    server.setExecutor(exchange -> threads.execute(() -> runWithLimit(exchange, readLimit)));
     server.createContext(PATH, exchange -> respond(participant, exchange));
     server.start();
   }
@@ -54,7 +82,7 @@ public final class ParticipantServer implements AutoCloseable {
   public static ParticipantServer start(Participant participant, InetSocketAddress address)
       throws IOException {
     disableNagle();
-    return new ParticipantServer(HttpServer.create(address, THREADS_MAX), participant);
+    return new ParticipantServer(HttpServer.create(address, THREADS_MAX), participant, READ_LIMIT);
   }
 
   /** Listens for https://, with the certificate of a context. */
@@ -63,7 +91,7 @@ public final class ParticipantServer implements AutoCloseable {
     disableNagle();
     HttpsServer server = HttpsServer.create(address, THREADS_MAX);
     server.setHttpsConfigurator(new HttpsConfigurator(tls));
-    return new ParticipantServer(server, participant);
+    return new ParticipantServer(server, participant, READ_LIMIT);
   }
 
   public int port() {
@@ -80,6 +108,7 @@ public final class ParticipantServer implements AutoCloseable {
       Thread.currentThread().interrupt();
     }
     server.stop(0);
+    timer.shutdownNow();
   }
 
   /**
@@ -90,11 +119,28 @@ public final class ParticipantServer implements AutoCloseable {
     System.getProperties().putIfAbsent(NO_DELAY, "true");
   }
 
-  private static void respond(Participant participant, HttpExchange exchange) throws IOException {
+  /** The JDK's own limit is a system property, which would apply to the application's servers. */
+  private void runWithLimit(Runnable exchange, Duration limit) {
+    var current = new Reading();
+    reading.set(current);
+    var timeout = timer.schedule(current::interrupt, limit.toMillis(), MILLISECONDS);
+    try {
+      exchange.run();
+    } finally {
+      current.end();
+      timeout.cancel(false);
+    }
+  }
+
+  private void respond(Participant participant, HttpExchange exchange) throws IOException {
     try (exchange) {
+      byte[] request = exchange.getRequestBody().readNBytes(Participant.BODY_BYTES_MAX + 1);
+      if (request.length <= Participant.BODY_BYTES_MAX) {
+        reading.get().end();
+      }
       var headers = exchange.getRequestHeaders();
       Participant.Response answer =
-          participant.handle(headers::getFirst, exchange.getRequestBody());
+          participant.handle(headers::getFirst, new ByteArrayInputStream(request));
       byte[] body = answer.body().getBytes(UTF_8);
       answer.headers().forEach(exchange.getResponseHeaders()::set);
       exchange.sendResponseHeaders(answer.status(), body.length);

@@ -44,7 +44,7 @@ public final class Registration implements AutoCloseable {
   static Registration start(
       CoordinatorHttp coordinator, Signatures signatures, URI url, Map<String, ArrayNode> actions) {
     var registration = new Registration(coordinator, signatures);
-    signatures.expectCallKeys();
+    actions.keySet().forEach(name -> signatures.setCallKey(name, null));
     try {
       actions.forEach((name, own) -> registration.new Instance(name, url, own).start());
     } catch (RuntimeException rejected) {
@@ -54,7 +54,10 @@ public final class Registration implements AutoCloseable {
     return registration;
   }
 
-  /** Whether the coordinator has accepted the last heartbeats, for example for a health check. */
+  /**
+   * Whether the coordinator has accepted this process, for example for a readiness probe. It stays
+   * true while the coordinator is unreachable.
+   */
   public boolean isRegistered() {
     return closing.getCount() > 0 && instances.stream().allMatch(each -> each.isRegistered);
   }
@@ -138,6 +141,7 @@ public final class Registration implements AutoCloseable {
       if (answer.status() == 401 || answer.status() == 403) {
         // A thief of a revoked token may have the key too.
         signatures.setCallKey(participant, null);
+        isRegistered = false;
       }
       JsonNode fields = answer.body();
       if (answer.status() != 200 || !fields.hasNonNull("call_key")) {
@@ -145,7 +149,7 @@ public final class Registration implements AutoCloseable {
       }
       signatures.setCallKey(participant, fields.get("call_key").asText());
       body.set("journal_position", fields.get("journal_position"));
-      if (!isRegistered) {
+      if (!isRegistered || !lastFailure.isEmpty()) {
         Participant.LOG.log(INFO, participant + " is registered at " + body.get("url").asText());
       }
       if (!fields.path("warning").asText().isEmpty()) {
@@ -171,7 +175,6 @@ public final class Registration implements AutoCloseable {
 
     /** Returns the milliseconds until the next request. */
     private long onFailure(Exception error) {
-      isRegistered = false;
       if (!lastFailure.equals(error.toString())) {
         lastFailure = error.toString();
         String message = "registering %s with the coordinator at %s has failed and is repeated: %s";

@@ -5,12 +5,13 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import java.security.GeneralSecurityException;
 import java.security.MessageDigest;
 import java.time.Instant;
-import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Base64;
-import java.util.List;
+import java.util.HashSet;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Predicate;
 import java.util.function.UnaryOperator;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
@@ -26,42 +27,35 @@ final class Signatures {
       "the participant has no key, so it rejects all calls; register the instance, or pass the"
           + " secret that `trypact participant add` has printed";
 
-  // By the name of the participant.
-  private final Map<String, byte[]> callKeys = new ConcurrentHashMap<>();
+  // By the name of the participant. An entry is empty while a registering process has no key.
+  private final Map<String, Optional<byte[]>> callKeys = new ConcurrentHashMap<>();
   // Null without a secret.
   private volatile byte[] secretKey;
-  private volatile boolean expectsCallKeys;
 
   /** Throws IllegalArgumentException for a malformed secret. An empty one counts as none. */
   void setSecret(String secret) {
     secretKey = keyOf(secret);
   }
 
-  void expectCallKeys() {
-    expectsCallKeys = true;
-  }
-
-  /** Replaces the call key of a participant; null or "" removes it. */
+  /** Replaces the call key of a participant that registers; null or "" if it has none now. */
   void setCallKey(String participant, String key) {
-    if (key == null || key.isEmpty()) {
-      callKeys.remove(participant);
-    } else {
-      callKeys.put(participant, key.getBytes(UTF_8));
-    }
+    boolean hasKey = key != null && !key.isEmpty();
+    callKeys.put(participant, hasKey ? Optional.of(key.getBytes(UTF_8)) : Optional.empty());
   }
 
-  /** Whether the process registers itself, and has no key for the coordinator's calls now. */
+  /** Whether a request may be signed with a key that this process has not received. */
   boolean lacksCallKey() {
-    return expectsCallKeys && secretKey == null && callKeys.isEmpty();
+    return callKeys.values().stream().anyMatch(Optional::isEmpty);
   }
 
-  /** Throws SecurityException unless the request is signed with one of the keys, and recent. */
-  void verify(UnaryOperator<String> headers, byte[] body) {
-    List<byte[]> keys = new ArrayList<>(callKeys.values());
-    if (secretKey != null) {
-      keys.add(secretKey);
-    }
-    if (keys.isEmpty()) {
+  /**
+   * Returns whether the signer of a request may call a participant. A call key is valid only for
+   * its own participant, so that its thief gains no other.
+   *
+   * @throws SecurityException unless the request is signed with one of the keys, and recent
+   */
+  Predicate<String> verify(UnaryOperator<String> headers, byte[] body) {
+    if (secretKey == null && callKeys.isEmpty()) {
       throw new SecurityException(NO_KEY);
     }
     String id = headers.apply("webhook-id");
@@ -70,12 +64,17 @@ final class Signatures {
     if (id == null || received == null || timestamp == null || !timestamp.matches("\\d{1,18}")) {
       throw new SecurityException("a signature header is missing or invalid");
     }
-    if (keys.stream().noneMatch(key -> contains(received, sign(key, id, timestamp, body)))) {
+    Predicate<byte[]> hasSigned = key -> contains(received, sign(key, id, timestamp, body));
+    var participants = new HashSet<String>();
+    callKeys.forEach((name, key) -> key.filter(hasSigned).ifPresent(it -> participants.add(name)));
+    boolean hasSecret = Optional.ofNullable(secretKey).filter(hasSigned).isPresent();
+    if (!hasSecret && participants.isEmpty()) {
       throw new SecurityException("no signature matches the call key or the signing secret");
     }
     if (Math.abs(Instant.now().getEpochSecond() - Long.parseLong(timestamp)) > TOLERANCE_S) {
       throw new SecurityException("the timestamp differs from this clock by more than 5 minutes");
     }
+    return hasSecret ? name -> true : participants::contains;
   }
 
   private static boolean contains(String received, String expected) {

@@ -147,7 +147,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       throw new IllegalArgumentException("pass all branches to execute, and at least one");
     }
     if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
-      requireMayWait();
+      requireMayWait(branches);
     }
     Client.warnInsideLocalTransaction();
     var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();

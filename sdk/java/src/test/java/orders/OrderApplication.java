@@ -5,6 +5,7 @@ import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.PersistenceContext;
 import jakarta.servlet.http.HttpServletRequest;
+import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
 import javax.sql.DataSource;
@@ -121,7 +122,8 @@ public class OrderApplication {
       arrivals.countDown();
       arrivals.await();
       String sales = request.getRequestURL().toString().replace("/orders", "/sales");
-      try (Transaction transaction = client.transaction("order", xid)) {
+      try (Transaction transaction =
+          client.transaction("order", xid).timeout(Duration.ofMinutes(5))) {
         switch (step) {
           case "execute" -> with(holder, () -> transaction.execute(hold(xid)));
           case "message" -> with(holder, () -> transaction.execute(mail()));

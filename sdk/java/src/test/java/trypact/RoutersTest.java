@@ -117,6 +117,13 @@ class RoutersTest {
         "plain text", xid -> jdbc.execute(INSERT.replace("?", "'" + xid + "'")),
         "MyBatis", xid -> mapper.insert(xid, xid),
         "MyBatis in a method", xid -> transactional(() -> mapper.insert(xid, xid)),
+        "JPA", this::persist,
+        "a query of JPA",
+            xid ->
+                setup
+                    .entities
+                    .createNativeQuery(INSERT.replace("?", "'" + xid + "'"))
+                    .executeUpdate(),
         "JPA in a method", xid -> transactional(() -> persist(xid)));
   }
 

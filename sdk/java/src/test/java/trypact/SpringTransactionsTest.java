@@ -8,6 +8,7 @@ import jakarta.persistence.EntityManager;
 import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.io.IOException;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import javax.sql.DataSource;
@@ -169,5 +170,20 @@ class SpringTransactionsTest {
     assertEquals(
         "500 {'error':'database_unavailable'}", Database.call(participant, xid, "try", "null"));
     assertEquals("0 null", setup.database.state(xid));
+  }
+
+  @Test
+  void handlerMayWaitForAnotherServiceButNotForItsOwn() throws IOException {
+    var unreachable = Client.builder().url("http://127.0.0.1:1").deadline(Duration.ZERO).build();
+    check(
+        "200 {'ok':null}",
+        "0 TRIED",
+        call -> {
+          Branch other = Branch.saga("other.b", null);
+          assertThrows(OutcomeUnknown.class, () -> unreachable.transaction("x").execute(other));
+          Branch own = Branch.tcc("a.b", null);
+          assertThrows(
+              IllegalStateException.class, () -> unreachable.transaction("x").execute(own));
+        });
   }
 }

@@ -9,6 +9,8 @@ public interface CallerState {
   /** The reason for which a thread holds a connection. */
   enum Holder {
     NONE,
+    /** The fence's own transaction. */
+    HANDLER,
     TRANSACTION,
     ENTITY_MANAGER
   }

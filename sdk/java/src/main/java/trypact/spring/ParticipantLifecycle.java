@@ -18,9 +18,8 @@ import trypact.TrypactException;
  * as Spring's cache of test contexts requires.
  */
 final class ParticipantLifecycle implements SmartLifecycle, DisposableBean {
-  // It starts before the web server, the listeners of brokers and the executors (MAX_VALUE / 2),
-  // and
-  // stops after they have drained, because their work may wait for the branches of this instance.
+  // It starts before the web server, the listeners of brokers and the executors (MAX_VALUE / 2).
+  // It stops after they have drained, because their work may wait for this instance's branches.
   // The connections that handlers use, such as those to Redis, have the phase 0 and stop later.
   private static final int PHASE = Integer.MAX_VALUE / 4;
 
@@ -73,7 +72,7 @@ final class ParticipantLifecycle implements SmartLifecycle, DisposableBean {
     }
   }
 
-  /** Deregisters first, so that the calls which are already on their way get an answer. */
+  /** Deregisters first, so that the calls in flight still get an answer. */
   @Override
   public synchronized void stop() {
     if (registration != null) {

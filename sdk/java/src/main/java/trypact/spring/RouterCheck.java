@@ -6,8 +6,11 @@ import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.Statement;
+import java.util.function.Predicate;
 import java.util.regex.Pattern;
 import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 import trypact.internal.Router;
 
@@ -21,6 +24,9 @@ import trypact.internal.Router;
 final class RouterCheck {
   private static final Method SET_CONNECTION =
       ReflectionUtils.findMethod(ConnectionHolder.class, "setConnection", Connection.class);
+  private static final boolean HAS_JPA =
+      ClassUtils.isPresent("org.springframework.orm.jpa.JpaTransactionManager", null)
+          && ClassUtils.isPresent("jakarta.persistence.EntityManager", null);
   // A query may begin with comments and parentheses. After WITH, it must contain no other verb.
   private static final Pattern QUERY =
       Pattern.compile(
@@ -35,6 +41,7 @@ final class RouterCheck {
   private final Router router;
   private final Router.Selection ofFence;
   private final boolean hasReplicas;
+  private Runnable restore = () -> {};
 
   /** Takes the thread's current selection for that of the fence. */
   RouterCheck(Router router, boolean hasReplicas) {
@@ -71,16 +78,25 @@ final class RouterCheck {
 
   /**
    * Checks each statement of JdbcTemplate, MyBatis and other users of Spring's connection. JPA has
-   * the connection itself, but writes only in transactional methods, which {@link SpringScope}
-   * checks.
+   * the connection itself, so the calls of its EntityManager are checked instead.
    *
    * @param reject throws for a statement that would reach the wrong database
    */
-  void watch(ConnectionHolder holder, Runnable reject) {
-    if (router != null) {
-      var watcher = new Watcher(holder.getConnection(), null, reject);
-      ReflectionUtils.invokeMethod(SET_CONNECTION, holder, watcher.as(Connection.class));
+  void watch(ConnectionHolder holder, PlatformTransactionManager manager, Runnable reject) {
+    if (router == null) {
+      return;
     }
+    var watcher = new Watcher(holder.getConnection(), null, reject);
+    ReflectionUtils.invokeMethod(SET_CONNECTION, holder, watcher.as(Connection.class));
+    if (HAS_JPA) {
+      Predicate<Boolean> isWrong = writes -> selectsOtherDatabase() && (writes || !hasReplicas);
+      restore = EntityManagerWatcher.install(manager, isWrong, reject);
+    }
+  }
+
+  /** Ends the checks of an EntityManager, which may outlast the transaction. */
+  void close() {
+    restore.run();
   }
 
   /** Stands for the connection, or for one of its statements. */

@@ -41,7 +41,7 @@ final class SpringCallerState implements CallerState {
     }
     List<DataSource> needed = pools.get();
     if (needed.stream().anyMatch(Jdbc::holdsConnection)) {
-      return Holder.TRANSACTION;
+      return Jdbc.isInHandler() ? Holder.HANDLER : Holder.TRANSACTION;
     }
     if (HAS_HIBERNATE && Hibernate.holdsConnection(resources, needed)) {
       return Holder.ENTITY_MANAGER;
@@ -54,6 +54,10 @@ final class SpringCallerState implements CallerState {
   }
 
   private static final class Jdbc {
+    static boolean isInHandler() {
+      return SpringScope.CURRENT.get() != null;
+    }
+
     /** The manager of JPA binds this holder too, for as long as its transaction is open. */
     static boolean holdsConnection(DataSource pool) {
       return TransactionSynchronizationManager.getResource(pool) instanceof ConnectionHolder holder

@@ -74,6 +74,7 @@ final class SpringScope {
     interruptions = new Interruptions(connection);
     routing.watch(
         holder,
+        this.manager,
         () -> {
           throw reject(running == null ? definition : running.definition, routing.problem());
         });
@@ -95,6 +96,7 @@ final class SpringScope {
       throw violation == null ? refusal : violation;
     } finally {
       CURRENT.remove();
+      routing.close();
     }
   }
 
