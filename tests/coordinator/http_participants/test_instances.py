@@ -110,6 +110,26 @@ async def test_first_heartbeat_retries_the_calls_that_came_before_the_call_key(
     assert service.operations("t") == ["try", "confirm", "confirm"]
 
 
+async def test_heartbeat_is_accepted_while_initiators_fill_the_limit(tmp_path: Path) -> None:
+    async with (
+        with_http(tmp_path, max_concurrent_rpcs=1) as site,
+        Service() as service,
+        httpx.AsyncClient(timeout=SECONDS_MAX) as http,
+    ):
+        await register(site, service, "1-a")
+        service.script["t", "try"] = [response(429, {}, retry_after="3600")]
+        url = f"{site.server.http_url}/v1/transactions/t"
+        body = {"name": "pay", "branches": [{"action": "limits.use"}]}
+        waiting = asyncio.create_task(http.put(url, json=body, headers={"prefer": "wait=300"}))
+        await until(lambda: service.calls)
+
+        assert (await http.get(url)).status_code == 503
+        await register(site, service, "1-a")
+
+        waiting.cancel()
+        await asyncio.gather(waiting, return_exceptions=True)
+
+
 async def test_workers_of_one_port_are_instances_that_leave_separately(site: Deployment) -> None:
     async with Service() as service:
         # The later process takes the name, because the earlier one may be its predecessor.

@@ -56,6 +56,8 @@ class _Route(NamedTuple):
     convert: Callable[..., Any]
     execute: Callable[[Exchange, Any], Awaitable[Response]]
     has_until: bool = False
+    # Heartbeats are not, because an instance that lapses under overload would prolong it.
+    is_limited: bool = True
 
 
 # The segments of the path that are not ids -> HTTP method -> route.
@@ -83,7 +85,7 @@ _ROUTES: Mapping[tuple[bytes, ...], Mapping[str, _Route]] = {
         "POST": _Route("ReportBranch", requests.report, Exchange.report)
     },
     (b"participants", b"instances", b""): {
-        "PUT": _Route("Register", requests.register, Exchange.register),
+        "PUT": _Route("Register", requests.register, Exchange.register, is_limited=False),
         "DELETE": _Route("Deregister", requests.deregister, Exchange.deregister),
     },
 }
@@ -166,7 +168,8 @@ class Front:
             await exchange.admit(route.method)
         try:
             body = await _read_body(headers, length, receive)
-            self._check_capacity()
+            if route.is_limited:
+                self._check_capacity()
         except Problem as problem:
             exchange.count_rejection(route.method, problem, needs_token=self._requires_token)
             raise
