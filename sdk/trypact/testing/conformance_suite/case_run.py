@@ -21,6 +21,7 @@ from trypact_coordinator.ports import FencePage, FenceQuery
 
 from trypact import clock
 from trypact.enums import Kind, Operation
+from trypact.fence.fence import SLOW_COMMIT_S
 from trypact.ids import new_xid
 from trypact.protocol.signatures import SECRET_VARIABLE
 from trypact.testing.conformance_suite.target import Restart, Target, Unreachable
@@ -122,6 +123,10 @@ class CaseRun:
         self.has_external_effects = False
         # Whether a call with `slow_commit` has succeeded without the wait.
         self.ignores_slow_commit = False
+        # Whether the other calls of a round may all have missed its slow commit.
+        self.has_missed_slow_commit = False
+        # The seconds of each operation's fastest successful call, without a wait for `slow_commit`.
+        self.fastest_s: dict[Operation, float] = {}
         # The checks that apply to the action but could not run, as keys of `WAIVERS`.
         self.unchecked: list[str] = []
         # All branches of a case use the database that the participant has chosen for the first.
@@ -150,10 +155,15 @@ class CaseRun:
         body = self._body(operation, branch, attempt, not_after_us)
         body.rehearsal = rehearsal
         body.slow_commit = slow_commit
+        sent_at = asyncio.get_running_loop().time()
         answer = await self.target.call(operation, body)
         if isinstance(answer, DatabaseChosen):
             body.database = self.database = self.database or answer.name
             answer = await self.target.call(operation, body)
+        if isinstance(answer, Ok):
+            wait_s = SLOW_COMMIT_S if slow_commit else 0
+            seconds = asyncio.get_running_loop().time() - sent_at - wait_s
+            self.fastest_s[operation] = min(seconds, self.fastest_s.get(operation, seconds))
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer

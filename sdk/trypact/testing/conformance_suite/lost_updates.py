@@ -6,6 +6,7 @@ depend on the handler's own locks, and a lock protects the row only if it lasts 
 Each case makes one operation concurrent and keeps the others sequential, because a lost Try and a
 lost Cancel would hide each other. A lock may end only a millisecond before the commit, so in the
 first round the fence delays the commit of one call, and the other calls arrive during that wait.
+If they may have missed it, as on a busy machine, each call of the second round has a slow commit.
 """
 
 import asyncio
@@ -33,6 +34,8 @@ CALLS = 6
 ROUNDS = 2
 # The decimal places to which changes are compared, because a probe may read floats.
 _PLACES = 6
+# A call that has waited for the row of a slow commit is answered within this time after it.
+_PROMPT_S = 0.05
 
 LOST_UPDATE = (
     "Calls of different branches ran at the same time, and an update was lost. The fence commits "
@@ -45,6 +48,7 @@ LOST_UPDATE = (
 _TOO_FEW = "requires an action that accepts more open branches"
 _NO_COUNTER = "requires a number in the probe that each call changes by the same amount"
 _NO_WAIT = "requires a fence that waits for `slow_commit`, as the current SDK and SQL routines do"
+_TOO_SLOW = f"requires calls that take less than the {SLOW_COMMIT_S * 1_000:g} ms of a slow commit"
 _MUST_SUCCEED = {
     Operation.CONFIRM: CONFIRM_MUST,
     Operation.CANCEL: CANCEL_MUST,
@@ -76,7 +80,7 @@ async def lost_update_in_try(case: CaseRun) -> None:
         if is_alike and (accepted := sum(map(_is_accepted, at_once))) > limit:
             case.trace.append(f"{accepted} concurrent Tries succeeded, but {limit} sequential")
             raise Failed(LOST_UPDATE)
-    _require_slow_commit(case)
+    _require_slow_commit(case, Operation.TRY)
 
 
 async def lost_update_in_cancel(case: CaseRun) -> None:
@@ -89,7 +93,7 @@ async def lost_update_in_cancel(case: CaseRun) -> None:
         await case.expect_state(before, LOST_UPDATE)
         if len(branches) <= 1:
             raise Skipped(_TOO_FEW)
-    _require_slow_commit(case)
+    _require_slow_commit(case, Operation.CANCEL)
 
 
 async def lost_update_in_confirm(case: CaseRun) -> None:
@@ -149,13 +153,16 @@ async def _count(
                     f"the business state was {states[n]!r} and is {states[n + 1]!r}",
                 ]
                 raise Failed(LOST_UPDATE)
-    _require_slow_commit(case)
+    _require_slow_commit(case, operation)
 
 
-def _require_slow_commit(case: CaseRun) -> None:
+def _require_slow_commit(case: CaseRun, operation: Operation) -> None:
     """Raise Skipped if the calls could have shown a lost update only by chance."""
     if case.ignores_slow_commit:
         raise Skipped(_NO_WAIT)
+    if case.fastest_s.get(operation, 0) >= SLOW_COMMIT_S:
+        # A call that receives a lock may read the row only after its predecessor's slow commit.
+        raise Skipped(_TOO_SLOW)
 
 
 def _rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
@@ -190,19 +197,30 @@ async def _at_once(
     case: CaseRun, operation: Operation, branches: Sequence[Branch], *, is_slow: bool
 ) -> list[Answer]:
     """Send concurrent calls; with `is_slow`, all others during the slow commit of the first."""
-    if not is_slow:
-        return await asyncio.gather(*(case.call(operation, branch) for branch in branches))
+    if not is_slow or not branches:
+        slow_commit = case.has_missed_slow_commit and len(branches) > 1
+        calls = (case.call(operation, branch, slow_commit=slow_commit) for branch in branches)
+        return await asyncio.gather(*calls)
     clock = asyncio.get_running_loop().time
+    began_at = clock()
+    answered_at: dict[int, float] = {}
 
     async def send(number: int, branch: Branch) -> Answer:
         await asyncio.sleep(SLOW_COMMIT_S * number / (CALLS + 1))
         sent_at = clock()
         answer = await case.call(operation, branch, slow_commit=number == 0)
+        answered_at[number] = clock()
         if number == 0 and isinstance(answer, Ok) and clock() - sent_at < SLOW_COMMIT_S:
             case.ignores_slow_commit = True
         return answer
 
-    return await asyncio.gather(*(send(*numbered) for numbered in enumerate(branches)))
+    answers = await asyncio.gather(*(send(*numbered) for numbered in enumerate(branches)))
+    delays = [at - answered_at[0] for number, at in answered_at.items() if number > 0]
+    has_follower = any(-SLOW_COMMIT_S < delay < _PROMPT_S for delay in delays)
+    # If a call's own work lasts as long as the wait, even a prompt follower may have read too late.
+    work_s = answered_at[0] - began_at - SLOW_COMMIT_S
+    case.has_missed_slow_commit = not has_follower or work_s >= SLOW_COMMIT_S
+    return answers
 
 
 async def _in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
