@@ -200,7 +200,7 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 		if branch.isDelivery() {
 			continue
 		}
-		if err := checkOwnActions(ctx, branch.Action); err != nil {
+		if err := checkOwnActions(ctx, &request, branch.Action); err != nil {
 			return nil, err
 		}
 	}

@@ -127,7 +127,7 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 		body.CallID = t.callID
 		body.Secret = t.secret
 	}
-	if err := checkOwnActions(ctx, branch.Action); err != nil {
+	if err := checkOwnActions(ctx, t, branch.Action); err != nil {
 		return err
 	}
 	response, err := t.client.send(ctx, http.MethodPut, t.Xid, branchPath(id), body, "result")
@@ -201,7 +201,7 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 	if err != nil {
 		return nil, err
 	}
-	if err := checkOwnActions(ctx, t.tccActions...); err != nil {
+	if err := checkOwnActions(ctx, t, t.tccActions...); err != nil {
 		return nil, err
 	}
 	body["deliveries"] = t.deliveries

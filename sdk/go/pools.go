@@ -36,7 +36,7 @@ type pool struct {
 	mutex      sync.Mutex
 	requested  int // local transactions of the participant, which hold a connection or wait for one
 	running    int // those of them that are known to hold one
-	callers    map[ownWait]int
+	callers    map[ownWait]map[any]int // the goroutines of each order that waits at a place
 	isSafe     map[ownWait]bool
 	rejectedAt time.Time
 }
@@ -50,7 +50,7 @@ type ownWait struct {
 func newPool(connectionsInUse *func() int) *pool {
 	return &pool{
 		connectionsInUse: connectionsInUse,
-		callers:          map[ownWait]int{},
+		callers:          map[ownWait]map[any]int{},
 		isSafe:           map[ownWait]bool{},
 	}
 }
@@ -67,7 +67,8 @@ func (p *pool) count(counter *int) (end func()) {
 }
 
 // checkOwnActions fails with ErrSharedPool unless the caller may wait for these actions.
-func checkOwnActions(ctx context.Context, actions ...string) error {
+// The goroutines of one order pass the same pointer, because they may share one connection.
+func checkOwnActions(ctx context.Context, order any, actions ...string) error {
 	for _, action := range actions {
 		own, isOwn := ownActions.Load(action)
 		if !isOwn {
@@ -75,14 +76,14 @@ func checkOwnActions(ctx context.Context, actions ...string) error {
 		}
 		wait := ownWait{action: action}
 		runtime.Callers(2, wait.stack[:])
-		if err := own.(*pool).check(ctx, wait); err != nil {
+		if err := own.(*pool).check(ctx, wait, order); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (p *pool) check(ctx context.Context, wait ownWait) error {
+func (p *pool) check(ctx context.Context, wait ownWait, order any) error {
 	if scopeOf(ctx).handlerPool == p {
 		return fmt.Errorf("%w: a handler waits for %s of its own participant; call the code of that "+
 			"action directly, or add both branches in the initiator", ErrSharedPool, wait.action)
@@ -91,8 +92,8 @@ func (p *pool) check(ctx context.Context, wait ownWait) error {
 		return fmt.Errorf("%w: this process serves %s, and the library cannot see its pool; set "+
 			"ConnectionsInUse of the participant", ErrSharedPool, wait.action)
 	}
-	deadline := p.enter(wait)
-	defer p.leave(wait)
+	deadline := p.enter(wait, order)
+	defer p.leave(wait, order)
 	for !p.admits(wait) {
 		if time.Now().After(deadline) {
 			return p.reject(wait)
@@ -105,20 +106,26 @@ func (p *pool) check(ctx context.Context, wait ownWait) error {
 }
 
 // enter counts a caller, and returns the end of its search for evidence.
-func (p *pool) enter(wait ownWait) time.Time {
+func (p *pool) enter(wait ownWait, order any) time.Time {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	p.callers[wait]++
+	if p.callers[wait] == nil {
+		p.callers[wait] = map[any]int{}
+	}
+	p.callers[wait][order]++
 	if time.Since(p.rejectedAt) < evidenceWait {
 		return time.Now().Add(repeatedEvidenceWait)
 	}
 	return time.Now().Add(evidenceWait)
 }
 
-func (p *pool) leave(wait ownWait) {
+func (p *pool) leave(wait ownWait, order any) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	p.callers[wait]--
+	p.callers[wait][order]--
+	if p.callers[wait][order] == 0 {
+		delete(p.callers[wait], order)
+	}
 }
 
 // admits reports whether the callers appear to hold no connection of the pool.
@@ -129,9 +136,9 @@ func (p *pool) admits(wait ownWait) bool {
 		return true
 	}
 	inUse := (*p.connectionsInUse)()
-	// If each caller held a connection, the application would have at least one for each caller. The
+	// If each order held a connection, the application would have at least one for each order. The
 	// result is kept, because a busy service may not show it again.
-	p.isSafe[wait] = inUse-p.running < p.callers[wait]
+	p.isSafe[wait] = inUse-p.running < len(p.callers[wait])
 	// The second condition always holds for a pool that only the participant uses, however busy.
 	return p.isSafe[wait] || inUse <= p.requested
 }

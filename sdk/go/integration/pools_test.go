@@ -145,6 +145,23 @@ func TestBlockThatHoldsAConnectionIsRejectedAtItsTryOrItsCommit(t *testing.T) {
 	}
 }
 
+func TestParallelTriesThatShareOneConnectionAreRejected(t *testing.T) {
+	db := openPool(t)
+	newShop(t, db, "shop.parallel")
+	local := must(db.Begin())
+	defer func() { must(0, local.Rollback()) }()
+	_, err := trypact.NewClient().Run(background, trypact.Request{Name: "order"},
+		func(ctx context.Context, tx *trypact.Interactive) error {
+			results := make(chan error)
+			for _, id := range []string{"tea", "milk"} {
+				go func() { results <- tx.Try(ctx, trypact.Branch{ID: id, Action: "shop.parallel"}, nil) }()
+			}
+			expectError(t, <-results, trypact.ErrSharedPool)
+			return <-results
+		})
+	expectError(t, err, trypact.ErrSharedPool)
+}
+
 func TestOrdersThatHoldAConnectionSucceedWhenTheParticipantHasItsOwnPool(t *testing.T) {
 	db := openPool(t)
 	serveShop(t, openPool(t))
