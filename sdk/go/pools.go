@@ -34,8 +34,8 @@ type pool struct {
 	connectionsInUse *func() int // the field of the participant
 
 	mutex      sync.Mutex
-	requested  int // local transactions of the participant, which hold a connection or wait for one
-	running    int // those of them that are known to hold one
+	requested  int                     // local transactions of the participant, which hold a connection or wait for one
+	running    int                     // those of them that are known to hold one
 	callers    map[ownWait]map[any]int // the goroutines of each order that waits at a place
 	isSafe     map[ownWait]bool
 	rejectedAt time.Time
