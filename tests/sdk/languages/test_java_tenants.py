@@ -98,8 +98,8 @@ async def test_spring_router_reaches_the_tenant_of_the_call_or_fails(bank: JavaT
             ("plain", "tenants", {}, None),
             ("same", "tenants", {"as": "b"}, None),
             ("listener", "tenants", {"then": "listen"}, None),
-            ("other", "tenants", {"as": "a"}, "has selected the database .a."),
-            ("kept", "tenants", {"as": "a", "then": "keep-tenant"}, "has selected the database .a."),
+            ("other", "tenants", {"as": "a"}, "selected the database .a."),
+            ("kept", "tenants", {"as": "a", "then": "keep-tenant"}, "selected the database .a."),
             ("ignored", "wrong-setter", {}, "pass the setter of its lookup key"),
             ("single", "replicas", {}, "has no database named"),
         ]:
