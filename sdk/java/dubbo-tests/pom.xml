@@ -69,8 +69,8 @@
         <version>3.6.1</version>
         <configuration>
           <redirectTestOutputToFile>true</redirectTestOutputToFile>
-          <!-- Dubbo keeps its caches in the home folder. -->
-          <argLine>-Duser.home=${env.DUBBO_HOME}</argLine>
+          <!-- Dubbo keeps its caches in the home folder, and its shutdown takes seconds. -->
+          <argLine>-Duser.home=${env.DUBBO_HOME} -Ddubbo.shutdownHook.listenIgnore=true</argLine>
         </configuration>
       </plugin>
       <plugin>

@@ -60,8 +60,9 @@ public class AccountService implements Accounts {
     return fail();
   }
 
+  /** Over `tri`, a class that Dubbo may not serialize would also close the connection. */
   private static String fail() {
-    throw new ArithmeticException("the second half has failed");
+    throw new IllegalStateException("the second half has failed");
   }
 
   @Override

@@ -322,9 +322,7 @@ class DubboTest {
       throws Exception {
     // The forwarded calls have the same interface and method as the call to that service.
     Accounts legacy = order.refer("legacy", protocol);
-    // Over `tri`, that service replaces the message of the exception.
-    String text = protocol.equals("tri") ? "RpcException" : "the application legacy has forwarded";
-    bank.assertCancelled(text, tx -> legacy.debit());
+    bank.assertCancelled("the application legacy has forwarded", tx -> legacy.debit());
   }
 
   @Test

@@ -8,6 +8,7 @@ import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Proxy;
 import java.nio.file.Path;
 import java.util.Arrays;
+import org.apache.dubbo.rpc.RpcException;
 
 /** An application without the library, whose every method makes two equal debits. */
 public final class Legacy {
@@ -39,8 +40,12 @@ public final class Legacy {
             return method.invoke(identity, values);
           }
           Accounts further = application.refer("account", "dubbo");
-          further.debit();
-          return further.debit();
+          try {
+            return further.debit() + further.debit();
+          } catch (RpcException error) {
+            // Without its cause, which Dubbo may not serialize.
+            throw new IllegalStateException(error.getMessage());
+          }
         };
     Class<?>[] types = {Accounts.class};
     Object service = Proxy.newProxyInstance(Accounts.class.getClassLoader(), types, handler);
