@@ -90,8 +90,8 @@ if ! cmp -s "$pom" "$kafka/pom.xml" && command -v mvn >/dev/null; then
     mv "$kafka.new" "$kafka"
 fi
 
-# Installs a linter for Go in the cache, unless the cache has this version. A linter may need a later
-# Go than the library does. If it cannot be built, its test names this script.
+# Installs a linter for Go in the cache, unless the cache has this version. A linter may need a
+# later Go than the library does. If it cannot be built, its test names this script.
 install_go_linter() {
     local program="$1" package="$2" version="$3" folder="$cache/go-linters/bin" go built
     go="$(PATH="$PATH:/usr/local/go/bin" command -v go)" || return 0

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sqlalchemy import NullPool, create_engine
 from structlog.testing import capture_logs
 from trypact.fence import SqlAlchemyFence
-from trypact.participant.grpc import registration
+from trypact.participant import registration
 from trypact.protocol import limits
 from trypact.protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.v1 import admin_pb2, initiator_pb2, participant_pb2, registry_pb2, transaction_pb2
