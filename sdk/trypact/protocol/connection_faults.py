@@ -148,9 +148,9 @@ HTTP_PARTICIPANT = Peer(
         Fault.WRONG_HOST_NAME: "use a host name of its certificate in its URL, or add this name",
         Fault.CERTIFICATE_EXPIRED: "renew its certificate",
         Fault.CALL_KEY_REJECTED: (
-            "check its clock, and that it has the current signing secret (`trypact participant "
-            "rotate-secret` replaces a lost one); if its log shows no rejection, register the key "
-            "of its gateway with `trypact participant add --header`"
+            "check its clock, and that its URL does not lead to another participant. A fixed URL "
+            "also needs the current signing secret (`trypact participant rotate-secret` replaces a "
+            "lost one), and the key of its gateway (`trypact participant add --header`)"
         ),
         Fault.ENDPOINT_NOT_PERMITTED: (
             "register another URL, or add its address to --participant-endpoints of the "

@@ -141,6 +141,34 @@ async def test_workers_of_one_port_are_instances_that_leave_separately(site: Dep
     assert sorted((await states(site)).values()) == ["draining", "live"]
 
 
+async def test_ping_omits_a_deregistered_instance_unless_it_is_the_last(site: Deployment) -> None:
+    for process_id in ("1-a", "2-b"):
+        url = f"http://127.0.0.1:{free_port()}/trypact"
+        await send(site, "PUT", process_id, url=url, actions=ACTIONS)
+
+    await send(site, "DELETE", "1-a")
+    one_left = await site.command("participant ping limits", code=1)
+    await send(site, "DELETE", "2-b")
+    none_left = await site.command("participant ping limits", code=1)
+
+    assert "1 of 1 instances" in one_left.err
+    assert url in one_left.out
+    assert "2 of 2 instances" in none_left.err
+
+
+async def test_ping_and_explanation_name_a_remedy_for_http(site: Deployment) -> None:
+    remedy = "give it a certificate, or correct the port in its URL"
+    async with Service() as plain:
+        await send(site, "PUT", "1-a", url=plain.url.replace("http:", "https:"), actions=ACTIONS)
+        await site.client.execute("pay", USE, xid="t", wait_until="begun")
+
+        async def explains_the_remedy() -> bool:
+            return remedy in " ".join((await site.command("tx explain t")).out.split())
+
+        assert remedy in (await site.command("participant ping limits", code=1)).error
+        await until(explains_the_remedy, period_s=0.1)
+
+
 async def test_call_key_rotation_reaches_the_instance_and_fails_no_call(site: Deployment) -> None:
     async with Service() as service:
         old = await register(site, service, "1-a")

@@ -161,10 +161,15 @@ class Registration:
             await self._registry.remove_instance(participant, instance, audit)
 
     async def ping(self, participant: str, timeout_ms: int = PING_TIMEOUT_MS) -> list[PingResult]:
-        """Read a participant's fence through each instance. Raises UnknownParticipant."""
+        """Read a participant's fence through each instance. Raises UnknownParticipant.
+
+        Deregistered instances count only if there are no others, because a rolling restart onto
+        new addresses leaves them in the registry.
+        """
         for view in self._registry.overview():
             if view.name == participant:
-                pings = (self._ping(instance, timeout_ms) for instance in view.instances)
+                remaining = [each for each in view.instances if not each.draining]
+                pings = (self._ping(each, timeout_ms) for each in remaining or view.instances)
                 return await asyncio.gather(*pings)
         raise UnknownParticipant(f"no participant {participant!r} is registered")
 

@@ -203,14 +203,11 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 shown.result = redact(branch.result, self._secret_keys)
                 # Other requests are processed between large payloads.
                 await asyncio.sleep(0)
+        participants = self._coordinator.registry.participants()
+        over_http = {name for name, each in participants.items() if each.has_url}
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
-            explanation=explain(
-                tx,
-                now,
-                self._coordinator.writer.stalled_for(),
-                self._coordinator.registry.urls(),
-            ),
+            explanation=explain(tx, now, self._coordinator.writer.stalled_for(), over_http),
             now=wire.timestamp(now),
         )
 
@@ -349,9 +346,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 endpoint=instance.endpoint,
                 status=error.error if error else "SERVING",
                 failure=wire.number(error.failure if error else None),
-                remedy=ping_remedy(name, error.failure, is_http=instance.is_fixed_url)
-                if error
-                else "",
+                remedy=ping_remedy(name, error.failure, is_http=instance.is_http) if error else "",
                 round_trip_us=ping.round_trip_us,
             )
         return response

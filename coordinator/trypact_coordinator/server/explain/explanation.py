@@ -90,6 +90,10 @@ _PING_REPAIRS: dict[Failure | None, str] = {
     Failure.UNREACHABLE: "start {participant}, or check its address, its proxy and the network",
     Failure.TIMED_OUT: "check whether {participant} or its database hangs, and the network",
     Failure.NO_HANDLER: "check that the address leads to {participant}, and that it serves Inspect",
+    Failure.NO_INSTANCE: (
+        "start {participant}, or remove an instance that will not return with "
+        "`trypact participant remove {participant} --instance NAME`"
+    ),
 }
 
 
