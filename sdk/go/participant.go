@@ -240,7 +240,8 @@ func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn, run ha
 	}
 	answer, err := store(ctx, conn, e.call.argument, result, run.check(ctx, conn, err))
 	// Only a Try has a result. Its repetition would have the same size, so this is a refusal.
-	if tooLarge, isTooLarge := err.(resultTooLarge); isTooLarge {
+	// But the fence keeps a refusal, which would block a step after the pivot for good.
+	if tooLarge, isTooLarge := err.(resultTooLarge); isTooLarge && !e.call.hasNoCancel {
 		p.logFailure(call, tooLarge)
 		return "", &Refusal{Reason: tooLarge.Error(), Failed: true}
 	}

@@ -162,6 +162,7 @@ type incomingCall struct {
 	Envelope
 	participant string
 	isTried     bool // of a Cancel
+	hasNoCancel bool // of the Try of a pivot, or of a step after it
 	timeout     time.Duration
 	// The fields that the routines may read, including those of later releases. Each value keeps
 	// its JSON, so that numbers stay exact.
@@ -192,6 +193,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		Initiator   string   `json:"initiator"`
 		Participant string   `json:"participant"`
 		Tried       bool     `json:"tried"`
+		NoCancel    bool     `json:"no_cancel"`
 		TimeoutMs   int64    `json:"timeout_ms"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
@@ -206,6 +208,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Decision = head.Decision
 	call.Initiator = head.Initiator
 	call.isTried = head.Tried
+	call.hasNoCancel = head.NoCancel
 	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
 	call.participant, _, _ = strings.Cut(head.Action, ".")
 	if head.Operation == OperationInspect {

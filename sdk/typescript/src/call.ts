@@ -80,6 +80,7 @@ interface WireFields {
   database?: string;
   participant?: string;
   tried?: boolean;
+  no_cancel?: boolean;
 }
 
 interface WireCall extends WireFields {
@@ -95,6 +96,8 @@ export class CallRequest {
   readonly isInspection: boolean;
   /** Whether this is a Cancel whose Try has answered OK. */
   readonly wasTried: boolean;
+  /** Whether this is the Try of a pivot, or of a step after it. */
+  readonly hasNoCancel: boolean;
   readonly #fields: WireFields;
 
   /** Throws if the body is not a JSON object. */
@@ -104,6 +107,7 @@ export class CallRequest {
     this.isInspection = fields.operation === "inspect";
     this.participant = this.isInspection ? `${fields.participant}` : participantOf(fields.action);
     this.wasTried = fields.tried === true;
+    this.hasNoCancel = fields.no_cancel === true;
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
     this.call = {
       xid: fields.xid,

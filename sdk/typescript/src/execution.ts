@@ -58,7 +58,8 @@ export class Execution<C> {
     } catch (error) {
       if (error instanceof TransactionEnded && error.mayBeDeadlock) await this.#blockBranch(error);
       if (error instanceof Refuse) return this.#refuse(error);
-      if (!(error instanceof ResultTooLarge)) throw error;
+      // The fence keeps a refusal, which would block a step after the pivot for good.
+      if (!(error instanceof ResultTooLarge) || request.hasNoCancel) throw error;
       // A repetition would return the same result, so this is a refusal.
       this.log(`trypact: ${request.call.action} has failed in ${request.call.xid}`, error);
       return this.#refuse(new Refuse(`RESULT_TOO_LARGE: ${error.message}`, true));

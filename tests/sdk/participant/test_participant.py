@@ -228,17 +228,16 @@ async def test_handler_exception_is_logged_with_one_traceback(
     assert "failed again in attempt 3: LookupError at " in third.getMessage()
 
 
-async def test_oversized_result_is_rejected_and_rolled_back(
+async def test_try_fails_with_the_size_of_an_oversized_result(
     call_participant: Call, scripted: Scripted
 ) -> None:
     scripted.behaviour = lambda: b"x" * (64 * 1024)
     assert len((await call_participant("Try")).ok.result) == 64 * 1024
     scripted.behaviour = lambda: b"x" * (64 * 1024 + 1)
 
-    error = (await call_participant("Try", xid="y")).error
-    assert "65537 bytes; allowed: at most 65536" in error.message
-    scripted.behaviour = lambda: b"short"
-    assert (await call_participant("Try", xid="y")).ok.result == b"short"
+    refused = (await call_participant("Try", xid="y")).refused
+    assert refused.failed
+    assert "65537 bytes; allowed: at most 65536" in refused.reason
 
 
 async def test_result_without_json_form_is_rejected(

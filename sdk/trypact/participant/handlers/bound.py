@@ -24,8 +24,10 @@ from trypact.errors import (
     ParticipantError,
     PayloadError,
     Refuse,
+    ResultTooLarge,
     RetryLater,
 )
+from trypact.fence.external import Effect
 from trypact.fence.fence import follows_database_error
 from trypact.fence.rules import RUN_INDIVIDUALLY, WITH_RESULT, Claim, HandlerResult, Rerun
 from trypact.participant.handlers.running import RunningHandlers
@@ -164,7 +166,15 @@ class BoundHandler:
         """Return the handler's result for the fence."""
         if isinstance(result, HandlerAnswer | Rerun):
             return result
-        encoded = _encode(call, result, incoming)
+        try:
+            encoded = _encode(call, result, incoming)
+        except ResultTooLarge as error:
+            if call.operation not in WITH_RESULT:
+                # The fence discards the result of a Confirm or Cancel.
+                return b""
+            if _may_fail_for_good(incoming, handle):
+                raise Refuse(str(error), failed=True) from error
+            raise
         if self._checks is not None and isinstance(encoded, bytes):
             self._checks.check_result(call, result, encoded, handle)
         if incoming.first_result is not None and isinstance(encoded, bytes):
@@ -231,6 +241,15 @@ def _call(
     return [
         RUN_INDIVIDUALLY if is_batch and follows_database_error(one) else one for one in results
     ]
+
+
+def _may_fail_for_good(call: IncomingCall, handle: object) -> bool:
+    """Whether a call may be refused after its handler has succeeded.
+
+    The fence keeps the refusal of a Try, which would block a step after the pivot even when its
+    handler is corrected. An external effect is not rolled back, and needs the Cancel of an error.
+    """
+    return call.operation is Operation.TRY and not call.no_cancel and not isinstance(handle, Effect)
 
 
 def _require_same_result(first: bytes, replayed: bytes) -> None:

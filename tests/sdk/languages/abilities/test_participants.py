@@ -10,17 +10,26 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, TypeVar
 
 import aiohttp
+import httpx
 import pytest
 import trypact
 from trypact import message, notice, saga, tcc
+from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact.protocol.signatures import key_of, signed_headers
 
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
 from tests.sdk.languages.abilities.table import read_table
 from tests.sdk.languages.values import cases_for_handlers, check_values
 from tests.support import cli
-from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute, install_fence
+from tests.support.language_services import (
+    SECRET,
+    TOOL_SECONDS_MAX,
+    connect,
+    execute,
+    install_fence,
+)
 from tests.support.servers.process import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -426,6 +435,35 @@ async def test_participant_reads_the_largest_call(
     xid = await run(client, *steps, tcc(READ, payload, after=STEPS))
 
     check_received(library, xid, STEPS, "try", "confirm")
+
+
+@ability("a result that is too large fails its Try with the reason")
+async def test_oversized_result_fails_a_try_but_does_not_block_a_step_after_the_pivot(
+    library: Participants, client: trypact.Client
+) -> None:
+    oversized = {"value": "x" * RESULT_BYTES_MAX, "table": "unused"}
+    with pytest.raises(trypact.TransactionFailed, match=r"65538 bytes.*; allowed: at most 65536"):
+        await run(client, tcc("library.store_result", oversized))
+    if library.column == GRPC:
+        return
+
+    call: dict[str, object] = {"xid": new_xid(), "branch_id": "b", "action": "library.store_result"}
+    call |= {"kind": "tcc", "operation": "try", "attempt": 1, "timeout_ms": 60_000}
+    call |= {"no_cancel": True}
+
+    async def send(payload: object) -> Any:
+        body = json.dumps({**call, "metadata": {}, "payload": payload}).encode()
+        headers = signed_headers([key_of(SECRET)], "1", now_us() // 1_000_000, body)
+        headers["content-type"] = "application/json"
+        async with httpx.AsyncClient(timeout=SECONDS_MAX) as http:
+            return (await http.post(library.target, content=body, headers=headers)).json()
+
+    failed = await send(oversized)
+    # This stands for a release whose handler returns less.
+    corrected = await send({**oversized, "value": "short"})
+    library.query(f"DELETE FROM trypact_fence WHERE xid = '{call['xid']}'")
+    assert "resulttoolarge" in failed.get("exception", "").lower(), failed
+    assert corrected == {"ok": "short"}
 
 
 # ---------------------------------------------------------------- faults and operations

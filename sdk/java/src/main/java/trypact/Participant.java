@@ -534,7 +534,9 @@ public final class Participant {
         return requireStorable(result);
       } catch (ResultTooLarge error) {
         // A repeated Try would return the same result, so its initiator gets the reason at once.
-        throw request.is(TRY) ? new Refusal(error.getMessage(), true) : error;
+        // But the fence keeps a refusal, which would block a step after the pivot for good.
+        boolean mayFailForGood = request.is(TRY) && !request.field("no_cancel").asBoolean();
+        throw mayFailForGood ? new Refusal(error.getMessage(), true) : error;
       }
     }
   }
