@@ -99,6 +99,9 @@ function rejectAltered(value: unknown, converted: unknown, key: string, allowsDa
   if (converted instanceof Map || converted instanceof Set) {
     throw new TypeError(`${key} would be empty in JSON; allowed: an object or an array`);
   }
+  if (converted instanceof Promise) {
+    throw new TypeError(`${key} is a Promise, which is empty in JSON; allowed: its awaited value`);
+  }
   if (value instanceof Uint8Array) {
     throw new TypeError(`${key} has bytes, which JSON lacks; allowed: a string such as base64`);
   }

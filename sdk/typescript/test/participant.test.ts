@@ -304,7 +304,8 @@ test("Try fails without an effect when its Cancel would receive another result",
   const key = { xid: bank.xid, branchId: "b", operation: "try" } as const;
   // The driver reads the day as a Date at local midnight.
   const { rows } = (await bank.pool.query("SELECT DATE '2028-02-29' AS day")) as pg.QueryResult;
-  for (const result of [rows[0], new Map([["cents", 5]]), [new Set([5])], Buffer.from("a")]) {
+  const emptied = [new Map([["cents", 5]]), [new Set([5])], { cents: Promise.resolve(5) }];
+  for (const result of [rows[0], ...emptied, Buffer.from("a")]) {
     bank.finishTry = async () => result;
     assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
     assert.match(String(bank.log.pop()), /; allowed: /);
