@@ -76,6 +76,7 @@ def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
 
     def ready(running: "RunningServer") -> None:
         if running.http_url:
+            click.echo(f"transactions over HTTP at {running.http_url}", err=True)
             click.echo(f"metrics at {running.http_url}/metrics", err=True)
         if running.console_url:
             click.echo(f"console at {running.console_url}", err=True)

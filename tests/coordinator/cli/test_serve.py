@@ -119,6 +119,7 @@ async def test_serve_reports_invalid_addresses_journals_and_settings(tmp_path: P
     async with serving(tmp_path / "journal.db", *http_listen) as first:
         http = re.search(r"metrics at http://(\S+)/metrics", first.output)
         assert http
+        assert f"transactions over HTTP at http://{http[1]}\n" in first.output
         (
             taken,
             http_taken,

@@ -178,7 +178,12 @@ public final class Registration implements AutoCloseable {
       if (!lastFailure.equals(error.toString())) {
         lastFailure = error.toString();
         String message = "registering %s with the coordinator at %s has failed and is repeated: %s";
-        Participant.LOG.log(WARNING, message.formatted(participant, coordinator.url(), error));
+        if (!isRegistered && error instanceof IOException) {
+          message += "; check that this is the address of its --http-listen, and not of gRPC";
+        }
+        // The error can quote a binary response, such as that of gRPC.
+        String cause = lastFailure.replaceAll("\\p{Cntrl}", "?");
+        Participant.LOG.log(WARNING, message.formatted(participant, coordinator.url(), cause));
       }
       backoffMs = Math.min(2 * backoffMs, BACKOFF_MAX_MS);
       return slightlyLess(backoffMs);
