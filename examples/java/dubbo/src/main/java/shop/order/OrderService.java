@@ -10,6 +10,7 @@ import trypact.Client;
 import trypact.Decision;
 import trypact.DeliverOn;
 import trypact.Transaction;
+import trypact.TrypactException;
 
 @Service
 class OrderService {
@@ -36,6 +37,10 @@ class OrderService {
             storage.sell(order.user(), order.item(), order.count());
             return new Result(Decision.CONFIRM, "");
           });
+    } catch (TrypactException.Cancelled cancelled) {
+      return new Result(Decision.CANCEL, cancelled.reason());
+    } catch (TrypactException rejected) {
+      throw rejected; // The transaction may not exist, as when the token lacks a scope.
     } catch (RuntimeException failed) {
       var outcome = client.get(xid);
       return new Result(outcome.decision(), outcome.reason());
