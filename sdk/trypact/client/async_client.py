@@ -273,7 +273,10 @@ class Client:
         refused: str | None = None,
         failed: bool = False,
     ) -> ReportResult:
-        """Complete an operation that a participant answered with PENDING.
+        """Report the result of a pending operation, after its fence has stored that result.
+
+        This changes no row of the participant. Use `Participant.completer`, which does both steps,
+        because a refusal that is only reported leaves the writes of a pivot in place.
 
         Args:
             xid: the transaction.

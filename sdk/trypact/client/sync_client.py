@@ -193,7 +193,7 @@ class SyncClient:
         refused: str | None = None,
         failed: bool = False,
     ) -> ReportResult:
-        """Complete an operation that was answered with PENDING; see `Client.report`."""
+        """Report the stored result of a pending operation; see `Client.report`."""
         return self._run(
             _requests.report(
                 self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed
