@@ -166,7 +166,7 @@ class DubboTest {
       bank.assertConfirmed(1, tx -> accounts.debit());
       // The service finishes and leaves its receipt, so only the caller can see the substitute.
       CompletableFuture<Void> finished = Faults.withholdResponse();
-      RpcContext.getClientAttachment().setAttachment("timeout", "200");
+      RpcContext.getClientAttachment().setAttachment("timeout", "1000");
       bank.assertCancelled(REPLACED, tx -> accounts.debit() + finished.get());
     }
   }
