@@ -27,7 +27,7 @@ func encode(value any) ([]byte, error) {
 	if err := checkExported(reflect.TypeOf(value)); err != nil {
 		return nil, err
 	}
-	encoded, err := json.Marshal(value)
+	encoded, err := json.Marshal(addressable(value))
 	if replacement := []byte(`\ufffd`); bytes.Contains(encoded, replacement) {
 		for _, escape := range escapes.FindAll(encoded, -1) {
 			if bytes.Equal(escape, replacement) {
@@ -36,6 +36,17 @@ func encode(value any) ([]byte, error) {
 		}
 	}
 	return encoded, err
+}
+
+// addressable returns a pointer to a copy. Otherwise encoding/json skips the methods with a pointer
+// receiver, and writes a field of the type big.Int as {}.
+func addressable(value any) any {
+	if value == nil {
+		return nil
+	}
+	pointer := reflect.New(reflect.TypeOf(value))
+	pointer.Elem().Set(reflect.ValueOf(value))
+	return pointer.Interface()
 }
 
 // checkExported fails for a struct, or a collection of structs, whose fields are all unexported.

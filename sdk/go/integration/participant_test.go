@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/big"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -310,6 +311,12 @@ func TestCallIsReadInAnyOrderOfItsFields(t *testing.T) {
 		b.expect(b.debit("confirm"), `200 {"ok": null}`)
 		b.expectEffects("confirm5 try")
 	})
+}
+
+func TestResultKeepsANumberThatEncodesItselfThroughAPointer(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	b.returns(struct{ Fee big.Int }{*big.NewInt(5)}, nil)
+	b.expect(b.debit("try"), `200 {"ok": {"Fee":5}`)
 }
 
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
