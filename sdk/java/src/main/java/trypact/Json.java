@@ -16,6 +16,7 @@ import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
 import com.fasterxml.jackson.databind.cfg.PackageVersion;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
+import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
 import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.fasterxml.jackson.databind.module.SimpleModule;
@@ -24,6 +25,7 @@ import com.fasterxml.jackson.databind.util.StdConverter;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
 import java.sql.Timestamp;
+import java.util.ArrayList;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.stream.Stream;
@@ -153,7 +155,7 @@ final class Json implements Payloads {
       return Times.withLocalDay(value, text);
     }
 
-    /** Reads an object, and checks that each primitive number has its name or a default. */
+    /** Reads an object, and checks the properties that the JSON lacks. */
     private Object completeObject(
         BeanDeserializerBase bean, JsonParser parser, DeserializationContext context)
         throws IOException {
@@ -173,14 +175,23 @@ final class Json implements Payloads {
       }
       copy.writeEndObject();
       Object value = super.deserialize(copy.asParserOnFirstToken(), context);
+      var absent = new ArrayList<SettableBeanProperty>();
       for (var properties = bean.properties(); properties.hasNext(); ) {
         var property = properties.next();
-        var aliases = property.findAliases(context.getConfig()).stream();
-        if (Payloads.isPrimitiveNumber(property.getType().getRawClass())
-            && !names.contains(property.getName())
-            && aliases.noneMatch(alias -> names.contains(alias.getSimpleName()))
-            && !Payloads.hasDefault(value, property.getMember().getName())) {
-          var error = JsonMappingException.from(parser, "a number is missing");
+        boolean isPresent = names.remove(property.getName());
+        for (var alias : property.findAliases(context.getConfig())) {
+          isPresent |= names.remove(alias.getSimpleName());
+        }
+        if (!isPresent) {
+          absent.add(property);
+        }
+      }
+      for (var property : absent) {
+        Class<?> type = property.getType().getRawClass();
+        String member = property.getMember() == null ? "" : property.getMember().getName();
+        String problem = Payloads.problemOfAbsent(value, property.getName(), member, type, names);
+        if (problem != null) {
+          var error = JsonMappingException.from(parser, problem);
           error.prependPath(bean.handledType(), property.getName());
           throw error;
         }

@@ -1,6 +1,7 @@
 package trypact;
 
 import java.sql.Timestamp;
+import java.util.ArrayList;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.stream.Stream;
@@ -16,6 +17,7 @@ import tools.jackson.databind.ObjectMapper;
 import tools.jackson.databind.ValueDeserializer;
 import tools.jackson.databind.annotation.JsonSerialize;
 import tools.jackson.databind.cfg.JsonNodeFeature;
+import tools.jackson.databind.deser.SettableBeanProperty;
 import tools.jackson.databind.deser.ValueDeserializerModifier;
 import tools.jackson.databind.deser.bean.BeanDeserializerBase;
 import tools.jackson.databind.deser.std.DelegatingDeserializer;
@@ -119,7 +121,7 @@ final class Json3 implements Payloads {
       return Times.withLocalDay(value, text);
     }
 
-    /** Reads an object, and checks that each primitive number has its name or a default. */
+    /** Reads an object, and checks the properties that the JSON lacks. */
     private Object completeObject(
         BeanDeserializerBase bean, JsonParser parser, DeserializationContext context) {
       Set<String> names =
@@ -138,14 +140,23 @@ final class Json3 implements Payloads {
       }
       copy.writeEndObject();
       Object value = super.deserialize(copy.asParserOnFirstToken(context), context);
+      var absent = new ArrayList<SettableBeanProperty>();
       for (var properties = bean.properties(); properties.hasNext(); ) {
         var property = properties.next();
-        var aliases = property.findAliases(context.getConfig()).stream();
-        if (Payloads.isPrimitiveNumber(property.getType().getRawClass())
-            && !names.contains(property.getName())
-            && aliases.noneMatch(alias -> names.contains(alias.getSimpleName()))
-            && !Payloads.hasDefault(value, property.getMember().getName())) {
-          var error = DatabindException.from(parser, "a number is missing");
+        boolean isPresent = names.remove(property.getName());
+        for (var alias : property.findAliases(context.getConfig())) {
+          isPresent |= names.remove(alias.getSimpleName());
+        }
+        if (!isPresent) {
+          absent.add(property);
+        }
+      }
+      for (var property : absent) {
+        Class<?> type = property.getType().getRawClass();
+        String member = property.getMember() == null ? "" : property.getMember().getName();
+        String problem = Payloads.problemOfAbsent(value, property.getName(), member, type, names);
+        if (problem != null) {
+          var error = DatabindException.from(parser, problem);
           error.prependPath(bean.handledType(), property.getName());
           throw error;
         }

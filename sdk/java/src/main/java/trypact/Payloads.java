@@ -6,6 +6,7 @@ import java.io.IOException;
 import java.lang.reflect.Field;
 import java.math.BigDecimal;
 import java.util.List;
+import java.util.Set;
 import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -72,6 +73,28 @@ interface Payloads {
     return SURROGATE
         .matcher(json)
         .replaceAll(half -> "\\\\u" + Integer.toHexString(half.group().charAt(0)));
+  }
+
+  /**
+   * Returns why a property must not be absent from the JSON, or null if it may.
+   *
+   * @param member the name of the property's field or setter
+   * @param unknown the names in the JSON that belong to no property
+   */
+  static String problemOfAbsent(
+      Object bean, String name, String member, Class<?> type, Set<String> unknown) {
+    for (String other : unknown) {
+      // The value would be lost without an error, because unknown names are ignored.
+      if (withoutSeparators(other).equalsIgnoreCase(withoutSeparators(name))) {
+        return "the sender has written it as %s; give both mappers the same naming strategy"
+            .formatted(other);
+      }
+    }
+    return isPrimitiveNumber(type) && !hasDefault(bean, member) ? "a number is missing" : null;
+  }
+
+  private static String withoutSeparators(String name) {
+    return name.replace("_", "").replace("-", "");
   }
 
   static boolean isPrimitiveNumber(Class<?> type) {

@@ -8,6 +8,7 @@ import com.fasterxml.jackson.annotation.JsonAlias;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.annotation.JsonUnwrapped;
+import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import com.fasterxml.jackson.databind.module.SimpleModule;
@@ -73,6 +74,7 @@ class PayloadsTest {
     var second =
         new ObjectMapper()
             .registerModule(new JavaTimeModule())
+            .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
             .setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE)
             .registerModule(new SimpleModule().addAbstractTypeMapping(Priced.class, Exact.class));
     var third =
@@ -130,6 +132,14 @@ class PayloadsTest {
     assertEquals("$.parts[0].amount_cents", mismatch("{'cents': 5, 'parts': [{}]}", Bean.class));
     mismatch("{'type': 'card'}", Payment.class);
     mismatch("{'net_tip': 1}", Flat.class);
+  }
+
+  @Test
+  void fieldOfAnotherNamingStrategyIsRejected() throws IOException {
+    assertEquals("$.tax_rate", mismatch("{'amount_cents': 5, 'taxRate': 0.2}", Exact.class));
+    assertEquals("$.tax_rate", mismatch("{'cents': 5, 'TaxRate': 0.1}", Defaults.class));
+    var both = read("{'amount_cents': 5, 'taxRate': 0.2, 'tax_rate': 0.1}", Exact.class);
+    assertEquals(new BigDecimal("0.1"), both.taxRate);
   }
 
   @Test
