@@ -8,6 +8,7 @@ import itertools
 import json
 import re
 from collections.abc import AsyncIterator, Callable
+from posixpath import normpath
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -278,15 +279,27 @@ def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | 
             answer = {"operation": "try", "ok": None}
             request = "POST", f"{path}/branches/{fields['branch_id']}/report", answer
         case _:
-            request = None
+            request = instance_over_http(method, fields)
     return request
 
 
-# The rollback of an unknown xid calls GetDecision.
+def instance_over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | None:
+    path = f"../participants/{fields.get('participant')}/instances/1"
+    if method == "Register" and "url" in fields:
+        topics = [topic for action in fields["actions"] for topic in action.topics]
+        actions = [{"verb": "tell", "kinds": ["message"], "topics": topics}]
+        return "PUT", path, {"url": fields["url"], "actions": actions}
+    return ("DELETE", path, None) if method == "Deregister" else None
+
+
+# The rollback of an unknown xid calls GetDecision, and a registration has a URL.
 ONLY_HTTP = [
     Row("Rollback", "unknown", INITIATORS, lambda c: {"xid": c.new}),
     Row("Rollback", "reserved xid", OWNER | ADMIN, lambda c: {"xid": f"order-{c.new}"}),
     Row("Try", "reserved xid", OWNER | ADMIN, lambda c: try_(c, "c", xid=f"order-{c.new}")),
+    Row("Register", "URL", INVENTORY, lambda c: with_url(c, "inventory", "order.paid")),
+    Row("Register", "URL, foreign topic", ADMIN, lambda c: with_url(c, "mail", "order.paid")),
+    Row("Register", "URL, other path", ADMIN, lambda c: with_url(c, "inventory", path="quit")),
 ]
 
 
@@ -402,9 +415,10 @@ def test_table_of_access_rights_lists_every_method_with_its_scopes() -> None:
 
 
 def test_every_http_route_has_a_row() -> None:
-    sent = filter(None, (over_http(row.method, row.fields(Cell("x", "", "y", ""))) for row in ROWS))
+    cell = Cell("x", "", "y", "")
+    sent = filter(None, (over_http(row.method, row.fields(cell)) for row in ROWS + ONLY_HTTP))
     tested = {
-        _route_of(method, f"/v1/transactions/{path.partition('?')[0]}".encode())[0]
+        _route_of(method, normpath(f"/v1/transactions/{path.partition('?')[0]}").encode())[0]
         for method, path, _ in sent
     }
 
@@ -422,6 +436,9 @@ ERRORS = {
     ("AddParticipant", ""): "INVALID_ARGUMENT",
     ("AddParticipant", "foreign topic"): "INVALID_ARGUMENT",
     ("AddParticipant", "other path"): "INVALID_ARGUMENT",
+    ("Register", "URL"): "INVALID_ARGUMENT",
+    ("Register", "URL, foreign topic"): "INVALID_ARGUMENT",
+    ("Register", "URL, other path"): "INVALID_ARGUMENT",
     ("RotateSecret", ""): "UNKNOWN_PARTICIPANT",
     ("AcceptFence", ""): "UNKNOWN_PARTICIPANT",
     ("SkipBranch", ""): "NOT_DECIDED",

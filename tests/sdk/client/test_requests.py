@@ -54,7 +54,7 @@ def test_interactive_first_try_contains_begin() -> None:
     tx = opened(script)
     script.run(try_(tx))
     script.run(try_(tx))
-    script.run(tx._commit())
+    script.run(tx._end_steps(None))
 
     assert script.methods == ["Try", "Try", "Commit"]
     requests: Any = [send.request for send in script.sent]
@@ -74,7 +74,7 @@ def test_interactive_try_is_retried_with_the_same_request() -> None:
 def test_interactive_empty_block_sends_nothing() -> None:
     script = Script([])
     tx = opened(script)
-    script.run(tx._commit())
+    script.run(tx._end_steps(None))
     script.run(tx._rollback("why"))
 
     assert script.sent == []
@@ -86,7 +86,7 @@ def test_interactive_block_with_only_deliveries_is_committed() -> None:
     script = Script([BEGUN, COMMITTED])
     tx = opened(script)
     assert [tx.message("m.mail"), tx.notice("n.mail", on="any")] == ["mail", "mail-2"]
-    script.run(tx._commit())
+    script.run(tx._end_steps(None))
 
     assert script.methods == ["Begin", "Commit"]
     request: Any = script.sent[1].request
@@ -180,7 +180,7 @@ def test_interactive_block_with_unsettled_try_is_rolled_back() -> None:
     with pytest.raises(errors.OutcomeUnknown):
         script.run(try_(tx, "lost"))
     with pytest.raises(errors.TryUnsettled, match="the Try of lost has no result"):
-        script.run(tx._commit())
+        script.run(tx._end_steps(None))
 
     assert script.methods == ["Try", "Try", "Rollback"]
 
@@ -191,7 +191,7 @@ def test_interactive_swallowed_refusal_is_raised_at_commit() -> None:
     with pytest.raises(errors.BranchRefused):
         script.run(try_(tx))
     with pytest.raises(errors.TryUnsettled) as caught:
-        script.run(tx._commit())
+        script.run(tx._end_steps(None))
 
     message = "cannot commit: bank.freeze refused branch 'freeze': no money"
     assert str(caught.value) == f"this run of transaction 17 {message}"
@@ -204,7 +204,7 @@ def test_interactive_transaction_repr_has_its_state() -> None:
     seen = [repr(tx)]
     script.run(try_(tx))
     seen.append(repr(tx))
-    script.run(tx._commit())
+    script.run(tx._end_steps(None))
     seen.append(repr(tx))
 
     assert seen == [
@@ -223,7 +223,7 @@ def test_interactive_cancel_by_others_raises_with_its_outcome(when: str) -> None
         script.run(try_(tx))
 
     with pytest.raises(errors.TransactionCancelled, match="why"):
-        script.run(tx._commit() if when == "commit" else try_(tx))
+        script.run(tx._end_steps(None) if when == "commit" else try_(tx))
     assert tx.outcome.cancelled
 
 
@@ -233,7 +233,7 @@ def test_interactive_rejected_commit_is_rolled_back() -> None:
     tx.message("unknown.mail")
     script.run(try_(tx))
     with pytest.raises(errors.UnknownAction):
-        script.run(tx._commit())
+        script.run(tx._end_steps(None))
 
     assert script.methods == ["Try", "Commit", "Rollback"]
 
@@ -243,7 +243,7 @@ def test_interactive_commit_of_unknown_outcome_is_not_rolled_back() -> None:
     tx = opened(script, request_timeout=0.5)
     script.run(try_(tx))
     with pytest.raises(errors.OutcomeUnknown):
-        script.run(tx._commit())
+        script.run(tx._end_steps(None))
 
     assert set(script.methods) == {"Try", "Commit"}
 
