@@ -221,7 +221,8 @@ public final class Shop {
 
   /** Stands for a controller, in which the guard permits everything. */
   private void serveDecisions() {
-    Runnable decide = () -> ignore(() -> CLIENT.transaction("pay").execute(Branch.message("a.b", 1)));
+    Runnable decide =
+        () -> ignore(() -> CLIENT.transaction("pay").execute(Branch.message("a.b", 1)));
     server.createContext(
         "/decide",
         exchange -> {
