@@ -144,6 +144,14 @@ Global___JournalPosition: _TypeAlias = JournalPosition  # noqa: Y015
 
 @_typing.final
 class RegisterRequest(_message.Message):
+    """The endpoint of an instance that serves gRPC is "HOST:PORT", "dns:///HOST:PORT" or "unix:PATH".
+    For TLS it has the prefix "tls:", as in "tls:inventory:7001", and the certificate must be valid
+    for its host.
+
+    The endpoint of an instance that serves HTTP is a URL such as "https://10.0.0.7:8443/trypact",
+    with the rules of `AddParticipantRequest.url`.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARTICIPANT_FIELD_NUMBER: _builtins.int
@@ -157,10 +165,7 @@ class RegisterRequest(_message.Message):
     instance: _builtins.str
     """Unique among the participant's processes, and the same after a restart."""
     endpoint: _builtins.str
-    """"HOST:PORT", "dns:///HOST:PORT" or "unix:PATH", which `--participant-endpoints` must permit.
-    For TLS, it has the prefix "tls:", and the certificate must be valid for its host. An instance
-    that is called over HTTP has a URL, with the rules of `AddParticipantRequest.url`.
-    """
+    """A gRPC target or a URL, which `--participant-endpoints` must permit."""
     process_id: _builtins.str
     """Distinguishes processes with the same instance name. It sorts by the start of the process, as a
     UUID of version 7 does. Without it, a registration always replaces the previous one.
@@ -191,6 +196,13 @@ Global___RegisterRequest: _TypeAlias = RegisterRequest  # noqa: Y015
 
 @_typing.final
 class RegisterResponse(_message.Message):
+    """Instances with the same token receive the same call key. Over gRPC, the coordinator sends it with
+    each call as the metadata `trypact-call-key`, which is a list of keys with spaces between them.
+    The participant must reject a call with UNAUTHENTICATED unless the list contains its key.
+
+    Over HTTP, the coordinator signs each call with the key instead of sending it.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     HEARTBEAT_INTERVAL_MS_FIELD_NUMBER: _builtins.int
@@ -206,11 +218,7 @@ class RegisterResponse(_message.Message):
     another live instance serves other actions. Empty if there is none.
     """
     call_key: _builtins.str
-    """The coordinator sends this key with each call to the participant, as the gRPC metadata
-    `trypact-call-key`, which is a list of keys with spaces between them. The participant must
-    reject a call with UNAUTHENTICATED unless the list contains its key. Instances with the same
-    token have the same key. Calls over HTTP are signed with the key instead.
-    """
+    """The key by which the instance recognises the coordinator's calls."""
     instance: _builtins.str
     """The instance name for all further requests. It differs from the requested name if that belongs
     to another token, or to a live process with another `process_id`.
