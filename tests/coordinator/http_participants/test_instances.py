@@ -237,7 +237,7 @@ async def test_token_registers_only_its_participant_at_the_usual_path(tmp_path: 
             body = body if method == "PUT" else {}
             return (await send(site, method, "1-a", tokens.get(name, ""), **body)).status_code
 
-        assert await status("PUT", "nobody") == 401
+        assert await status("PUT", "no token") == 401
         assert await status("PUT", "other") == 403
         assert await status("PUT", "own", "/quitquitquit") == 403
         assert await status("PUT", "own") == 200

@@ -103,7 +103,7 @@ async def test_conformance_does_not_pass_a_handler_that_reads_after_the_slow_com
         with lock:
             # Even the short pause outlasts an ordinary commit.
             pause_s = SLOW_COMMIT_S + 0.02 if next(numbers) < slow_calls else 0.03
-            time.sleep(pause_s)  # noqa: TID251
+            time.sleep(pause_s)  # noqa: TID251 (the slow handler is the fault under test)
             old = connection.execute(text("SELECT free FROM account")).scalar_one()
             connection.execute(text("UPDATE account SET free = :new"), {"new": old + 1})
 

@@ -27,7 +27,8 @@ STATE_SECONDS = 8
 # The name of a transaction that its first branch starts. It does not depend on the branch, so that
 # concurrent requests start the same transaction.
 IMPLICIT_NAME = "interactive"
-# A process sends its first heartbeat so soon, because that shows that it has its call key.
+# The delay of the first heartbeat. It is short, because that heartbeat proves that the process has
+# received its call key.
 FIRST_HEARTBEAT_MS = 100
 
 # The name of a method -> its full name and the class of its response.

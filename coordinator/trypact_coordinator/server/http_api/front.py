@@ -56,7 +56,8 @@ class _Route(NamedTuple):
     convert: Callable[..., Any]
     execute: Callable[[Exchange, Any], Awaitable[Response]]
     has_until: bool = False
-    # Heartbeats are not, because an instance that lapses under overload would prolong it.
+    # Whether the limit for concurrent requests applies. Heartbeats are exempt, because an overload
+    # would otherwise make healthy instances lapse.
     is_limited: bool = True
 
 
