@@ -104,8 +104,8 @@ def _pair(text: str) -> tuple[str, str]:
     multiple=True,
     metavar="CHECK",
     help="A check that may be omitted: probe, refused-payload, decline or restart without that "
-    "option; try, confirm or cancel if that handler writes nothing; external-effects. Can be "
-    "repeated.",
+    "option; try, confirm or cancel if that handler writes nothing; external-effects; "
+    "lost-updates. Can be repeated.",
 )
 @click.option(
     "--request-timeout",

@@ -121,4 +121,4 @@ async def test_conformance_does_not_pass_a_handler_that_reads_after_the_slow_com
     (result,) = (await run_cases(target, subject, cases)).results
     await target.close()
 
-    assert "an update was lost" in result.message or "less than the 150 ms" in result.message
+    assert "an update was lost" in result.message or result.unchecked == ("lost-updates",)

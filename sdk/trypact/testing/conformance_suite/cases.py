@@ -15,6 +15,7 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
 from trypact.enums import Kind, Operation
+from trypact.fence.fence import SLOW_COMMIT_S
 from trypact.testing.conformance_suite import amounts, lost_updates
 from trypact.testing.conformance_suite.case_run import (
     CANCEL_MUST,
@@ -57,6 +58,8 @@ WAIVERS = {
     "decline": "requires a pending Try that changes the probe, and a way to decline it",
     "restart": "requires a way to restart the participant",
     "external-effects": "external effects cannot be rolled back, but retries did not repeat them",
+    "lost-updates": f"requires calls that take less than the {SLOW_COMMIT_S * 1_000:g} ms of a "
+    "slow commit",
     **{
         each.value: f"{each.value.capitalize()} did not change the probe, so it writes nothing, "
         "or its writes are lost or not read"

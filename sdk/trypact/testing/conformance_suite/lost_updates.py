@@ -48,7 +48,6 @@ LOST_UPDATE = (
 _TOO_FEW = "requires an action that accepts more open branches"
 _NO_COUNTER = "requires a number in the probe that each call changes by the same amount"
 _NO_WAIT = "requires a fence that waits for `slow_commit`, as the current SDK and SQL routines do"
-_TOO_SLOW = f"requires calls that take less than the {SLOW_COMMIT_S * 1_000:g} ms of a slow commit"
 _MUST_SUCCEED = {
     Operation.CONFIRM: CONFIRM_MUST,
     Operation.CANCEL: CANCEL_MUST,
@@ -157,12 +156,12 @@ async def _count(
 
 
 def _require_slow_commit(case: CaseRun, operation: Operation) -> None:
-    """Raise Skipped if the calls could have shown a lost update only by chance."""
+    """Keep a case from passing if its calls could have shown a lost update only by chance."""
     if case.ignores_slow_commit:
         raise Skipped(_NO_WAIT)
     if case.fastest_s.get(operation, 0) >= SLOW_COMMIT_S:
         # A call that receives a lock may read the row only after its predecessor's slow commit.
-        raise Skipped(_TOO_SLOW)
+        case.unchecked.append("lost-updates")
 
 
 def _rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
