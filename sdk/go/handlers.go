@@ -61,7 +61,7 @@ func (c Call[P]) ResultOf(branchID string, into any) error {
 			return decode([]byte(shared.Result), into)
 		}
 	}
-	return fmt.Errorf("%w of %q; that branch needs share_result, a place in the `after` of %q, "+
+	return fmt.Errorf("%w of %q; that branch needs ShareResult, a place in the After of %q, "+
 		"and a successful Try with a result in JSON", ErrNoResult, branchID, c.BranchID)
 }
 

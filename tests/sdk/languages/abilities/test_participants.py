@@ -412,7 +412,8 @@ async def test_every_operation_reads_shared_results(
         fails("no-number", echo("car", BOOKING.replace('"id"', '"other"'))),
         fails("fraction", echo("car", BOOKING.replace(ID, "5.9"))),
     )
-    option = "shareResult" if library.column in ("Java", "TypeScript") else "share_result"
+    options = {"Go": "ShareResult", "Java": "shareResult", "TypeScript": "shareResult"}
+    option = options.get(library.column, "share_result")
     await until(lambda: f"that branch needs {option}" in library.service.process.output)
 
     if library.column in TOOLS:
