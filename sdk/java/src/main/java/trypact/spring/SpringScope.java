@@ -36,6 +36,10 @@ final class SpringScope {
   private static final String READ_ONLY =
       "is readOnly, but has changed a row or an entity, which the fence would commit; remove the"
           + " change or readOnly";
+  private static final String IN_MONITOR =
+      "writes inside the synchronized code of %s, which releases its lock before the fence commits,"
+          + " so concurrent calls would lose updates; replace synchronized with a conditional"
+          + " UPDATE or SELECT ... FOR UPDATE";
   private static final String USE_DEFINITION =
       "; return it for this action from the third argument of SpringTransactions";
 
@@ -164,7 +168,7 @@ final class SpringScope {
       return call.proceed(); // This method begins no transaction under a controller either.
     }
     checkAttributes(wanted);
-    String ifWritten = wanted.isReadOnly() ? READ_ONLY : isElsewhere ? routing.problem() : null;
+    String ifWritten = problemOfWrites(wanted, isElsewhere);
     long writes = 0;
     if (ifWritten != null) {
       status.flush();
@@ -173,6 +177,17 @@ final class SpringScope {
     running = new Method(wanted, call.proceed(), ifWritten, writes);
     lastCommitted = null;
     return running.status;
+  }
+
+  /** Returns why an outermost method that begins now must change no row, or null if it may. */
+  private String problemOfWrites(TransactionDefinition wanted, boolean isElsewhere) {
+    if (wanted.isReadOnly()) {
+      return READ_ONLY;
+    }
+    if (isElsewhere) {
+      return routing.problem();
+    }
+    return Monitors.findHolder().map(IN_MONITOR::formatted).orElse(null);
   }
 
   private void checkAttributes(TransactionDefinition wanted) throws SQLException {

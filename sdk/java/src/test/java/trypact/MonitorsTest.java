@@ -1,0 +1,147 @@
+package trypact;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.Arguments;
+import org.junit.jupiter.params.provider.MethodSource;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.transaction.IllegalTransactionStateException;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionManager;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionInterceptor;
+import org.springframework.transaction.support.TransactionTemplate;
+import trypact.spring.SpringTransactions;
+import trypact.spring.TransactionGuard;
+
+/** A handler fails if a monitor that protects a transaction's writes ends before the commit. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+class MonitorsTest {
+  static class Seats {
+    JdbcTemplate jdbc;
+
+    @Transactional
+    public void sell(String xid) {
+      jdbc.update("INSERT INTO effect VALUES (?, ?)", Database.id(), xid);
+    }
+
+    @Transactional
+    public void count() {
+      jdbc.queryForObject("SELECT count(*) FROM effect", Long.class);
+    }
+
+    @Transactional
+    public synchronized void lockInside(Runnable work) {
+      work.run();
+    }
+  }
+
+  record Shop(Seats seats, TransactionTemplate template, String xid) {
+    synchronized void method() {
+      seats.sell(xid);
+    }
+
+    void block() {
+      synchronized (this) {
+        seats.sell(xid);
+      }
+    }
+
+    synchronized void withTemplate() {
+      template.executeWithoutResult(status -> seats.sell(xid));
+    }
+
+    void withoutThenWithMonitor() {
+      seats.sell(xid);
+      synchronized (this) {
+        seats.sell(xid);
+      }
+    }
+
+    void withoutMonitor() {
+      seats.sell(xid);
+    }
+
+    void afterReadInMonitor() {
+      synchronized (this) {
+        seats.count();
+      }
+      seats.sell(xid);
+    }
+
+    void monitorInsideTransaction() {
+      seats.lockInside(() -> seats.sell(xid));
+    }
+  }
+
+  /** The holder is the method that the error must name, or null if the handler is correct. */
+  static Stream<Arguments> shapes() {
+    return Database.all().stream()
+        .flatMap(
+            database ->
+                Stream.of(
+                    shape(database, Shop::method, "method"),
+                    shape(database, Shop::block, "block"),
+                    shape(database, Shop::withTemplate, "withTemplate"),
+                    shape(database, Shop::withoutThenWithMonitor, "withoutThenWithMonitor"),
+                    shape(database, Shop::withoutMonitor, null),
+                    shape(database, Shop::afterReadInMonitor, null),
+                    shape(database, Shop::monitorInsideTransaction, null)));
+  }
+
+  private static Arguments shape(Database database, Work<Shop> code, String holder) {
+    return Arguments.of(database, code, holder);
+  }
+
+  private static Seats seats(Database database, PlatformTransactionManager manager) {
+    var seats = new Seats();
+    seats.jdbc = new JdbcTemplate(database.pool);
+    var proxy = new ProxyFactory(seats);
+    proxy.addAdvice(
+        new TransactionInterceptor(
+            (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
+    return (Seats) proxy.getProxy();
+  }
+
+  // This method's own monitor stands for one that a server holds during the whole call.
+  @ParameterizedTest
+  @MethodSource("shapes")
+  synchronized void eachCallFailsOnlyIfItsTransactionWritesInAMonitor(
+      Database database, Work<Shop> code, String holder) throws Exception {
+    var manager = TransactionGuard.of(new DataSourceTransactionManager(database.pool));
+    Seats seats = seats(database, manager);
+    List<String> errors = new ArrayList<>();
+    Handler<Void> handler =
+        call -> {
+          try {
+            code.run(new Shop(seats, new TransactionTemplate(manager), call.xid()));
+          } catch (IllegalTransactionStateException rejected) {
+            errors.add(rejected.getMessage());
+          }
+          return call.ok();
+        };
+    var participant =
+        Database.participant(new SpringTransactions(manager, database.pool))
+            .tcc("a.b", Void.class, handler, handler, handler);
+
+    for (int i = 0; i < 3; i++) {
+      String xid = Database.id();
+      String result = Database.call(participant, xid, "try", "null") + " " + database.state(xid);
+      if (holder == null) {
+        assertEquals("200 {'ok':null} 1 TRIED", result);
+      } else {
+        assertEquals("500 {'error':'handler_failed'} 0 null", result);
+        assertTrue(errors.get(i).matches(".*Shop\\." + holder + " .*FOR UPDATE.*"), errors.get(i));
+      }
+    }
+  }
+}
