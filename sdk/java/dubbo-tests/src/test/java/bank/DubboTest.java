@@ -11,13 +11,16 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.FutureTask;
 import java.util.function.Consumer;
 import org.apache.dubbo.common.stream.StreamObserver;
 import org.apache.dubbo.config.ReferenceConfig;
+import org.apache.dubbo.config.spring.context.DubboSpringInitCustomizerHolder;
 import org.apache.dubbo.config.spring.context.annotation.EnableDubbo;
 import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.RpcException;
 import org.apache.dubbo.rpc.model.ApplicationModel;
+import org.apache.dubbo.rpc.model.FrameworkModel;
 import org.apache.dubbo.rpc.service.GenericService;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
@@ -25,6 +28,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.context.SmartLifecycle;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import trypact.Client;
 import trypact.Transaction;
@@ -42,6 +46,24 @@ class DubboTest {
 
   @EnableDubbo(scanBasePackages = "none")
   static class SpringApplication {}
+
+  /** Serves a request while it stops, as a web server does in a graceful shutdown. */
+  static class WebServer implements SmartLifecycle {
+    Runnable lastRequest;
+
+    @Override
+    public void start() {}
+
+    @Override
+    public void stop() {
+      lastRequest.run();
+    }
+
+    @Override
+    public boolean isRunning() {
+      return true;
+    }
+  }
 
   private static final String REPLACED = "has replaced the response of a call";
   private static final String UNSETTLED = "TRY_UNSETTLED";
@@ -129,6 +151,25 @@ class DubboTest {
   void firstUseOfAReferenceInsideATransactionKeepsDubbosOwnCallsOutside() throws Exception {
     var fresh = new Application("fresh", 10).start();
     bank.assertConfirmed(1, tx -> fresh.refer("account", "dubbo").debit());
+  }
+
+  @Test
+  void referenceWorksUntilTheWebServerHasFinishedItsRequests() throws Exception {
+    ApplicationModel model = new FrameworkModel().newApplication();
+    var closing = new Application(model, "closing", 10);
+    DubboSpringInitCustomizerHolder.get()
+        .addCustomizer(dubbo -> dubbo.setModuleModel(model.getDefaultModule()));
+    var context = new AnnotationConfigApplicationContext();
+    context.register(SpringApplication.class, WebServer.class);
+    context.refresh();
+    Accounts accounts = closing.refer("account", "dubbo");
+    var lastRequest = new FutureTask<>(() -> bank.assertConfirmed(1, tx -> accounts.debit()));
+    context.getBean(WebServer.class).lastRequest = lastRequest;
+
+    context.close();
+
+    assertEquals(DONE, lastRequest.get());
+    assertTrue(model.isDestroyed());
   }
 
   @EachProtocol
