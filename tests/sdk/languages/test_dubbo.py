@@ -4,7 +4,7 @@ import itertools
 import re
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -49,6 +49,10 @@ OPENING_STOCK = 1_000_000
 OPENING_CENTS = OPENING_STOCK * PRICE_CENTS
 # Six JVMs start at once, and an order whose service was killed stays open for 20 s.
 RECOVERY_SECONDS_MAX = 300
+INSTANCES_PER_SERVICE = 2
+# The access log shows the callers of an instance, which during a warm-up would get few calls.
+DUBBO_OPTIONS = ("-Ddubbo.provider.accesslog=true", "-Ddubbo.provider.warmup=1")
+CALLER_IN_ACCESS_LOG = re.compile(r"(\S+) -> \S+ - shop\.api\.")
 
 
 class Coordinator:
@@ -119,11 +123,13 @@ class Instance:
     """A process of the example, which keeps its port when it is started again."""
 
     def __init__(self, name: str, variables: Mapping[str, str], folder: Path) -> None:
+        self.name = name
         self.port = free_port()
         java = require("maven")[1].resolve().with_name("java")
         # Dubbo locks the files of its caches, which are in the home folder.
         home = f"-Duser.home={folder}/{name}-{self.port}"
-        self._command = [java, *wallet.QUICK_JVM, home, "-jar", EXAMPLE / "target/shop.jar", name]
+        options = [*wallet.QUICK_JVM, *DUBBO_OPTIONS, home]
+        self._command = [java, *options, "-jar", EXAMPLE / "target/shop.jar", name]
         self._variables = {**variables, "PORT": str(self.port)}
         self.launch()
 
@@ -138,9 +144,30 @@ class Instance:
         )
         assert not self._process.has_ended, self._process.output
 
+    def wait_for_all_callers(self) -> None:
+        """Wait until each instance of the calling service has reached this process through Dubbo.
+
+        A process that has started is not yet a substitute for the other instance. After a kill its
+        address stays in ZooKeeper, so its callers notice it only by reconnecting, once a minute.
+        """
+        if self.name == "order":
+            return
+        wait_until(
+            lambda: len(self._callers()) >= INSTANCES_PER_SERVICE,
+            seconds_max=RECOVERY_SECONDS_MAX,
+            period_s=0.5,
+        )
+
+    def _callers(self) -> set[str]:
+        return set(CALLER_IN_ACCESS_LOG.findall(self._process.output))
+
     def start(self) -> None:
         self.launch()
         self.wait_until_ready()
+        self.wait_for_all_callers()
+
+    def stop(self) -> None:
+        self._process.stop()
 
     def kill(self) -> None:
         self._process.kill()
@@ -171,10 +198,26 @@ class Buyers:
             number for number, told in self.told.copy().items() if told["decision"] == "confirm"
         }
 
+    def cancelled_by_faults(self) -> dict[int, str]:
+        """Return the reason of each order that was cancelled, but not for a lack of money."""
+        return {
+            number: told["reason"]
+            for number, told in self.told.copy().items()
+            if told["decision"] == "cancel" and told["reason"] != "no_money"
+        }
+
     def wait_for_more_confirmations(self) -> None:
         enough = len(self.confirmed()) + 3 * BUYERS
         wait_until(
             lambda: len(self.confirmed()) >= enough, seconds_max=RECOVERY_SECONDS_MAX, period_s=0.2
+        )
+
+    def wait_for_orders_in_flight(self) -> None:
+        placed_so_far = set(range(1, max(self.told.copy()) + 1))
+        wait_until(
+            lambda: placed_so_far <= self.told.copy().keys(),
+            seconds_max=RECOVERY_SECONDS_MAX,
+            period_s=0.2,
         )
 
     def close(self) -> None:
@@ -239,7 +282,9 @@ def instances(
                 "TRYPACT_URL": coordinator.url,
                 "TRYPACT_TOKEN_FILE": str(token),
             }
-            started[name] = [Instance(name, variables, tmp_path) for _ in range(2)]
+            started[name] = [
+                Instance(name, variables, tmp_path) for _ in range(INSTANCES_PER_SERVICE)
+            ]
             for instance in started[name]:
                 stack.callback(instance.kill)
         for instance in itertools.chain(*started.values()):
@@ -263,10 +308,24 @@ def assert_rows_agree(databases: dict[str, str], confirmed: set[int]) -> None:
     assert balance == [(OPENING_CENTS - pieces * PRICE_CENTS,)]
 
 
+def assert_restart_cancels_no_order(
+    buyers: Buyers, end: Callable[[], None], start: Callable[[], None]
+) -> None:
+    """End a process, and start it again, while the buyers place orders."""
+    earlier = buyers.cancelled_by_faults()
+    end()
+    buyers.wait_for_more_confirmations()
+    start()
+    buyers.wait_for_more_confirmations()
+    buyers.wait_for_orders_in_flight()
+
+    assert buyers.cancelled_by_faults() == earlier
+
+
 @pytest.mark.maven
 @pytest.mark.soak
 @pytest.mark.timeout(2 * TOOL_SECONDS_MAX)
-def test_dubbo_example_keeps_its_rows_in_agreement_when_each_process_is_killed(
+def test_dubbo_example_cancels_no_order_when_each_instance_is_stopped_and_killed(
     instances: dict[str, list[Instance]],
     coordinator: Coordinator,
     zookeeper_server: ZooKeeperServer,
@@ -275,14 +334,17 @@ def test_dubbo_example_keeps_its_rows_in_agreement_when_each_process_is_killed(
     execute(databases["storage"], f"UPDATE stock SET free = {OPENING_STOCK}")
     execute(databases["account"], f"UPDATE account SET cents = {OPENING_CENTS}")
     buyers = Buyers([instance.port for instance in instances["order"]])
+    all_instances = list(itertools.chain(*instances.values()))
     with closing(buyers):
-        buyers.wait_for_more_confirmations()
-        for process in (zookeeper_server, *itertools.chain(*instances.values())):
-            process.kill()
-            # Dubbo keeps the addresses of ZooKeeper, and each service has a second instance.
-            buyers.wait_for_more_confirmations()
-            process.start()
-            buyers.wait_for_more_confirmations()
+        # The services have started at once, so the first orders may find no provider.
+        for instance in all_instances:
+            instance.wait_for_all_callers()
+        buyers.wait_for_orders_in_flight()
+        for instance in all_instances:
+            assert_restart_cancels_no_order(buyers, instance.stop, instance.start)
+        # Dubbo keeps the addresses that it has read from ZooKeeper.
+        for process in (zookeeper_server, *all_instances):
+            assert_restart_cancels_no_order(buyers, process.kill, process.start)
         coordinator.kill()
         coordinator.start()
         buyers.wait_for_more_confirmations()
