@@ -129,7 +129,7 @@ class Instance:
         # Dubbo locks the files of its caches, which are in the home folder.
         home = f"-Duser.home={folder}/{name}-{self.port}"
         options = [*wallet.QUICK_JVM, *DUBBO_OPTIONS, home]
-        self._command = [java, *options, "-jar", EXAMPLE / "target/shop.jar", name]
+        self._command = [str(java), *options, "-jar", str(EXAMPLE / "target/shop.jar"), name]
         self._variables = {**variables, "PORT": str(self.port)}
         self.launch()
 
@@ -343,8 +343,9 @@ def test_dubbo_example_cancels_no_order_when_each_instance_is_stopped_and_killed
         for instance in all_instances:
             assert_restart_cancels_no_order(buyers, instance.stop, instance.start)
         # Dubbo keeps the addresses that it has read from ZooKeeper.
-        for process in (zookeeper_server, *all_instances):
-            assert_restart_cancels_no_order(buyers, process.kill, process.start)
+        assert_restart_cancels_no_order(buyers, zookeeper_server.kill, zookeeper_server.start)
+        for instance in all_instances:
+            assert_restart_cancels_no_order(buyers, instance.kill, instance.start)
         coordinator.kill()
         coordinator.start()
         buyers.wait_for_more_confirmations()
