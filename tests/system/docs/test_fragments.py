@@ -191,6 +191,7 @@ def test_fragments_of_all_pages_are_run() -> None:
     checked_elsewhere = {
         "README.md",
         "docs/explanation/reading-the-sample-application.md",
+        "docs/how-to/choose-a-handler.md",
         "docs/how-to/pay-through-a-provider.md",
     }
     pages = {page for page, block in shown() if is_fragment(block)} - checked_elsewhere

@@ -1,0 +1,107 @@
+"""Each form of the guide "Choose a handler" serves the same orders, judged by the rows."""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import Engine
+from trypact.call import IncomingCall, Ok, Refused
+from trypact.fence import SqlAlchemyFence, postgresql_engine
+from trypact.fence.rules import RUN_INDIVIDUALLY
+
+from tests.support.calls import answer_many, answer_one
+from tests.support.pages import sections
+from tests.support.servers.process import start_coordinator
+
+pytestmark = pytest.mark.processes
+
+PAGE = sections("docs/how-to/choose-a-handler.md")
+FORMS = ("A counter", "Statements", "Functions", "Functions that share a commit", "Batch handlers")
+TABLE, IMPORTS = PAGE["The example"]
+
+
+@pytest.fixture(scope="module")
+def coordinator() -> Iterator[str]:
+    process, address = start_coordinator("memory:")
+    yield address
+    process.kill()
+
+
+@pytest.fixture
+def engine(postgres_url: str) -> Iterator[Engine]:
+    engine = postgresql_engine(postgres_url)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(TABLE.text)
+        connection.exec_driver_sql("INSERT INTO stock VALUES ('tea', 25, 0), ('cup', 100, 0)")
+    yield engine
+    engine.dispose()
+
+
+def participant_of(form: str, name: str, engine: Engine) -> trypact.Participant:
+    """Run the code of a form. The later forms use the SQL of the statements."""
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(IMPORTS.text, names)
+    for heading in ("Statements", form):
+        shop = names["shop"] = trypact.Participant(name, fence=fence)
+        (block,) = PAGE[heading]
+        exec(block.text, names)
+    return shop
+
+
+def stock(engine: Engine) -> list[tuple[str, int, int]]:
+    with engine.connect() as connection:
+        return list(map(tuple, connection.exec_driver_sql("SELECT * FROM stock ORDER BY sku")))
+
+
+def test_all_code_of_the_page_is_run() -> None:
+    assert [heading for heading in PAGE if PAGE[heading]] == ["The example", *FORMS]
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_form_sells_exactly_the_stock(form: str, coordinator: str, engine: Engine) -> None:
+    name = f"shop_{FORMS.index(form)}"
+    shop, action = participant_of(form, name, engine), f"{name}.reserve"
+
+    async def order(*lines: tuple[str, int]) -> str:
+        """Reserve the lines in their order; return the code of a refusal."""
+        branches = [
+            trypact.tcc(action, {"sku": sku, "n": n}, id=f"b{at}", after=[f"b{at - 1}"][:at])
+            for at, (sku, n) in enumerate(lines)
+        ]
+        try:
+            await client.execute("order", branches, wait_until="settled")
+        except trypact.TransactionCancelled as error:
+            return error.refusal.code if error.refusal else error.reason
+        return "confirmed"
+
+    async with shop.serve(coordinator=coordinator) as server, trypact.Client(coordinator) as client:
+        await server.wait_registered()
+        outcomes = await asyncio.gather(*(order(("cup", 1), ("tea", 2)) for _ in range(30)))
+        invalid = await asyncio.gather(order(("cup", -5)), order(("cup", 0)), order(("pot", 1)))
+
+    assert Counter(outcomes) == {"confirmed": 12, "out_of_stock": 18}
+    assert "confirmed" not in invalid
+    assert stock(engine) == [("cup", 88, 0), ("tea", 1, 0)]
+
+
+def test_raised_refusal_of_a_batch_refuses_only_the_short_call_and_logs_no_warning(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = participant_of("Batch handlers", "shop", engine)
+    trying = ("shop.reserve", trypact.Kind.TCC, trypact.Operation.TRY)
+    calls = [
+        IncomingCall(f"order-{n}", "tea", *trying, payload=b'{"sku": "tea", "n": %d}' % n)
+        for n in (20, 6, 5)
+    ]
+
+    assert answer_many(shop, calls) == [RUN_INDIVIDUALLY] * 3
+    assert stock(engine) == [("cup", 100, 0), ("tea", 25, 0)]
+    assert [type(answer_one(shop, call)) for call in calls] == [Ok, Refused, Ok]
+    assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
+    assert [one.message for one in caplog.records if one.levelno >= logging.WARNING] == []
