@@ -35,10 +35,12 @@ from tests.bench.soak import soak
 from tests.bench.tcc import tcc
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.case import transfer
+from tests.bench.transfer.handlers import handlers
 from tests.support.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
+    "handlers": handlers,
     "release": release,
     "tcc": tcc,
     "coordinators": coordinators,
@@ -54,6 +56,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
 PUBLISHED = {
     "peers": ["sagas"],
     "transfer": ["transfers"],
+    "handlers": ["handlers", "ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],
     "coordinators": ["coordinators"],

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
-from tests.bench.transfer.loads import HANDLERS, describe
+from tests.bench.transfer.loads import HANDLERS, USUAL, describe, title
 
 # Against the last release.
 CPU_RATIO_MAX = 1.1
@@ -22,7 +22,14 @@ EARLIER_COUNTS = {
     ("plain, 1 client", "banks' Python calls"): ("0.1.0", 2458),
     ("plain, Django, 1 client", "banks' Python calls"): ("0.2.0", 4564),
 }
+# For concurrent clients only: decision 0055 has the reason.
 REFERENCE_RATIO_MIN = 0.8
+# The rate of a function with `shares_commit`, as a multiple of its rate without the mark.
+MARKED_RATIOS_MIN = {"plain": 2.5, "session": 2.0, "django": 2.0}
+# A counter is as fast as statements, within the noise of a rate.
+COUNTER_RATIO_MIN = 0.9
+# The CPU of a single client with the mark or with a counter, as a multiple of its baseline.
+SINGLE_CPU_RATIO_MAX = 1.05
 INSTANCES_RATIO_MIN = 0.7
 # Statements and batch handlers share commits, and two instances halve the calls of each commit.
 SHARED_INSTANCES_RATIO_MIN = 0.5
@@ -107,7 +114,7 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
     cpu_ms = {one.load: one.cpu_ms["coordinator"] for one in results.transfers}
     for load, rate in rates.items():
         handler = HANDLERS[load.handler]
-        if load.reference:
+        if load.reference and load.clients > 1:
             name = f"{handler}, {describe(load)} / its reference"
             ratio = rates[replace(load, reference=False)] / rate
             yield at_least(name, ratio, REFERENCE_RATIO_MIN, "{:.0%}")
@@ -125,6 +132,22 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
             name = f"coordinator's CPU per transfer, {handler}, {describe(load)} / gRPC"
             ratio = cpu_ms[load] / cpu_ms[replace(load, http=False)]
             yield at_most(name, ratio, HTTP_CPU_RATIO_MAX, "{:.1f} x")
+
+
+def _handlers(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.ratios:
+        load = one.load
+        if load.handler == "counter":
+            least, other = COUNTER_RATIO_MIN, "statement"
+        elif load.handler in MARKED_RATIOS_MIN and load.database == USUAL.database:
+            least, other = MARKED_RATIOS_MIN[load.handler], "without the mark"
+        else:
+            continue
+        name = f"{title(load)}, {describe(load)}"
+        if load.clients > 1:
+            yield at_least(f"{name}: rate / {other}", one.rate, least, "{:.2f} x")
+        else:
+            yield at_most(f"{name}: CPU / {other}", one.cpu, SINGLE_CPU_RATIO_MAX, "{:.2f} x")
 
 
 def _records(results: BenchmarkResults) -> Iterator[Budget]:
@@ -199,6 +222,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _transfers,
+    _handlers,
     _records,
     _tail,
     _bursts,

@@ -21,7 +21,7 @@ REASONS = {
         "(../decisions/0025-one-path-for-a-call.md#consequences), so that they can be read. They "
         "share no commits, and the batches of the other services become smaller too."
     ),
-    r"(statement|plain), \d+ clients? / its reference": (
+    r"plain, 64 clients / its reference": (
         "The reference has no deadlines, scheduler or checks of the handler, and serves only calls "
         "that succeed. Only a batch shares these costs; [the profile](profile.md#plain-handlers) "
         "has no single cause."

@@ -67,5 +67,9 @@ def median_turns(
     cells: Sequence[_CellT], measure: Callable[[_CellT], _ResultT], rounds: int, by: str = "rate"
 ) -> list[_ResultT]:
     """Measure cells in turns; return for each the turn with the median of an attribute."""
-    turns = in_turns(cells, measure, rounds)
-    return [sorted(each, key=attrgetter(by))[len(each) // 2] for each in turns]
+    return [median_turn(turns, by) for turns in in_turns(cells, measure, rounds)]
+
+
+def median_turn(turns: Sequence[_ResultT], by: str = "rate") -> _ResultT:
+    """Return the turn with the median of an attribute."""
+    return sorted(turns, key=attrgetter(by))[len(turns) // 2]

@@ -40,6 +40,9 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
     if results.transfers:
         yield transfer_tables.handlers(results.transfers)
         yield transfer_tables.costs(results.transfers)
+        yield transfer_tables.references(results.transfers)
+    if results.handlers:
+        yield transfer_tables.ratios(results)
     for case in dict.fromkeys(load.case for load in results.loads):
         yield _load_table(results, case)
     if results.coordinators:

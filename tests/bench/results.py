@@ -31,6 +31,8 @@ class TransferLoad(msgspec.Struct, frozen=True):
     # One of FORMS, or "" for one TCC request that succeeds and waits until it is settled. The
     # comparison with other systems adds "saga" and "restate".
     form: str = ""
+    # Whether the action has the mark `trypact.shares_commit`.
+    marked: bool = False
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -43,6 +45,16 @@ class Transfer(msgspec.Struct, frozen=True):
     p99_ms: float
     # Process -> milliseconds of CPU per transfer.
     cpu_ms: dict[str, float]
+
+
+class Ratio(msgspec.Struct, frozen=True):
+    """A load as a multiple of its baseline: the median of the rounds in which both took turns."""
+
+    load: TransferLoad
+    baseline: TransferLoad
+    rate: float
+    # Of all processes.
+    cpu: float
 
 
 class Saga(msgspec.Struct, frozen=True):
@@ -201,6 +213,8 @@ class BenchmarkResults(msgspec.Struct):
     runs: dict[str, str] = {}
     sagas: list[Saga] = []
     transfers: list[Transfer] = []
+    handlers: list[Transfer] = []
+    ratios: list[Ratio] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""

@@ -26,10 +26,10 @@ from tests.bench.results import BenchmarkResults
 from tests.bench.shop import shop
 from tests.bench.soak import soak
 from tests.bench.tcc import tcc
-from tests.bench.transfer import accounts
+from tests.bench.transfer import accounts, handlers
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
-from tests.bench.transfer.loads import FORMS, LOADS, USUAL
+from tests.bench.transfer.loads import COMPARED_LOADS, FORMS, LOADS, MAIN, USUAL, baseline
 from tests.support.repository import ROOT
 
 TINY = Plan(
@@ -42,9 +42,16 @@ TINY = Plan(
     overload_seconds=0.0001,
     in_flight=(20,),
 )
+# Each kind of handler starts two banks, so the sample has only four kinds.
 ON_MARIADB = [
-    *(one for one in LOADS if one.database == "mariadb"),
-    *(msgspec.structs.replace(USUAL, database="mariadb", form=form) for form in (*FORMS, "saga")),
+    results.TransferLoad(handler, 64, USUAL.receivers, database="mariadb", form=form, marked=marked)
+    for handler, marked, forms in (
+        ("counter", False, ("", *FORMS)),
+        ("plain", True, ("", "saga")),
+        ("batch", False, ("",)),
+        ("go", False, ("",)),
+    )
+    for form in forms
 ]
 # Adds calls to each use of the group commit.
 _WASTE = """
@@ -120,6 +127,58 @@ def test_transfer_measures_and_audits_every_load(
     assert all(one.rate > 0 and one.cpu_ms["participant"] > 0 for one in collected.transfers)
     ((_, updates),) = processes.server("mariadb").execute("SHOW GLOBAL STATUS LIKE 'Com_update'")
     assert int(str(updates)) >= 4 * 64
+
+
+@pytest.mark.linux
+@pytest.mark.postgres
+@pytest.mark.mysql
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_handlers_compares_and_audits_every_load(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    for step in handlers.handlers(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
+
+    assert len(collected.handlers) == 2 * len(COMPARED_LOADS)
+    assert len(collected.ratios) == 14
+    assert len(budgets(collected)) == 10
+
+
+def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:
+    plain = msgspec.structs.replace(USUAL, handler="plain")
+    marked = msgspec.structs.replace(plain, marked=True)
+    # The machine becomes twice as fast within the second round. The medians would give 1.5.
+    rates = {plain: (100.0, 200.0, 200.0), marked: (300.0, 300.0, 600.0)}
+    turns = {
+        load: [
+            results.Transfer(load, rate, 2.0, 4.0, {"participant": 1200 / rate}) for rate in each
+        ]
+        for load, each in rates.items()
+    }
+
+    assert list(handlers.ratios(turns)) == [results.Ratio(marked, plain, 3.0, 1 / 3)]
+
+
+def test_handler_budgets_cover_counters_and_marked_functions() -> None:
+    found = {one.name: (one.budget, one.excess <= 0) for one in budgets(EXAMPLE)}
+
+    rate = "`shares_commit`, 64 clients: rate / without the mark"
+    assert found[f"plain, {rate}"] == ("at least 2.50 x", False)
+    assert found[f"plain, ORM session, {rate}"] == ("at least 2.00 x", True)
+    assert found[f"plain, Django, {rate}"] == ("at least 2.00 x", True)
+    assert f"plain, async, {rate}" not in found
+    cpu = "`shares_commit`, 1 client: CPU / without the mark"
+    assert found[f"plain, {cpu}"] == ("at most 1.05 x", False)
+    assert found["counter, 64 clients: rate / statement"] == ("at least 0.90 x", True)
+
+
+def test_reference_of_a_single_client_is_shown_without_a_budget() -> None:
+    names = [one.name for one in budgets(EXAMPLE) if "reference" in one.name]
+
+    assert names == [f"{handler}, 64 clients / its reference" for handler in ("statement", "plain")]
+    assert "| plain | 1 client | 90% |" in report.page(EXAMPLE)
 
 
 @pytest.mark.linux
@@ -334,6 +393,7 @@ def test_report_is_reproducible_from_saved_results(tmp_path: Path) -> None:
     page = report.page(again)
     assert all(f"]({name})" in page for name in names)
     assert "| Go over HTTP | 2.0 ms | 90/s | 90/s | 90/s |" in page
+    assert "| plain, `shares_commit` | 64 clients | 90 | 2.0 | 2.20 x | 1.10 x |" in page
     assert "| DBOS | 64 | 150 | 100 to 160 | 400.0 |" in page
     assert "| a load | 543 → 664 |" in page
     assert "| a load: calls / in 0.0.1 | at most 1.05 x | 1.22 x | **Not examined.** |" in page
@@ -359,6 +419,8 @@ EXAMPLE = BenchmarkResults(
     sagas=[results.Saga("DBOS", 64, [100.0, 150.0, 160.0], 400.0)],
     last_release="0.0.1",
     transfers=[_transfer(load) for load in LOADS],
+    handlers=[_transfer(load) for load in MAIN],
+    ratios=[results.Ratio(load, base, 2.2, 1.1) for load in MAIN if (base := baseline(load))],
     comparisons=[results.Comparison("a load", "calls", 543, 664, is_count=True)],
     loads=[_load("postgresql", clients, clients * 50.0) for clients in (1, 8, 64)],
     recoveries=[results.Recovery("sqlite", 10_000, 1.0, 6.0, 50.0, 60.0, 55.0, 2500.0)],

@@ -1,8 +1,9 @@
 """A bank on the SDK, with all defaults.
 
-python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR [PORT]
+python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR PORT MARKED
 
-With a port, it is called over HTTP.
+With a port, it is called over HTTP. Unless MARKED is empty, its action has `trypact.shares_commit`.
+This module also runs with the SDK of the last release.
 """
 
 import logging
@@ -29,6 +30,16 @@ class Amount:
 
 
 Calls = Sequence[trypact.Call[Amount]]
+
+
+def counter_move(bank: str) -> Any:
+    from trypact import counter
+
+    if bank == "credit":
+        return counter.add("account", key="id", column="free", amount="n")
+    return counter.take(
+        "account", key="id", column="free", reserved="held", amount="n", refuse="no_money"
+    )
 
 
 def statement_move(sql: dict[str, str]) -> type:
@@ -136,7 +147,9 @@ MOVES = {
 }
 
 
-def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str = "") -> None:
+def main(
+    handler: str, bank: str, name: str, url: str, coordinator: str, port: str, marked: str
+) -> None:
     # The benchmark waits for the log record of the registration.
     logging.basicConfig(level=logging.INFO)
     if handler == "django":
@@ -154,9 +167,11 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: s
         participant = trypact.Participant(name, fence=fence)
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
-    participant.tcc("move", request=Amount)(
-        move if handler == "django" else MOVES[handler](SQL[bank])
-    )
+    if handler == "counter":
+        participant.tcc("move", request=Amount, handler=counter_move(bank))
+    else:
+        action = move if handler == "django" else MOVES[handler](SQL[bank])
+        participant.tcc("move", request=Amount)(trypact.shares_commit(action) if marked else action)
     if handler in STEPS:
         participant.saga("book", request=Amount)(STEPS[handler](SAGA_SQL[bank]))
     if port:

@@ -26,6 +26,7 @@ SQL = {
 }
 # The values of a load's fields -> their names in tables.
 HANDLERS = {
+    "counter": "counter",
     "statement": "statement",
     "batch": "batch handler",
     "plain": "plain",
@@ -43,22 +44,42 @@ DATABASES = {"postgresql": "PostgreSQL", "mysql": "MySQL", "mariadb": "MariaDB"}
 # With so few receiving accounts, concurrent transfers often lock the same row.
 FEW_ACCOUNTS = 100
 USUAL = TransferLoad("statement", 64, ACCOUNTS)
-# Each kind of handler on PostgreSQL.
-MAIN = [replace(USUAL, handler=handler, clients=n) for n in (64, 1) for handler in HANDLERS]
+# The handlers that can have the mark `trypact.shares_commit`.
+FUNCTIONS = ("plain", "async", "session", "django")
+
+
+def _kinds() -> Iterator[TransferLoad]:
+    for handler in HANDLERS:
+        yield replace(USUAL, handler=handler)
+        if handler in FUNCTIONS:
+            yield replace(USUAL, handler=handler, marked=True)
+
+
+# Each kind of handler on PostgreSQL, with 64 clients.
+KINDS = list(_kinds())
+MAIN = [replace(load, clients=n) for n in (64, 1) for load in KINDS]
+# The loads of the case `handlers`. Each is next to its baseline, so that their turns are too.
+COMPARED_LOADS = [
+    *(load for load in KINDS if load.handler != "go"),
+    *(replace(USUAL, handler=name, database="mysql") for name in ("counter", "statement", "plain")),
+    replace(USUAL, handler="plain", database="mysql", marked=True),
+]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
     replace(USUAL, database="mysql"),
     replace(USUAL, database="mariadb"),
     USUAL,
     replace(USUAL, handler="go"),
-    *(replace(USUAL, handler=handler) for handler in ("plain", "session", "django")),
+    *(replace(USUAL, handler=handler) for handler in FUNCTIONS),
+    replace(USUAL, handler="plain", database="mariadb"),
 ]
 
 
 def _further() -> Iterator[TransferLoad]:
     for database in ("mysql", "mariadb"):
-        for handler in ("statement", "batch", "plain", "go"):
+        for handler in ("counter", "statement", "batch", "plain", "go"):
             yield replace(USUAL, handler=handler, database=database)
+        yield replace(USUAL, handler="plain", database=database, marked=True)
     yield from (replace(USUAL, form=form) for form in FORMS)
     yield from (replace(USUAL, form=form, clients=1) for form in ("interactive", "decided"))
     yield replace(USUAL, handler="plain", form="refusals")
@@ -82,10 +103,18 @@ def installed(loads: Iterable[TransferLoad]) -> list[TransferLoad]:
     return [one for one in loads if not missing & {one.handler, one.database, one.journal}]
 
 
+def baseline(load: TransferLoad) -> TransferLoad | None:
+    """Return the same load without the mark, or with statements instead of a counter."""
+    if load.marked:
+        return replace(load, marked=False)
+    return replace(load, handler="statement") if load.handler == "counter" else None
+
+
 def title(load: TransferLoad) -> str:
     """Return for example "statement, interactive"."""
     form = f", {FORMS[load.form]}" if load.form else ""
-    return HANDLERS[load.handler] + form + (" (reference)" if load.reference else "")
+    mark = ", `shares_commit`" if load.marked else ""
+    return HANDLERS[load.handler] + mark + form + (" (reference)" if load.reference else "")
 
 
 def describe(load: TransferLoad) -> str:

@@ -1,4 +1,4 @@
-"""The tables of the transfer case, and their copies in the README and the sizing page."""
+"""The tables of the cases `transfer` and `handlers`, and their copies in the README and guides."""
 
 import re
 from collections.abc import Sequence
@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from tests.bench.results import PROCESSES, BenchmarkResults, Table, Transfer, TransferLoad
-from tests.bench.transfer.loads import DATABASES, HANDLERS, MAIN, USUAL, describe, title
+from tests.bench.transfer.loads import DATABASES, KINDS, MAIN, USUAL, describe, title
 
 # The pages with blocks that `make bench` rewrites.
-PAGES = ("README.md", "docs/how-to/size-a-deployment.md")
+PAGES = ("README.md", "docs/how-to/size-a-deployment.md", "docs/how-to/choose-a-handler.md")
 _BLOCK = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-_README_HANDLERS = ("statement", "plain", "session", "go")
+_README_HANDLERS = ("counter", "statement", "plain", "session", "go")
+# In the order of the guide "Choose a handler".
+_CHOICES = ("counter", "statement", "plain", "async", "session", "django", "batch")
 _COSTS = ["handler", "load", "per second", "p50 ms", "p99 ms", *PROCESSES]
 
 
@@ -19,11 +21,11 @@ def handlers(transfers: Sequence[Transfer]) -> Table:
     """Return a row for each kind of handler."""
     found = {one.load: one for one in transfers}
     rows = []
-    for handler, name in HANDLERS.items():
-        if (load := replace(USUAL, handler=handler)) in found:
+    for load in KINDS:
+        if load in found:
             others = (found.get(replace(load, database=database)) for database in DATABASES)
             rates = [f"{one.rate:,.0f}/s" if one else "-" for one in others]
-            rows.append([name, f"{found[replace(load, clients=1)].p50_ms:.1f} ms", *rates])
+            rows.append([title(load), f"{found[replace(load, clients=1)].p50_ms:.1f} ms", *rates])
     about = (
         "[A TCC transfer between two banks](../how-to/benchmark.md#transfer): the median latency "
         "of one client with\nbanks on PostgreSQL, and the throughput of 64 clients for each "
@@ -52,19 +54,64 @@ def costs(transfers: Sequence[Transfer]) -> Table:
     return Table("Cost of a transfer", about, _COSTS, [_row(one) for one in transfers])
 
 
+def references(transfers: Sequence[Transfer]) -> Table:
+    """Return a row for each load that also ran with the reference banks."""
+    rates = {one.load: one.rate for one in transfers}
+    rows = [
+        [title(load), describe(load), f"{rate / rates[reference]:.0%}"]
+        for load, rate in rates.items()
+        if not load.reference and (reference := replace(load, reference=True)) in rates
+    ]
+    about = (
+        "The rate of the SDK as a part of the rate of a bank that has no deadlines, scheduler or "
+        "checks of the handler.\nThe figures for one client "
+        "[have no budget](../decisions/0055-no-faster-path-for-a-single-transaction.md)."
+    )
+    return Table("Reference", about, ["handler", "load", "of the reference"], rows)
+
+
+def ratios(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `handlers`."""
+    found = {one.load: [f"{one.rate:.2f} x", f"{one.cpu:.2f} x"] for one in results.ratios}
+    rows = [[*_row(one)[:4], *found.get(one.load, ["-", "-"])] for one in results.handlers]
+    about = (
+        "The last two columns [compare](../how-to/benchmark.md#handlers) a counter with "
+        "statements, and a marked function with the same\nfunction without the mark. CPU is that "
+        "of all processes."
+    )
+    columns = [*_COSTS[:4], "rate / baseline", "CPU / baseline"]
+    return Table("Counters and shared commits", about, columns, rows)
+
+
 def with_figures(page: str, results: BenchmarkResults) -> str:
     """Return one of PAGES with the figures of a run in its blocks."""
-    names = [HANDLERS[handler] for handler in _README_HANDLERS]
+    names = [title(load) for load in KINDS if load.handler in _README_HANDLERS]
     rows = [row[:3] for row in handlers(results.transfers).rows if row[0] in names]
     blocks = {
         "handlers": Table("", "", ["handler", "1 client", "64 clients"], rows),
         "costs": costs([one for one in results.transfers if _is_for_sizing(one.load)]),
+        "choices": _choices(results.handlers or results.transfers),
     }
     return _BLOCK.sub(lambda block: f"{block[1]}\n{blocks[block[2]].markdown}\n\n{block[3]}", page)
 
 
+def _choices(transfers: Sequence[Transfer]) -> Table:
+    latencies = {one.load: f"{one.p50_ms:.1f} ms" for one in transfers}
+    rates = {one.load: f"{one.rate:,.0f}/s" for one in transfers}
+    missing = "not measured"
+    rows = [
+        [title(load), latencies.get(replace(load, clients=1), missing), rates.get(load, missing)]
+        for handler in _CHOICES
+        for load in KINDS
+        if load.handler == handler
+    ]
+    return Table("", "", ["handler", "1 client", "64 clients"], rows)
+
+
 def _is_for_sizing(load: TransferLoad) -> bool:
-    return load in MAIN and (load.clients > 1 or load.handler in ("statement", "plain"))
+    if load.clients == 1:
+        return load in MAIN and load.handler in ("statement", "plain") and not load.marked
+    return load in MAIN
 
 
 def _row(one: Transfer) -> list[str]:
