@@ -40,7 +40,7 @@ from trypact.errors import (
 )
 
 if TYPE_CHECKING:
-    from trypact import fence, instrumentation
+    from trypact import counter, fence, instrumentation
     from trypact.action import Action
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
@@ -99,6 +99,7 @@ __all__ = [
     "WaitUntil",
     "batch_handler",
     "call_id",
+    "counter",
     "errors",
     "fence",
     "instrumentation",
@@ -126,6 +127,7 @@ __getattr__ = lazy_exports(
         "client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
         "client.transaction": ["JoinedTransaction", "Transaction"],
         "contrib.joining": ["joins"],
+        "counter": ["counter"],
         "fence": ["fence"],
         "ids": ["new_xid"],
         "instrumentation": ["instrumentation"],

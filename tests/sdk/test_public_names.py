@@ -14,7 +14,8 @@ NAMES = [
     "Overloaded", "PENDING", "Participant", "PayloadError", "Places", "Refuse", "ReportResult",
     "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient", "SyncJoinedTransaction",
     "SyncTransaction", "Transaction", "TransactionCancelled", "TransactionFailed",
-    "TrypactError", "WaitUntil", "batch_handler", "call_id", "errors", "fence", "instrumentation",
+    "TrypactError", "WaitUntil", "batch_handler", "call_id",
+    "counter", "errors", "fence", "instrumentation",
     "joins", "message", "new_xid", "notice", "outside", "saga", "statement", "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.

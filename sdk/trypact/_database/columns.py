@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from trypact._database.errors import error_code
 from trypact._database.queries import Result
@@ -68,10 +68,14 @@ class TableDefinition:
         columns: by their names in lower case, in the order of an INSERT that names none.
         unique_keys: each with the names of its columns in lower case. The primary key is among
             them. An index with a condition or an expression is not, and a view has none.
+        key_order: the columns of all unique keys, beginning with those of the primary key.
+        engine: the storage engine of MySQL; "" if it is unknown, and in other databases.
     """
 
     columns: Mapping[str, Column]
     unique_keys: frozenset[tuple[str, ...]]
+    key_order: tuple[str, ...] = field(default=(), compare=False)
+    engine: str = field(default="", compare=False)
 
 
 def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition | None:
@@ -83,12 +87,14 @@ def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition
         name: the table's name in its exact case and without quotes, optionally after its schema.
     """
     read = {"postgresql": _read_postgresql, "sqlite": _read_sqlite}.get(dialect, _read_mysql)
-    columns, keys = read(send, name)
+    columns, keys, engine = read(send, name)
     if not columns:
         return None
     return TableDefinition(
         {column.name.lower(): column for column in columns},
         frozenset(tuple(each.lower() for each in key) for key in keys),
+        tuple(dict.fromkeys(each.lower() for key in keys for each in key)),
+        engine,
     )
 
 
@@ -113,7 +119,8 @@ def is_session_in_utc(send: Send, dialect: str) -> bool:
     return bool(send(f"SELECT {' AND '.join(days)}").rows[0][0])
 
 
-_ColumnsAndKeys = tuple[list[Column], list[list[str]]]
+# The columns, the unique keys with the primary key first, and the storage engine.
+_Definition = tuple[list[Column], list[list[str]], str]
 
 
 def _quoted(name: Sequence[str], quote: str) -> str:
@@ -143,10 +150,10 @@ FROM pg_index, unnest(indkey) WITH ORDINALITY AS k (number, place), pg_attribute
 WHERE indrelid = to_regclass($name${table}$name$) AND indisunique AND indisvalid
     AND indpred IS NULL AND indexprs IS NULL AND place <= indnkeyatts
     AND attrelid = indrelid AND attnum = number
-GROUP BY indexrelid"""
+GROUP BY indexrelid, indisprimary ORDER BY indisprimary DESC, indexrelid"""
 
 
-def _read_postgresql(send: Send, name: Sequence[str]) -> _ColumnsAndKeys:
+def _read_postgresql(send: Send, name: Sequence[str]) -> _Definition:
     table = _quoted(name, '"')
     columns = [
         Column(column, type_, is_nullable, ignores_case, alter if ignores_case else "")
@@ -154,7 +161,8 @@ def _read_postgresql(send: Send, name: Sequence[str]) -> _ColumnsAndKeys:
             _POSTGRESQL_COLUMNS.format(table=table)
         ).rows
     ]
-    return columns, [json.loads(key) for (key,) in send(_POSTGRESQL_KEYS.format(table=table)).rows]
+    keys = [json.loads(key) for (key,) in send(_POSTGRESQL_KEYS.format(table=table)).rows]
+    return columns, keys, ""
 
 
 # ---------------------------------------------------------------- MySQL and MariaDB
@@ -168,27 +176,29 @@ _MYSQL_COLUMN = re.compile(
 )
 _MYSQL_KEY = re.compile(r"(?m)^ +(?:PRIMARY|UNIQUE) KEY [^(]*\((?!.*\(\D)(.*)\)")
 _MYSQL_DEFAULTS = re.compile(r"(?m)^\).* CHARSET=(?P<charset>\w+)(?: COLLATE=(?P<collation>\w+))?")
+_MYSQL_ENGINE = re.compile(r"(?m)^\) ENGINE=(\w+)")
 _MYSQL_TEXT = re.compile(r"(var)?char|\w*text")
 
 
-def _read_mysql(send: Send, name: Sequence[str]) -> _ColumnsAndKeys:
+def _read_mysql(send: Send, name: Sequence[str]) -> _Definition:
     """Prefer SHOW CREATE TABLE, because SHOW COLUMNS would start the snapshot of a handler."""
     table = _quoted(name, "`")
     try:
         definition = send(f"SHOW CREATE TABLE {table}").rows[0][1]
     except Exception as error:
         if error_code(error) in _NO_SUCH_TABLE:
-            return [], []
+            return [], [], ""
         if error_code(error) != _DENIED:
             raise
         definition = ""
     keys = [re.findall('[`"]([^`"]+)[`"]', key) for key in _MYSQL_KEY.findall(definition)]
     defaults = _MYSQL_DEFAULTS.search(definition)
     columns = [_mysql_column(table, one, defaults) for one in _MYSQL_COLUMN.finditer(definition)]
+    engine = found[1] if (found := _MYSQL_ENGINE.search(definition)) else ""
     if defaults and columns:
-        return columns, keys
+        return columns, keys, engine
     # A view, a user with rights only for columns, or a setting that abridges the definition.
-    return _listed_mysql_columns(send, table), keys
+    return _listed_mysql_columns(send, table), keys, engine
 
 
 def _mysql_column(table: str, found: re.Match[str], defaults: re.Match[str] | None) -> Column:
@@ -254,7 +264,7 @@ FROM pragma_index_list({table}) AS list, pragma_index_info(list.name) AS info
 WHERE list."unique" AND NOT list.partial ORDER BY list.name, info.seqno"""
 
 
-def _read_sqlite(send: Send, name: Sequence[str]) -> _ColumnsAndKeys:
+def _read_sqlite(send: Send, name: Sequence[str]) -> _Definition:
     table = _quoted(name[-1:], "'")
     rows = send(_SQLITE_COLUMNS.format(table=table)).rows
     # No pragma shows the collation of a column.
@@ -268,4 +278,4 @@ def _read_sqlite(send: Send, name: Sequence[str]) -> _ColumnsAndKeys:
         indexes.setdefault(index, []).append(column)
     primary = [column for column, *_, place in sorted(rows, key=lambda row: row[-1]) if place]
     # An expression has no name.
-    return columns, [key for key in (primary, *indexes.values()) if key and all(key)]
+    return columns, [key for key in (primary, *indexes.values()) if key and all(key)], ""

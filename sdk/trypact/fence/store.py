@@ -30,7 +30,7 @@ class LoneStatement(NamedTuple):
 
     sql: "Executable"
     values: Mapping[str, object]
-    # The reason of the refusal if it changes no row.
+    # The reason of the refusal if it changes no row; "" if only the handler can find the reason.
     refusal: str
 
 

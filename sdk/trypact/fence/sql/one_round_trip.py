@@ -13,11 +13,11 @@ from trypact._database.compiled import compiled
 from trypact._database.dialects.postgresql import at_most
 from trypact._database.errors import may_be_outdated
 from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
-from trypact.call import Answer, IncomingCall, Ok, Refused
+from trypact.call import IncomingCall, Ok, Refused
 from trypact.enums import Operation
 from trypact.fence import rules
 from trypact.fence.cleanup import RETENTION_MIN_S
-from trypact.fence.rules import FenceRow, Status
+from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, FenceRow, Status
 from trypact.fence.sql.rows import FenceTable
 from trypact.fence.store import HandleT, LoneStatement
 
@@ -33,19 +33,19 @@ _INSERT = (
     " SELECT {xid}, {branch_id}, {action}, {kind},"
     f" CASE WHEN {_CHANGED} THEN '{{done}}' ELSE '{Status.REFUSED}' END, '',"
     f" CASE WHEN {_CHANGED} THEN '' ELSE {{reason}} END, {{now}}, {{now}}, {{not_after}}"
-    f" WHERE {_IN_TIME} ON CONFLICT DO NOTHING"
+    f" WHERE ({_IN_TIME}) AND {{is_answered}} ON CONFLICT DO NOTHING"
 )
 _UPDATE = (
     "UPDATE {table} SET status = '{done}', updated_at = {now} WHERE xid = {xid}"
     f" AND branch_id = {{branch_id}} AND action = {{action}} AND kind = {{kind}}"
-    f" AND status = '{Status.TRIED}'"
+    f" AND status = '{Status.TRIED}' AND {{is_answered}}"
 )
 # Returns the number of changed rows. The function in FROM runs first, so its limit applies to both
 # parts. SQL cannot raise an error, but a cast can.
 _STATEMENT = """WITH trypact_changed AS (
 {statement}
-RETURNING 1), trypact_row AS ({fence} RETURNING 1)
-SELECT CAST(CASE WHEN EXISTS (SELECT FROM trypact_row)
+{returning}), trypact_row AS ({fence} RETURNING 1)
+SELECT CAST(CASE WHEN NOT {is_answered} THEN '0' WHEN EXISTS (SELECT FROM trypact_row)
     AND (SELECT count(*) FROM trypact_changed) IN ({changed})
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer)
@@ -64,7 +64,7 @@ def fits_one_round_trip(database: SqlDatabase) -> bool:
 
 def run_in_one_round_trip(
     rows: FenceTable[HandleT], call: IncomingCall, one: LoneStatement, now: int
-) -> Answer:
+) -> CallResult:
     """Answer a call. Raises TryTooLate and the database's errors."""
     database = rows.database
     if late := rules.try_too_late(call, now):
@@ -72,21 +72,39 @@ def run_in_one_round_trip(
     sql, given = compiled(one.sql, database.dialect, database.schemas).bind(one.values)
     values = (*rules.key_of(call), call.action, str(call.kind), now, call.not_after_us, one.refusal)
     with database.autocommit(time_limits(call.timeout_ms)) as connection:
-        text, names = _combine(rows.name, sql, call.operation, len(given), isinstance(given, dict))
+        text, names = _combine(
+            rows.name,
+            sql,
+            call.operation,
+            len(given),
+            named=isinstance(given, dict),
+            writes=not one.sql.is_select,
+            has_reason=bool(one.refusal),
+        )
         own = dict(zip(names, values, strict=False))
         parameters = given | own if isinstance(given, dict) else [*given, *own.values()]
         try:
-            return Ok() if connection.send(text, parameters).rows[0][0] else Refused(one.refusal)
+            changed = connection.send(text, parameters).rows[0][0]
         except Exception as error:
             if may_be_outdated(error):
                 # No transaction is open, but only this makes psycopg prepare the statement again.
                 connection.send("ROLLBACK")
             raise
+    if changed:
+        return Ok()
+    return Refused(one.refusal) if one.refusal else RUN_INDIVIDUALLY
 
 
 @lru_cache(maxsize=1024)
 def _combine(
-    table: str, sql: str, operation: Operation, parameters: int, named: bool
+    table: str,
+    sql: str,
+    operation: Operation,
+    parameters: int,
+    *,
+    named: bool,
+    writes: bool,
+    has_reason: bool,
 ) -> tuple[str, list[str]]:
     """Return the SQL text for a user's statement, and the names of the fence's parameters."""
     inserts = operation in rules.WITH_RESULT
@@ -96,8 +114,12 @@ def _combine(
         name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_TYPES[name]})"
         for number, name in enumerate(names, parameters + 1)
     }
+    # A refusal without a reason leaves no row, because the handler has to find its cause.
+    marks["is_answered"] = "true" if has_reason else _CHANGED
     text = _STATEMENT.format(
         statement=sql,
+        returning="RETURNING 1" if writes else "",
+        is_answered=marks["is_answered"],
         fence=(_INSERT if inserts else _UPDATE).format(table=table, done=done, **marks),
         # Only the refusal of a Try is stored.
         changed="0, 1" if operation is Operation.TRY else "1",

@@ -1,15 +1,32 @@
 """Reads the types of a request's attributes, which statements take as their parameters."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from inspect import getattr_static
 from types import GenericAlias
-from typing import TYPE_CHECKING, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, get_args, get_origin, get_type_hints
 
-from trypact.payload.places import Annotation, alternatives, field_types
+from trypact.payload.places import Annotation, Places, alternatives, field_types
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
+
+
+COLLECTIONS = (list, tuple, set, frozenset, Sequence)
+
+
+def parameter_types(each: str | None, request: Annotation) -> dict[str, Annotation]:
+    """Return the types of the values that a request provides; `each` only if it names a list."""
+    fields = attribute_types(request)
+    lists = alternatives(fields.pop(each or "", object))
+    if each and all(get_origin(one) in COLLECTIONS for one, _ in lists):
+        element = get_args(lists[0][0])[0]
+        places = lists[0][1]
+        if places is not None:
+            element = Annotated[element, Places(places)]
+        fields |= {each: element} | attribute_types(element)
+    return fields
 
 
 def attribute_types(type_: Annotation) -> dict[str, Annotation]:

@@ -3,8 +3,9 @@
 import difflib
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, Union, cast, overload
 
+from trypact._database.loaded_types import is_loaded_type
 from trypact.enums import Kind, Operation
 from trypact.participant.handlers.bound import is_statement
 
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
+
+    from trypact.participant.handlers.counters import Counter
 
 # The method names of handler classes.
 METHODS: Mapping[Kind, Mapping[Operation, str]] = {
@@ -60,10 +63,10 @@ class TryHandler(Protocol[HandleT_contra]):
         ...
 
 
-# The values of `handler=`: a class or its instance, or a function.
-TccTarget: TypeAlias = TccHandlers[HandleT] | type[TccHandlers[HandleT]]
-SagaTarget: TypeAlias = SagaHandlers[HandleT] | type[SagaHandlers[HandleT]]
-FunctionTarget: TypeAlias = Callable[[Any, HandleT], object]
+# The values of `handler=`: a class or its instance, a function, or a counter.
+TccTarget: TypeAlias = Union[TccHandlers[HandleT], type[TccHandlers[HandleT]], "Counter"]
+SagaTarget: TypeAlias = Union[SagaHandlers[HandleT], type[SagaHandlers[HandleT]], "Counter"]
+FunctionTarget: TypeAlias = Union[Callable[[Any, HandleT], object], "Counter"]
 TryTarget: TypeAlias = TryHandler[HandleT] | type[TryHandler[HandleT]] | FunctionTarget[HandleT]
 
 
@@ -121,6 +124,8 @@ def find_handlers(
 
     Raises TypeError if an operation has no handler, or if a method would never be called.
     """
+    if is_loaded_type(target, "trypact.participant.handlers.counters", "Counter"):
+        return cast("Counter", target).statements(action, kind, compensation=compensation)
     if kind not in METHODS:
         return {Operation.DELIVER: target}
     if not compensation and getattr(target, "cancel", None) is not None:

@@ -6,7 +6,7 @@ Cancel then returns another amount than its Try has taken, or changes the rows o
 
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -53,6 +53,8 @@ class CheckedStatement(NamedTuple):
 
     parsed: ParsedStatement
     places: Mapping[str, int]
+    # Receives the name and the catalog of a database, and returns a further problem or "".
+    fit: Callable[[str, "Catalog"], str]
 
 
 class Catalog:
@@ -102,6 +104,9 @@ class ColumnChecks:
         catalog = cast("SqlFence[object]", fence).read(lambda sql: Catalog(sql, parsed))
         if problem := self._first_problem(catalog, {}):
             return problem
+        for one in self._statements.values():
+            if problem := one.fit(database, catalog):
+                return f"{self._action}: {problem}"
         self._catalogs[database] = catalog
         inexact = {name: why for one in parsed for name, why in inexact_ids(one, catalog).items()}
         if inexact != self._inexact_ids.get(database, {}):
@@ -130,7 +135,7 @@ class ColumnChecks:
         return self._first_problem(catalog, places) if catalog else ""
 
     def _first_problem(self, catalog: Catalog, places: Mapping[str, int]) -> str:
-        for operation, (parsed, declared) in self._statements.items():
+        for operation, (parsed, declared, _) in self._statements.items():
             if problem := column_problem(parsed, {**places, **declared}, catalog):
                 return f"{self._action} {operation}: {problem}"
         return ""

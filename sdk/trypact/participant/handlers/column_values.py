@@ -38,8 +38,8 @@ _JSON_OR_TEXT = re.compile(r"(json|text|character)(?!.*\[)")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _SIZE = re.compile(r"\((\d+)")
-_INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "integer": 32}
-_INTEGER_BITS["bigint"] = 64
+INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "integer": 32}
+INTEGER_BITS["bigint"] = 64
 _TEXT_BYTES_MAX = {"tinytext": 255, "text": 65_535}
 # The decimal digits with which MySQL returns a float of four bytes, and the most that one needs.
 _FLOAT_DIGITS = 6
@@ -229,7 +229,7 @@ class ColumnValues:
         if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal):
             return ""
         kind = re.split(r"[( ]", column.type)[0]
-        if kind in _INTEGER_BITS or kind in ("numeric", "decimal", "real", "float", "double"):
+        if kind in INTEGER_BITS or kind in ("numeric", "decimal", "real", "float", "double"):
             return _allowed_number(value, use, kind) if "[" not in column.type else ""
         return self._allowed_text(value, column, kind) if isinstance(value, str) else ""
 
@@ -325,7 +325,7 @@ def _single_precision(number: float) -> float:
 
 
 def _allowed_range(number: Decimal, column: Column, kind: str) -> str:
-    if bits := _INTEGER_BITS.get(kind):
+    if bits := INTEGER_BITS.get(kind):
         least = 0 if column.is_unsigned else -(2 ** (bits - 1))
         return "" if least <= number < least + 2**bits else f"{least} to {least + 2**bits - 1}"
     if size := _SIZE.search(column.type):

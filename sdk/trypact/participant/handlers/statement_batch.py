@@ -16,7 +16,12 @@ from trypact._database.queries import Result
 from trypact.call import Call
 from trypact.errors import Refuse
 from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
-from trypact.participant.handlers.statements import Returned, Statement, StatementRun
+from trypact.participant.handlers.statements import (
+    Returned,
+    Statement,
+    StatementRun,
+    UnprovenRefusal,
+)
 
 # Orders that compete for a last piece would leave a batch one at a time, each with a rollback.
 ATTEMPTS_MAX = 3
@@ -61,7 +66,7 @@ def run_statements(
                 raise
             together = False
         else:
-            results = {n: _result(jobs[n], executed[n]) for n in jobs}
+            results = {n: _result(jobs[n], executed[n], transaction) for n in jobs}
             undone = {n for n in jobs if _must_undo(results[n], executed[n])}
             if not undone:
                 return [results.get(n, RUN_INDIVIDUALLY) for n in range(len(calls))]
@@ -86,6 +91,9 @@ def _execute(
     # The sort is stable, so each row sees the calls in the same order.
     runs.sort(key=lambda each: each[1].lock_order)
     executed: dict[int, list[Result | None]] = {n: [] for n in jobs}
+    if not runs:
+        # The operations of counters may have nothing to change.
+        return executed
     if together:
         texts = [compiled(jobs[n].statement.sql, dialect, schemas) for n, _ in runs]
         bound = [text.bind(run.values) for text, (_, run) in zip(texts, runs, strict=True)]
@@ -117,12 +125,14 @@ def _execute_isolated(
         defer("RELEASE trypact")
 
 
-def _result(job: _Job, executed: Sequence[Result | None]) -> _Result:
+def _result(job: _Job, executed: Sequence[Result | None], transaction: SqlTransaction) -> _Result:
     # Even a violated constraint may be caused by the batch, whose calls share `now()`.
     if None in executed:
         return RUN_INDIVIDUALLY
     try:
-        return job.statement.finish(job.call, job.runs, filter(None, executed))
+        return job.statement.finish(job.call, job.runs, filter(None, executed), transaction)
+    except UnprovenRefusal:
+        return RUN_INDIVIDUALLY
     except Refuse as refusal:
         return RUN_INDIVIDUALLY if job.statement.is_refused_alone else refusal
 

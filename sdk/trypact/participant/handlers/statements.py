@@ -13,7 +13,6 @@ from enum import Enum
 from functools import cache, cached_property, lru_cache
 from typing import (
     TYPE_CHECKING,
-    Annotated,
     Any,
     NamedTuple,
     TypeAlias,
@@ -33,7 +32,12 @@ from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
-from trypact.participant.handlers.attribute_types import attribute_types, model_attributes
+from trypact.participant.handlers.attribute_types import (
+    COLLECTIONS,
+    attribute_types,
+    model_attributes,
+    parameter_types,
+)
 from trypact.participant.handlers.column_checks import (
     Catalog,
     CheckedStatement,
@@ -57,7 +61,7 @@ from trypact.payload.places import (
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
-    from sqlalchemy import BindParameter, Delete, Insert, TextClause, Update
+    from sqlalchemy import BindParameter, Delete, Insert, Select, TextClause, Update
     from sqlalchemy.engine.default import DefaultDialect
     from sqlalchemy.sql.compiler import SQLCompiler
     from sqlalchemy.types import TypeEngine
@@ -97,12 +101,13 @@ _SHARED_CLOCK = re.compile(
 )
 _VARIABLE = re.compile(r"(?<![@\w])@(\w+)")
 _MISSING = object()
-_COLLECTIONS = (list, tuple, set, frozenset, Sequence)
 _SAVEPOINT = "SAVEPOINT trypact_statement"
 # The key of a table is read again after this time, because a migration may have changed it.
 KEY_AGE_MAX_S = 1.0
 
 Sql: TypeAlias = "Insert | Update | Delete | TextClause"
+# A counter also has operations that only read.
+AnySql: TypeAlias = "Sql | Select[Any]"
 Rows = int | tuple[int, int | None]
 # The row of a statement's RETURNING clause.
 Returned = dict[str, object] | None
@@ -116,6 +121,10 @@ class StatementRun(NamedTuple):
     # The position in the list of `each`.
     element: int
     values: Mapping[str, object]
+
+
+class UnprovenRefusal(Refuse):
+    """A refusal that the call's group may have caused, so that the call has to run alone."""
 
 
 def statement(
@@ -177,7 +186,7 @@ def statement(
     confirmed
     taken
     """
-    return Statement(sql, refuse, each, rows, places or {})
+    return Statement(_executable(sql), declared_reason("refuse", refuse), each, rows, places or {})
 
 
 class Statement:
@@ -185,14 +194,14 @@ class Statement:
 
     def __init__(
         self,
-        sql: "str | Sql",
-        refuse: str | tuple[str, str] | None,
+        sql: AnySql,
+        refuse: str | None,
         each: str | None,
         rows: Rows | None,
         places: Mapping[str, int],
     ) -> None:
-        self._refuse = _reason(refuse)
-        self.sql = _executable(sql)
+        self._refuse = refuse
+        self.sql = sql
         # Each action with the constraints whose first violation has been logged.
         self._logged: set[tuple[str, str]] = set()
         self.each = each
@@ -213,7 +222,7 @@ class Statement:
         self.places = {name: Places(places[name]).decimal_places for name in places}
         self.scales = [(name, _scale(one.type)) for one, name in compiled.bind_names.items()]
         text = without_quoted(compiled.string)
-        self.verb = _verb(text, compiled.string)
+        self.verb = "SELECT" if sql.is_select else _verb(text, compiled.string)
         inserted, *upsert = _ON_DUPLICATE_KEY.split(text)
         if self._refuse and upsert:
             raise ValueError(
@@ -235,6 +244,8 @@ class Statement:
         self._row_key: tuple[str, ...] = ()
         self._key_read_at = -math.inf
         self._string = compiled.string
+        # Whether a group can cause its refusal, so that only a run of its own can refuse it.
+        self.is_refused_alone = _SHARED_CLOCK.search(self._text) is not None
         # By the name of a database, each with the time at which it was read.
         self._column_values: dict[str, tuple[ColumnValues, float]] = {}
         # By each action and database in which a plain handler has called it with fitting columns:
@@ -244,6 +255,16 @@ class Statement:
     def parsed(self, backend: "Backend") -> ParsedStatement:
         """Return its assignments and conditions."""
         return _parsed(self._string, backend)[0]
+
+    def require_request(
+        self, action: str, operation: Operation, request: Annotation, backend: "Backend"
+    ) -> None:
+        """Raise TypeError unless the request's type checks each parameter that it provides."""
+        _require_typed(action, operation, self, request, backend)
+
+    def fit(self, database: str, catalog: Catalog) -> str:
+        """Return why a database does not meet the further demands of a subclass, or ""."""
+        return ""
 
     def column_values(
         self, database: str, connection: "SqlConnection", age_max_s: float = KEY_AGE_MAX_S
@@ -284,11 +305,6 @@ class Statement:
         """Whether it changes one row, and neither returns nor reads the result of a Try."""
         return self.is_one_row and not self.returns and not self.try_fields
 
-    @cached_property
-    def is_refused_alone(self) -> bool:
-        """Whether a group can cause its refusal, so that only a run of its own can refuse it."""
-        return _SHARED_CLOCK.search(self._text) is not None
-
     def __call__(self, call: Call[Any], connection: "SqlHandle", /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.
 
@@ -318,7 +334,7 @@ class Statement:
         key = (call.action, call.database)
         if key in self._fitting and not id_problem(call, self._fitting[key]):
             return
-        parsed, places = _checked(self, type(call.request), connection.backend)
+        parsed, places, _ = _checked(self, type(call.request), connection.backend)
         catalog = Catalog(connection, [parsed])
         if problem := column_problem(parsed, places, catalog):
             raise ParticipantError(f"{call.action} {call.operation}: {problem}")
@@ -335,7 +351,8 @@ class Statement:
         transaction = _transaction_of(connection)
         is_try = call.operation is Operation.TRY
         runs = self.runs(call, transaction)
-        result = self.finish(call, runs, (transaction.execute(self.sql, r.values) for r in runs))
+        results = (transaction.execute(self.sql, run.values) for run in runs)
+        result = self.finish(call, runs, results, transaction)
         if is_try and is_handler and transaction.backend.check_deferred:
             try:
                 transaction.send(transaction.backend.check_deferred)
@@ -368,7 +385,7 @@ class Statement:
     def lone(self, call: Call[object], fence: Fence) -> LoneStatement:
         """Return the only execution of a simple statement. Raises as `runs` does."""
         self.require_translated(call.action, fence.schemas)
-        (values,) = self.values(call, _backend_of(fence.dialect))
+        (values,) = self.values(call, backend_named(fence.dialect))
         return LoneStatement(self.sql, values, shorten(self.refusal(call)))
 
     def require_translated(self, action: str, schemas: "Schemas") -> None:
@@ -381,19 +398,27 @@ class Statement:
             )
 
     def finish(
-        self, call: Call[object], runs: Sequence[StatementRun], results: Iterable[Result]
+        self,
+        call: Call[object],
+        runs: Sequence[StatementRun],
+        results: Iterable[Result],
+        connection: "SqlConnection",
     ) -> Returned:
         """Return the row of RETURNING. Raises the first refusal or error of an execution."""
         remaining = iter(results)
-        for _, index, values in runs:
-            element = self.element(index, values)
+        for run in runs:
+            element = self.element(run.element, run.values)
             try:
                 result = next(remaining)
             except Exception as error:
                 self._refuse_violation(call, error, element)
                 raise
-            self._require_rows(call, result.changed, element)
-            if result.columns:
+            # MySQL counts a row twice if an upsert has updated it.
+            changed = min(result.changed, 1) if self._upserts_one_row else result.changed
+            if changed < self._rows_min:
+                raise self.too_few_rows(call, run, changed, connection)
+            self._reject_further_rows(call, changed, element)
+            if self.returns and result.columns:
                 return dict(zip((each[0] for each in result.columns), result.rows[0], strict=True))
         return None
 
@@ -409,12 +434,13 @@ class Statement:
             raise Refuse(f"{self._refuse}{element}: {why}") from None
         raise Refuse(driver_message(error) + element) from None
 
-    def _require_rows(self, call: Call[object], changed: int, element: str) -> None:
-        if self._upserts_one_row:
-            # MySQL counts an updated row twice.
-            changed = min(changed, 1)
-        if changed < self._rows_min:
-            raise Refuse(self.refusal(call, changed) + element)
+    def too_few_rows(
+        self, call: Call[object], run: StatementRun, changed: int, connection: "SqlConnection"
+    ) -> Refuse:
+        """Return the refusal for an execution that has changed too few rows."""
+        return Refuse(self.refusal(call, changed) + self.element(run.element, run.values))
+
+    def _reject_further_rows(self, call: Call[object], changed: int, element: str) -> None:
         if changed > self._rows_max:
             raise Refuse(
                 f"{self._changed(call, changed)}{element}; allowed: {self._rows_max}, or the "
@@ -423,14 +449,22 @@ class Statement:
             )
 
     def elements(self, call: Call[object]) -> Collection[object]:
-        """Return the list of `each`, or else one None. Raises Refuse if the request has none."""
-        return (_field(call.request, self.each, "payload") or ()) if self.each else [None]
+        """Return the list of `each`, or else one None. Raises Refuse if it is missing or empty."""
+        elements = _field(call.request, self.each, "payload") if self.each else [None]
+        if not elements:
+            raise Refuse(f"invalid payload: {self.each} is empty", failed=True)
+        return elements
+
+    def field(self, call: Call[object], element: object, name: str) -> object:
+        """Return a field of an element of `each`, or else of the request."""
+        if name == self.each:
+            return element
+        kind: type = type(element)
+        return _field(element if name in model_attributes(kind) else call.request, name, "payload")
 
     def values(self, call: Call[object], backend: "Backend") -> list[dict[str, object]]:
         """Return the parameters of each execution for a call. Raises Refuse for invalid ones."""
         elements = self.elements(call)
-        if not elements:
-            raise Refuse(f"invalid payload: {self.each} is empty", failed=True)
         # The checks of a Try also read the parameters of its Confirm and Cancel.
         names = self.parameters if call.operation in _AFTER_TRY else self.without_result
         return [{name: self._value(call, one, name, backend) for name in names} for one in elements]
@@ -444,13 +478,8 @@ class Statement:
                 # JSON has the value of a member, whereas SQLAlchemy stores its name.
                 with suppress(ValueError):
                     value = self._enums[name](value)
-        elif name == self.each:
-            value = element
         else:
-            kind: type = type(element)
-            value = _field(
-                element if name in model_attributes(kind) else call.request, name, "payload"
-            )
+            value = self.field(call, element, name)
         if type(value) is int:
             return value
         if value is None and name in self.null_operands(backend):
@@ -528,7 +557,7 @@ class TryChecks:
         self._columns = columns
         self._try_returns = Operation.TRY in statements and statements[Operation.TRY].returns
         self._of_result = {name: 0 for one in statements.values() for name in one.try_fields}
-        self._backend = _backend_of(dialect)
+        self._backend = backend_named(dialect)
         self._statements = list(dict.fromkeys(statements.values()))
 
     def check(
@@ -655,14 +684,14 @@ def column_checks(
     action: str, statements: Mapping[Operation, Statement], request: Annotation, dialect: str
 ) -> ColumnChecks:
     """Return the checks that compare an action's statements with a database."""
-    backend = _backend_of(dialect)
+    backend = backend_named(dialect)
     checked = {operation: _checked(one, request, backend) for operation, one in statements.items()}
     return ColumnChecks(action, checked)
 
 
 def _checked(one: Statement, request: Annotation, backend: "Backend") -> CheckedStatement:
     names = [*one.without_result, *one.places]
-    return CheckedStatement(one.parsed(backend), _places(one, names, request, backend))
+    return CheckedStatement(one.parsed(backend), _places(one, names, request, backend), one.fit)
 
 
 def _places(
@@ -683,9 +712,9 @@ def require_runnable(
     action: str, statements: Mapping[Operation, Statement], request: Annotation, dialect: str
 ) -> None:
     """Raise TypeError for statements that would fail at each call."""
-    backend = _backend_of(dialect)
+    backend = backend_named(dialect)
     for operation, one in statements.items():
-        _require_typed(action, operation, one, request, backend)
+        one.require_request(action, operation, request, backend)
         if one.returns and one.verb == "UPDATE" and not backend.has_update_returning:
             raise TypeError(
                 f"{action}: its {operation} is an UPDATE with RETURNING, which MySQL and MariaDB "
@@ -709,7 +738,6 @@ def require_runnable(
 def _require_typed(
     action: str, operation: Operation, one: Statement, request: Annotation, backend: "Backend"
 ) -> None:
-    """Raise TypeError unless the request's type checks each parameter that it provides."""
     subject = f"{action}: its {operation}"
     fields = _parameter_types(one, request)
     if one.try_fields and operation not in _AFTER_TRY:
@@ -736,7 +764,7 @@ def _require_typed(
                 f"with a dataclass or a model that has a field such as `{name}: int`, or each= for "
                 "a field of a list's elements"
             )
-        if not one.declares_rows and any(each in _COLLECTIONS for each in types):
+        if not one.declares_rows and any(each in COLLECTIONS for each in types):
             raise TypeError(
                 f"{subject} has the list :{name}, and would succeed for a part of it; allowed: "
                 f"each={name!r}, or rows=1 if the list is the value of one row"
@@ -766,7 +794,7 @@ def _declared(
         type_ = _parameter_types(one, source).get(name, object)
     types = alternatives(type_)
     for each, own in types[:]:
-        if get_origin(each) in _COLLECTIONS and get_args(each):
+        if get_origin(each) in COLLECTIONS and get_args(each):
             types += alternatives(get_args(each)[0], own)
     places = one.places.get(name, max((own for _, own in types if own is not None), default=None))
     if places is None and not any(each in (Decimal, float) for each, _ in types):
@@ -804,7 +832,8 @@ def _scale(type_: "TypeEngine[object]") -> float:
     return math.inf if scale is None else scale
 
 
-def _backend_of(dialect: str) -> "Backend":
+def backend_named(dialect: str) -> "Backend":
+    """Return the backend of a dialect's name."""
     # Imported here, because this module must load without SQLAlchemy.
     from trypact._database.dialects import backend_of
 
@@ -824,22 +853,14 @@ def _sort_key(value: object, backend: "Backend") -> tuple[bool, float | Decimal 
 
 @lru_cache(maxsize=1024)
 def _parameter_types(one: Statement, request: Annotation) -> dict[str, Annotation]:
-    """Return the types of the values that a request provides; `each` only if it names a list."""
-    fields = attribute_types(request)
-    lists = alternatives(fields.pop(one.each or "", object))
-    if one.each and all(get_origin(each) in _COLLECTIONS for each, _ in lists):
-        element = get_args(lists[0][0])[0]
-        places = lists[0][1]
-        if places is not None:
-            element = Annotated[element, Places(places)]
-        fields |= {one.each: element} | attribute_types(element)
-    return fields | dict.fromkeys(_OF_CALL, str)
+    return parameter_types(one.each, request) | dict.fromkeys(_OF_CALL, str)
 
 
-def _reason(refuse: str | tuple[str, str] | None) -> str | None:
+def declared_reason(argument: str, refuse: str | tuple[str, str] | None) -> str | None:
+    """Return the reason of a code, or of a code and a text. Raises ValueError."""
     reason = Refuse(*refuse).reason if isinstance(refuse, tuple) else refuse
     if reason is not None and not (isinstance(reason, str) and reason):
-        raise ValueError(f"refuse: {reason!r}; allowed: a reason, such as 'out_of_stock'")
+        raise ValueError(f"{argument}: {reason!r}; allowed: a reason, such as 'out_of_stock'")
     return reason
 
 
@@ -874,7 +895,7 @@ def _executable(sql: "str | Sql") -> Sql:
     raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
 
 
-def _with_named_parameters(sql: Sql) -> "SQLCompiler":
+def _with_named_parameters(sql: AnySql) -> "SQLCompiler":
     """Compile a statement with parameters such as `:sku`.
 
     An upsert selects the dialect of its database, which would print `%s` or `?`, or add casts.
@@ -917,7 +938,7 @@ def _verb(text: str, whole: str) -> str:
     return verb[1].upper()
 
 
-def _bind_parameters(sql: Sql) -> "list[BindParameter[object]]":
+def _bind_parameters(sql: AnySql) -> "list[BindParameter[object]]":
     from sqlalchemy import BindParameter
     from sqlalchemy.sql.visitors import iterate
 
@@ -925,7 +946,7 @@ def _bind_parameters(sql: Sql) -> "list[BindParameter[object]]":
 
 
 @lru_cache(maxsize=1024)
-def _ignores_schemas(sql: Sql) -> bool:
+def _ignores_schemas(sql: AnySql) -> bool:
     """Whether a statement is text, or has a `table()`. SQLAlchemy translates only a `Table`."""
     from sqlalchemy import TableClause
     from sqlalchemy.sql.visitors import iterate
@@ -933,7 +954,7 @@ def _ignores_schemas(sql: Sql) -> bool:
     return not sql.is_dml or any(type(each) is TableClause for each in iterate(sql))
 
 
-def _reject_defaults(sql: Sql) -> None:
+def _reject_defaults(sql: AnySql) -> None:
     """Raise ValueError for a named parameter with a value: a constant or a default, by intent."""
     for each in _bind_parameters(sql):
         if not (each.required or each.unique):
