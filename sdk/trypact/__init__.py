@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from trypact.contrib.joining import joins
     from trypact.ids import new_xid
     from trypact.outcome import BranchOutcome, Outcome
-    from trypact.participant.handlers.bound import batch_handler
+    from trypact.participant.handlers.bound import batch_handler, shares_commit
     from trypact.participant.handlers.statements import statement
     from trypact.participant.participant import Participant
     from trypact.payload.places import Places
@@ -109,6 +109,7 @@ __all__ = [
     "notice",
     "outside",
     "saga",
+    "shares_commit",
     "statement",
     "tcc",
 ]
@@ -132,7 +133,7 @@ __getattr__ = lazy_exports(
         "ids": ["new_xid"],
         "instrumentation": ["instrumentation"],
         "outcome": ["BranchOutcome", "Outcome"],
-        "participant.handlers.bound": ["batch_handler"],
+        "participant.handlers.bound": ["batch_handler", "shares_commit"],
         "participant.handlers.statements": ["statement"],
         "participant.participant": ["Participant"],
         "payload.places": ["Places"],

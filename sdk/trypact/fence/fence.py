@@ -26,6 +26,7 @@ from trypact.enums import Kind, Operation
 from trypact.errors import (
     CompletionTooEarly,
     FenceUnavailable,
+    HandlerAnswer,
     InvalidRequest,
     NotPending,
     ParticipantError,
@@ -76,9 +77,10 @@ class Fence(Generic[HandleT]):
 
     # Whether handlers are `async def`.
     is_async = False
-    # Whether the calls of a batch handler can share a local transaction, and those of statements.
-    shares_commits = False
-    groups_statements = False
+    # Whether the calls of a batch handler can share a local transaction.
+    runs_batch_handlers = False
+    # Whether the calls of statements can, and those of handlers with `shares_commit`.
+    groups_calls = False
     # Whether a batch can give up a locked row within a fraction of a second.
     has_short_lock_waits = True
     # For a fence that runs statements: SQLAlchemy's name of its database.
@@ -120,6 +122,12 @@ class Fence(Generic[HandleT]):
         # The handler's writes are rolled back, and a second transaction stores the refusal.
         return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
 
+    def check_isolation(self) -> None:
+        """End `groups_calls` with a warning if the isolation level does not allow it.
+
+        Only the first call reads the level. Raises FenceUnavailable.
+        """
+
     def _attempt(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
         """Run one local transaction, and return the outcomes that it has committed."""
         keys = list(map(key_of, calls))
@@ -142,8 +150,7 @@ class Fence(Generic[HandleT]):
             # These rows are final before the handler runs, in case it commits through its driver.
             transaction.store({key: outcome.row for key, outcome in answered.items()}, now)
             if new:
-                handler = partial(work.handler, list(new.values()))
-                results = transaction.run(handler, subject_of(calls[0]))
+                results = self._run_handler(transaction, list(new.values()), work)
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
@@ -151,6 +158,11 @@ class Fence(Generic[HandleT]):
                     self._sleep(SLOW_COMMIT_S)
             transaction.commit()
         return [answered[key] for key in keys]
+
+    def _run_handler(
+        self, transaction: LocalTransaction[HandleT], claims: Sequence[Claim], work: Work[HandleT]
+    ) -> Sequence[HandlerResult]:
+        return transaction.run(partial(work.handler, claims), subject_of(claims[0].call))
 
     def _run_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         has_run = False
@@ -179,7 +191,7 @@ class Fence(Generic[HandleT]):
         first = calls[0]
         if is_lock_wait(error):
             work.on_lock_wait(first._replace(xid="") if len(calls) > 1 else first)
-        elif not work.is_statement:
+        elif not (work.is_statement or work.in_turn or isinstance(error, HandlerAnswer)):
             message = "the batch handler of %s %s failed for %d calls; they run individually: %s"
             logger.warning(message, first.action, first.operation, len(calls), type(error).__name__)
         logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))

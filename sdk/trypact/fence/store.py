@@ -44,6 +44,10 @@ class Work(NamedTuple, Generic[HandleT]):
     is_batch: bool = False
     # Whether the handler runs only SQL statements, and no code of the user.
     is_statement: bool = False
+    # Whether the handler runs once for each call of the batch, as if that call were alone.
+    in_turn: bool = False
+    # Receives such a call with the reason why its handler should no longer share commits.
+    on_obstacle: Callable[[IncomingCall, str], None] = lambda call, reason: None
     # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
     # Provides the handler's statement to a shortcut, which runs it instead of the handler.

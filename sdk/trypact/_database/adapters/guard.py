@@ -16,8 +16,8 @@ The classes here are the base classes of the adapters, and contain nothing of a 
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
@@ -53,6 +53,8 @@ _TEMPORARY_TABLE = re.compile(
 
 # An SQL text, and its parameters in the driver's style.
 BoundText = tuple[str, Parameters | None]
+# A function of whether a handler's writes were committed, and the name of that handler.
+Hook = tuple[Callable[[bool], object], str]
 
 
 class Driver:
@@ -172,6 +174,10 @@ class SqlTransaction(SqlConnection):
     is_tenant = False
     # Whether a handler has sent a statement that changes rows.
     has_written = False
+    # Whether a statement of the last handler has failed, even if the handler has caught the error.
+    has_failed_statement = False
+    # Receives the text of each statement of a handler, and may reject it.
+    before_statement: Callable[[str], None] | None = None
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -185,8 +191,7 @@ class SqlTransaction(SqlConnection):
         self._other_write: ParticipantError | None = None
         # The errors of its statements after which another attempt can succeed.
         self._interruptions: list[Exception] = []
-        # Each with the name of its handler.
-        self._hooks: list[tuple[Callable[[bool], object], str]] = []
+        self._hooks: list[Hook] = []
 
     # ------------------------------------------------------------ statements
 
@@ -199,6 +204,15 @@ class SqlTransaction(SqlConnection):
         self._send_deferred()
         return super().send(text, parameters)
 
+    def send_script(self, script: Sequence[str]) -> None:
+        """Run the deferred statements, and further ones without parameters and results."""
+        self._deferred += script
+        self._send_deferred()
+
+    def roll_back_to(self, savepoint: str) -> None:
+        """Undo the writes after a savepoint, and make the transaction usable again."""
+        self.send(f"ROLLBACK TO {savepoint}")
+
     def _send_deferred(self) -> None:
         if script := self._deferred:
             self._deferred = []
@@ -206,12 +220,16 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+    def run(
+        self, handler: Callable[[Any], ResultT], subject: str, *, has_savepoint: bool = False
+    ) -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:
             handler: writes on the connection.
             subject: names the handler in error messages.
+            has_savepoint: whether the caller has set a savepoint and will release it, which
+                replaces the driver's check.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
         transaction, has hidden an error that aborted it, has written on another connection, or has
@@ -222,8 +240,10 @@ class SqlTransaction(SqlConnection):
         self._violation = None
         self._other_write = None
         self._interruptions = []
+        self.has_failed_statement = False
         self._send_deferred()
-        self.driver.before_handler(self)
+        if not has_savepoint:
+            self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
                 result = handler(self.handle)
@@ -239,12 +259,13 @@ class SqlTransaction(SqlConnection):
         if self._violation is not None:
             # The handler has caught the error and continued.
             raise self._violation
-        if problem := self._problem() or self.driver.after_handler(self):
+        if problem := self._problem() or ("" if has_savepoint else self.driver.after_handler(self)):
             raise ParticipantError(f"{subject} {problem}")
         return result
 
     def note_error(self, error: Exception, text: str) -> None:
         """Keep the error of a handler's statement if it is a reason to repeat the call."""
+        self.has_failed_statement = True
         if is_interruption(error, text):
             self._interruptions.append(error)
 
@@ -261,6 +282,19 @@ class SqlTransaction(SqlConnection):
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
         self._hooks.append((hook, self._subject))
+
+    @contextmanager
+    def collecting_hooks(self, hooks: list[Hook]) -> Iterator[None]:
+        """Append the hooks of a block to a list, instead of running them after this transaction."""
+        own, self._hooks = self._hooks, hooks
+        try:
+            yield
+        finally:
+            self._hooks = own
+
+    def connection_state(self) -> object:
+        """Return a value that differs if a handler has reconfigured the library's connection."""
+        return None
 
     def note_violation(self, what: str) -> ParticipantError:
         """Return the error that is raised when the running handler returns."""
@@ -301,6 +335,8 @@ class SqlTransaction(SqlConnection):
         # In MySQL, a temporary table even hides a table that is named with its database.
         if self.backend.commits_ddl and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
+        if self.before_statement is not None:
+            self.before_statement(text)
 
     # ------------------------------------------------------------ the end
 
@@ -333,12 +369,9 @@ class SqlTransaction(SqlConnection):
             self.driver.before_end(self, method)
 
     def _run_hooks(self, *, committed: bool) -> None:
-        hooks, self._hooks = self._hooks, []
-        for hook, subject in hooks:
-            try:
-                hook(committed)
-            except Exception:
-                log_failed_hook(subject, committed=committed)
+        if hooks := self._hooks:
+            self._hooks = []
+            run_hooks(hooks, committed=committed)
 
     # ------------------------------------------------------------ for each library
 
@@ -422,6 +455,15 @@ def savepoint_problem(error: Exception) -> str:
         return HID_DATABASE_ERROR
     # SQLite has no code for this error.
     return ENDED_TRANSACTION if code in _NO_SAVEPOINT or "no such savepoint" in str(error) else ""
+
+
+def run_hooks(hooks: Sequence[Hook], *, committed: bool) -> None:
+    """Run all hooks, and log their exceptions."""
+    for hook, subject in hooks:
+        try:
+            hook(committed)
+        except Exception:
+            log_failed_hook(subject, committed=committed)
 
 
 def log_failed_hook(subject: str, *, committed: bool) -> None:

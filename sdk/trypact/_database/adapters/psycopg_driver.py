@@ -20,6 +20,9 @@ from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 class Psycopg(Driver):
     """Sync and async connections, which can send several statements in one round trip."""
 
+    def send_script(self, connection: SqlConnection, script: Sequence[str]) -> None:
+        self.send_together(connection, [(text, None) for text in script])
+
     def send_together(
         self, connection: SqlConnection, statements: Sequence[BoundText]
     ) -> list[Result]:
@@ -43,7 +46,8 @@ class SyncPsycopg(Psycopg):
     def send_script(self, connection: SqlConnection, script: Sequence[str]) -> None:
         text = "; ".join(script)
         with connection.wrapped_errors(text):
-            connection.driver_connection.execute(text, prepare=False)
+            if run_directly(connection.driver_connection, text, None) is None:
+                connection.driver_connection.execute(text, prepare=False)
 
     def before_handler(self, transaction: SqlTransaction) -> None:
         pass

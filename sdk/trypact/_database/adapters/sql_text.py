@@ -1,4 +1,4 @@
-"""Recognises SQL statements that end a transaction, and statements that write."""
+"""Recognises SQL statements that end a transaction, write, or affect later statements."""
 
 import re
 from functools import lru_cache
@@ -28,6 +28,21 @@ _WRITE = re.compile(
     | BEGIN \s+ IMMEDIATE | COPY (?! \s* \( ) \b .* \b FROM ) \b""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
+# The first word of a statement that leaves nothing behind but rows, locks and savepoints.
+_ORDINARY = re.compile(
+    r"(?i)SELECT|INSERT|UPDATE|DELETE|WITH|MERGE|REPLACE|VALUES|COPY|SHOW|SAVEPOINT|RELEASE|ROLLBACK"
+)
+# The parts of such a statement that set something, or identify the transaction.
+_LASTING = re.compile(
+    r"""\b (?: set_config | txid_current | pg_current_xact_id ) \b
+    | @\w+ \s* := | \b INTO \s+ (?: @\w+ | TEMP (?:ORARY)? \b )""",
+    re.IGNORECASE | re.VERBOSE,
+)
+# A default of a key may be `now()`, so ON CONFLICT can depend on the clock too.
+_CLOCK = re.compile(
+    r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
+)
+_WORD = re.compile(r"\w+")
 
 
 def without_quoted(statement: str) -> str:
@@ -64,3 +79,25 @@ def find_transaction_end(statement: str, *, implicit_commits: bool = False) -> s
             if found := pattern.match(part):
                 return found[1].upper()
     return None
+
+
+@lru_cache(maxsize=256)
+def find_lasting_effect(statement: str) -> str | None:
+    """Return the words of an SQL text with which it may affect the rest of its transaction."""
+    for part in without_quoted(statement).split(";"):
+        if (first := _WORD.search(part)) and not _ORDINARY.fullmatch(first[0]):
+            return first[0].upper()
+    found = _LASTING.search(without_strings(statement))
+    return found[0] if found else None
+
+
+@lru_cache(maxsize=256)
+def reads_clock(statement: str) -> bool:
+    """Whether an SQL text may depend on `now()`, which is constant in PostgreSQL's transactions."""
+    return _CLOCK.search(without_quoted(statement)) is not None
+
+
+@lru_cache(maxsize=256)
+def words_of(statement: str) -> frozenset[str]:
+    """Return the keywords and names of an SQL text, in lower case."""
+    return frozenset(_WORD.findall(without_strings(statement).lower()))

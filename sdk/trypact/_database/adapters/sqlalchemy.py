@@ -47,6 +47,8 @@ AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_s
 _WATCHED = "trypact.watched"
 # libpq's status of a connection without an open transaction.
 _LIBPQ_IDLE = 0
+# The events of a connection whose listeners end a transaction or alter its statements.
+_CONNECTION_EVENTS = ("commit", "rollback", "before_execute", "before_cursor_execute")
 
 
 class SqlAlchemyDatabase(SqlDatabase):
@@ -179,6 +181,11 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     def classify_error(self, error: Exception) -> ErrorClass:
         return _classify(error)
+
+    def connection_state(self) -> object:
+        connection = self.handle
+        listeners = [len(getattr(connection.dispatch, name)) for name in _CONNECTION_EVENTS]
+        return connection.get_execution_options(), listeners
 
     def _cursor(self) -> "DBAPICursor":
         cursor = self.handle.connection.cursor()

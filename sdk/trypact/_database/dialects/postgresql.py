@@ -1,7 +1,7 @@
 """PostgreSQL, and connection poolers such as PgBouncer in front of it."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -36,6 +36,29 @@ _COLUMNS = """SELECT attname,
         FROM pg_index WHERE indrelid = attrelid AND indisunique)
 FROM pg_attribute WHERE attrelid = to_regclass($name${table}$name$) AND attnum > 0
 ORDER BY attnum"""
+_DEFERRED_TRIGGERS = """SELECT DISTINCT quote_ident(nspname) || '.' || quote_ident(conname)
+FROM pg_constraint JOIN pg_namespace n ON n.oid = connamespace
+WHERE contype = 't' AND condeferred AND has_schema_privilege(n.oid, 'USAGE')"""
+# The server cannot list the settings that an application has invented, so this query searches the
+# functions of users (from the oid 16384) for statements that change any setting. It then follows
+# the names of these functions to their callers, and through triggers to tables.
+_LASTING_NAMES = r"""WITH RECURSIVE code (name, source) AS (
+    SELECT proname, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END
+        FROM pg_proc WHERE oid >= 16384 AND prokind IN ('f', 'p')
+    UNION ALL
+    SELECT relname, proname
+        FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid JOIN pg_proc p ON p.oid = tgfoid
+        WHERE NOT tgisinternal),
+lasting (name) AS (
+    SELECT lower(name) FROM code
+        WHERE source ~* '\m(set_config|txid_current|pg_current_xact_id)\M'
+            OR source ~* '\mSET\s+(LOCAL|SESSION)\s'
+            OR source ~* '(^|[;'']|\m(BEGIN|THEN|ELSE|LOOP)\M)(\s|--[^\n]*\n)*(RE)?SET\s'
+    UNION
+    SELECT lower(code.name) FROM lasting JOIN code
+        ON strpos(lower(source), lasting.name) > 0
+        AND lasting.name = ANY (regexp_split_to_array(lower(source), '\W+')))
+SELECT name FROM lasting"""
 
 
 class PostgreSql(Backend):
@@ -52,6 +75,8 @@ class PostgreSql(Backend):
         "DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; RAISE SQLSTATE 'TP000';"
         " EXCEPTION WHEN SQLSTATE 'TP000' THEN END $$"
     )
+    find_deferred_triggers = _DEFERRED_TRIGGERS
+    find_lasting_names = _LASTING_NAMES
     find_schema = text(
         "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
         " WHERE pg_class.oid = to_regclass(quote_ident(:name))"
@@ -63,6 +88,13 @@ class PostgreSql(Backend):
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
         send(f"SELECT {limit_silence(limits.idle_ms)}, {at_most('lock_timeout', limits.lock_ms)}")
+
+    def limit_statements(self, milliseconds: int, send: Callable[[str], object]) -> None:
+        send(f"SELECT {at_most('statement_timeout', milliseconds)}")
+
+    def check_constraints(self, deferred_triggers: Sequence[str]) -> list[str]:
+        defer = f"SET CONSTRAINTS {', '.join(deferred_triggers)} DEFERRED"
+        return ["SET CONSTRAINTS ALL IMMEDIATE", *([defer] if deferred_triggers else [])]
 
     def set_read_committed(self, connection: Connection) -> None:
         # A listener of the pool may have begun a transaction. It keeps its level, because ending it

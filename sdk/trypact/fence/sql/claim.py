@@ -92,17 +92,19 @@ class SqlRows(Generic[HandleT]):
         *,
         is_guarded: bool = True,
     ) -> None:
-        self._transaction = transaction
+        self.transaction = transaction
         self._sql = sql
         self._limits = limits
         self._is_guarded = is_guarded
         # The claimed rows, as this transaction has written them; None for a marked row.
         self._written: dict[Key, Row | None] = {}
+        self._claimed_at = 0
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
+        self._claimed_at = now_us
         rows = sorted([_claiming_row(call, now_us) for call in calls])
         before: dict[Key, Row | None] = {}
-        for returned in self._sql.claim(self._transaction, rows, self._limits):
+        for returned in self._sql.claim(self.transaction, rows, self._limits):
             xid, branch_id, action, kind, status, result, reason, updated_at = returned
             key = (xid, branch_id)
             row = decode_row(action, kind, status, bytes(result), reason)
@@ -117,33 +119,45 @@ class SqlRows(Generic[HandleT]):
 
     def run(self, handler: Callable[[HandleT], ResultT], subject: str) -> ResultT:
         if self._is_guarded:
-            return self._transaction.run(handler, subject)
-        return handler(self._transaction)  # type: ignore[arg-type]
+            return self.transaction.run(handler, subject)
+        return handler(self.transaction)  # type: ignore[arg-type]
 
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         changed = []
         for key, row in rows.items():
             if row is None:
-                self._transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
+                self.transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
             elif row != self._written[key]:
                 self._written[key] = row
                 changed.append(complete_row(key, row, now_us))
         if changed:
-            self._transaction.send(*self._sql.store(list(map(self._storable, changed))))
+            self.transaction.send(*self._sql.store(list(map(self._storable, changed))))
+
+    def retract(self, claims: Sequence[Claim]) -> None:
+        """Undo claims if a handler has committed them, and commit that.
+
+        The rows are no longer locked. So only a row that still has the time of the claim changes.
+        """
+        self.transaction.send("ROLLBACK")
+        for call, row in claims:
+            values = {"xid": call.xid, "branch_id": call.branch_id, "claimed_at": self._claimed_at}
+            statement = self._sql.retract_end if row else self._sql.retract_new
+            self.transaction.execute(statement, values)
+        self.transaction.send("COMMIT")
 
     def _storable(self, row: FenceRow) -> FenceRow:
         """Escape a reason if the connection lacks some characters, as MySQL's utf8 does."""
-        query = self._transaction.backend.holds_unicode
-        if row.reason.isascii() or not query or self._transaction.send(query).rows[0][0]:
+        query = self.transaction.backend.holds_unicode
+        if row.reason.isascii() or not query or self.transaction.send(query).rows[0][0]:
             return row
         return row._replace(reason=row.reason.encode("ascii", "backslashreplace").decode())
 
     @property
     def has_written(self) -> bool:
-        return self._transaction.has_written
+        return self.transaction.has_written
 
     def commit(self) -> None:
-        self._transaction.commit()
+        self.transaction.commit()
 
 
 def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:
@@ -165,7 +179,11 @@ class Upserts:
     def __init__(self, table: str, database: SqlDatabase) -> None:
         self._table = table
         self._mark = "?" if database.dialect.paramstyle == "qmark" else "%s"
-        self.delete = text(f"DELETE FROM {table} WHERE xid = :xid AND branch_id = :branch_id")
+        key = "xid = :xid AND branch_id = :branch_id"
+        self.delete = text(f"DELETE FROM {table} WHERE {key}")
+        claimed = f"{key} AND updated_at = :claimed_at"
+        self.retract_new = text(f"DELETE FROM {table} WHERE {claimed}")
+        self.retract_end = text(f"UPDATE {table} SET status = '{Status.TRIED}' WHERE {claimed}")
 
     def claim(
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None

@@ -38,7 +38,7 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         >>> warehouse = Participant("warehouse", fence=warehouse_fence)
     """
 
-    shares_commits = False
+    runs_batch_handlers = False
 
     def __init__(
         self,

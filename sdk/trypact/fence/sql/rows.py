@@ -12,6 +12,7 @@ from trypact._database.errors import ErrorClass
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
+    TURN_MAX_MS,
     TimeLimits,
     time_limits,
 )
@@ -79,7 +80,8 @@ class FenceTable(Generic[HandleT]):
         timeout_ms = max([call.timeout_ms for call in calls], default=0)
         limits = time_limits(timeout_ms, runs_user_code=not is_statement)
         if work is not None and work.is_batch:
-            idle_ms = limits.idle_ms if is_statement else BATCH_IDLE_TIMEOUT_MS
+            handler_ms = TURN_MAX_MS if work.in_turn else BATCH_IDLE_TIMEOUT_MS
+            idle_ms = limits.idle_ms if is_statement else handler_ms
             limits = TimeLimits(limits.deadline_ms, idle_ms).with_lock_wait(SHORT_LOCK_WAIT_MS)
         else:
             limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)

@@ -123,13 +123,13 @@ class FenceInspector:
                         if isinstance(error, UnsupportedDatabase):
                             raise
 
-    async def require_fitting_columns(self) -> None:
+    async def check_database(self) -> None:
         """Raise UnfitColumn if a statement does not fit the participant's only database."""
         # If the database is down, the first call of each action makes this check instead.
         with suppress(TimeoutError):
             async with asyncio.timeout(_COLUMNS_TIMEOUT_S):
                 try:
-                    await self._read("", self._runner.require_fitting_columns)
+                    await self._read("", self._runner.check_database)
                 except Exception as error:
                     if isinstance(error, UnfitColumn):
                         raise

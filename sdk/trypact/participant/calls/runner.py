@@ -15,6 +15,7 @@ from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResu
 from trypact.fence.store import HandleT, LoneStatement, Work
 from trypact.instrumentation import HandlerObserver
 from trypact.participant.calls.databases import ID_AGE_MAX_S, Databases, without_database
+from trypact.participant.calls.sharing import Pauses, marked_actions
 from trypact.participant.handlers.actions import Actions
 from trypact.participant.handlers.bound import BoundHandler, run_handler
 from trypact.participant.handlers.running import RunningHandlers
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 # The batch key of all statements.
 _STATEMENTS = "statements"
+# The batch key of all handlers with `shares_commit`.
+IN_TURN = "in turn"
 
 
 class Rehearsed(Exception):
@@ -53,13 +56,16 @@ class Runner:
         self.batch_delay = batch_delay
         self.is_async = databases.first.is_async
         self.running = RunningHandlers(observer)
+        self.pauses = Pauses()
         # For each busy worker: its database, and when its call times out.
         self._busy: dict[object, tuple[str, float]] = {}
 
     def batch_key(self, call: IncomingCall) -> Hashable | None:
         """Return a value that is equal for calls that may share a local transaction; else None."""
         handler = self.actions.handlers_of(call).get(call.operation)
-        if handler is None or not (handler.statement or handler.takes_many):
+        if handler is None or not (
+            handler.statement or handler.takes_many or handler.shares_commit
+        ):
             return None
         fence = self.databases.fences.get(call.database)
         if fence is None or type(fence) is not type(self.databases.first):
@@ -69,8 +75,12 @@ class Runner:
         if call.rehearsal or call.slow_commit or call.is_replay or not is_identified:
             return None
         if handler.statement:
-            return _STATEMENTS if fence.groups_statements else None
-        return handler if fence.shares_commits and self.batch_size > 1 else None
+            return _STATEMENTS if fence.groups_calls else None
+        if self.batch_size == 1:
+            return None
+        if handler.shares_commit:
+            return IN_TURN if fence.groups_calls and not self.pauses.is_paused(call) else None
+        return handler if fence.runs_batch_handlers else None
 
     def run(self, calls: Sequence[IncomingCall], *, is_batch: bool = False) -> list[CallResult]:
         """Answer one call, or a batch of calls with one database and one `batch_key`.
@@ -105,12 +115,16 @@ class Runner:
                 return [RUN_INDIVIDUALLY] * len(calls)
             # The fence still answers a duplicate, and a Cancel that has nothing to undo.
             return fence.run(calls, Work(partial(_fail, problem)))
-        # The lone call of a batch handler has no neighbours to protect, and need not run twice.
+        if handler.shares_commit:
+            # A participant in a web application has no start at which it could report the level.
+            fence.check_isolation()
+        # The lone call of a function has no neighbours to protect, and need not run twice.
         is_batch = is_batch and (len(calls) > 1 or handler.statement is not None)
+        in_turn = is_batch and handler.shares_commit
 
         def run(claims: Sequence[Claim], handle: HandleT) -> list[HandlerResult]:
             jobs = [(self.actions.handler_of(claim.call), claim) for claim in claims]
-            return run_handler(jobs, handle, self.running, is_batch=is_batch)
+            return run_handler(jobs, handle, self.running, is_batch=is_batch and not in_turn)
 
         def rehearse(claims: Sequence[Claim], handle: HandleT) -> NoReturn:
             with suppress(Refuse):
@@ -124,15 +138,20 @@ class Runner:
             rehearse if first.rehearsal else run,
             is_batch=is_batch,
             is_statement=handler.statement is not None,
+            in_turn=in_turn,
+            on_obstacle=self.pauses.pause,
             on_lock_wait=self.running.report_lock_wait,
             lone_statement=lone,
         )
-        if handler.no_cancel and not handler.statement:
-            calls = [call._replace(no_cancel=True) for call in calls]
+        if in_turn or (handler.no_cancel and not handler.statement):
+            calls = list(map(self._with_no_cancel, calls))
         return fence.run(calls, work)
 
-    def require_fitting_columns(self) -> None:
-        """Compare the statements with the only database; tenants are compared at their first call.
+    def _with_no_cancel(self, call: IncomingCall) -> IncomingCall:
+        return call._replace(no_cancel=True) if self.actions.handler_of(call).no_cancel else call
+
+    def check_database(self) -> None:
+        """Compare the handlers with the only database; tenants are compared at their first call.
 
         It blocks as `run` does. Raises UnfitColumn and FenceUnavailable.
         """
@@ -142,6 +161,8 @@ class Runner:
             for one in handlers.values():
                 if one.columns and (problem := one.columns.problem("", self.databases.first)):
                     raise UnfitColumn(problem)
+        if marked_actions(self.actions):
+            self.databases.first.check_isolation()
 
     def _column_problem(self, calls: Sequence[IncomingCall], fence: Fence) -> str:
         for call in calls:

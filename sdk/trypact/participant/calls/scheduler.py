@@ -15,7 +15,8 @@ Calls that may share a local transaction wait in one queue, and a batch contains
 arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
 With a `batch_delay`, the next batch also collects calls for as long as the previous one took
-(docs/decisions/0025-one-path-for-a-call.md).
+(docs/decisions/0025-one-path-for-a-call.md). If a handler with `shares_commit` hangs, the database
+ends its transaction, and the other calls of its batch run individually without waiting for it.
 
 Several databases share the workers, and each has queues of its own. The calls to a database that
 has stalled no longer count as workers of the others, so that it does not stop them.
@@ -33,6 +34,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple, TypeVarTuple
 
 from trypact._database.errors import causes, is_lock_timeout
+from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS
 from trypact._threads import in_own_thread
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
@@ -40,7 +42,8 @@ from trypact.errors import FenceUnavailable, RetryLater
 from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
 from trypact.participant.calls.databases import DatabaseChosen, OtherFence
 from trypact.participant.calls.lock_waits import LockWaits, retry_of_waiter
-from trypact.participant.calls.runner import Runner
+from trypact.participant.calls.runner import IN_TURN, Runner
+from trypact.participant.calls.sharing import CALLS_IN_TURN_MAX
 
 logger = logging.getLogger("trypact.participant")
 
@@ -59,6 +62,8 @@ TIMEOUT_CHECK_INTERVAL_S = 0.5
 STALL_S = 0.5
 # A queue has stalled if none of its running calls has ended for this part of that time.
 _QUEUE_STALL_SHARE = 0.2
+# A handler that still runs in its batch after this time hangs. A wait for a lock ends earlier.
+_HANGING_S = 1.25 * TURN_MAX_MS / 1_000
 
 
 class Overloaded(RetryLater):
@@ -102,9 +107,14 @@ class _Database:
 class _Queue:
     """The calls of one database with one batch key, or the individual calls of one handler."""
 
-    def __init__(self, database: _Database, *, has_batches: bool) -> None:
+    def __init__(self, database: _Database, batch_key: Hashable | None, batch_size: int) -> None:
         self.database = database
-        self.has_batches = has_batches
+        self.has_batches = batch_key is not None
+        self.runs_in_turn = batch_key == IN_TURN
+        # The number of calls that a worker takes at once.
+        self.size = batch_size if self.has_batches else 1
+        if self.runs_in_turn:
+            self.size = min(batch_size, CALLS_IN_TURN_MAX)
         self.running = 0
         # The last end of a call, or else the start of the first running call.
         self.progressed_at = 0.0
@@ -124,6 +134,7 @@ class _Batch(NamedTuple):
     """A running batch."""
 
     queue: _Queue
+    # The calls that wait for its results.
     queued: list[_QueuedCall]
     started_at: float
 
@@ -166,6 +177,8 @@ class Scheduler:
         self._collects = False
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
+        # The running batches of several calls in turn, by their `id`.
+        self._in_turn: dict[int, _Batch] = {}
         self._timeout_check: TimerHandle | None = None
         # Running local transactions.
         self._running = 0
@@ -245,7 +258,9 @@ class Scheduler:
         database = queued.call.database
         key = (database, (call.action, call.operation) if batch_key is None else batch_key)
         if key not in self._queues:
-            self._queues[key] = _Queue(self._databases[database], has_batches=batch_key is not None)
+            self._queues[key] = _Queue(
+                self._databases[database], batch_key, self._runner.batch_size
+            )
         return self._queues[key]
 
     def _schedule_start(self) -> None:
@@ -258,7 +273,7 @@ class Scheduler:
         """Start queued calls while there are free workers."""
         self._start_scheduled = False
         while not self._closed and (queue := self._next_queue()):
-            queued = self._take(queue, self._runner.batch_size if queue.has_batches else 1)
+            queued = self._take(queue)
             if not queued:
                 continue
             self._running += 1
@@ -289,12 +304,12 @@ class Scheduler:
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:
             return False
-        return queue.delay is None or len(queue.calls) >= self._runner.batch_size
+        return queue.delay is None or len(queue.calls) >= queue.size
 
-    def _take(self, queue: _Queue, limit: int) -> list[_QueuedCall]:
+    def _take(self, queue: _Queue) -> list[_QueuedCall]:
         """Remove and return the first calls of a queue; drop those that have waited too long."""
         with self._removal:
-            first = [queue.calls.popleft() for _ in range(min(limit, len(queue.calls)))]
+            first = [queue.calls.popleft() for _ in range(min(queue.size, len(queue.calls)))]
         now = self._loop.time()
         for queued in first:
             if queued.start_before <= now:
@@ -314,6 +329,11 @@ class Scheduler:
         batch.queue.end_delay()
         if self._runner.batch_size > 1:
             batch.queue.blocking = batch
+        if batch.queue.runs_in_turn and len(batch.queued) > 1:
+            # The rows of a function are unknown, but a payload usually begins with their key. So
+            # this order avoids most deadlocks with the batches of other instances.
+            batch.queued.sort(key=lambda one: one.call.payload)
+            self._in_turn[id(batch)] = batch
         timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
         self._start_worker(self._run_batch, batch, timer)
 
@@ -363,7 +383,8 @@ class Scheduler:
             return self._limit_waits(calls.popleft(), now)
 
     def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
-        self._on_loop(self._on_batch_done, batch, timer, self._run(batch.queued, is_batch=True))
+        finished = self._run(batch.queued.copy(), is_batch=True)
+        self._on_loop(self._on_batch_done, batch, timer, finished)
 
     def _run(self, queued: Sequence[_QueuedCall], *, is_batch: bool) -> list[_Finished]:
         try:
@@ -371,7 +392,7 @@ class Scheduler:
                 results = self._runner.run([one.call for one in queued], is_batch=is_batch)
             return list(zip(queued, results, strict=True))
         except BaseException as error:  # without a result the coordinator would wait
-            if not is_batch or isinstance(error, FenceUnavailable | OtherFence):
+            if len(queued) == 1 or isinstance(error, FenceUnavailable | OtherFence):
                 return [(one, error) for one in queued]
             message = "a batch of %d calls failed; they run individually: %r"
             logger.error(message, len(queued), error)
@@ -388,6 +409,9 @@ class Scheduler:
     def _on_batch_done(self, batch: _Batch, timer: TimerHandle, finished: list[_Finished]) -> None:
         timer.cancel()
         queue, queued, started_at = batch
+        self._in_turn.pop(id(batch), None)
+        if len(queued) < len(finished):
+            finished = [(one, result) for one, result in finished if one is queued[0]]
         has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
         if has_failed and self._has_long_waits:
             queue.database.lock_waits.note_failed_batch(started_at, self._loop.time())
@@ -445,6 +469,7 @@ class Scheduler:
         """Drop the calls that have waited too long, and report overdue handlers."""
         self._timeout_check = None
         self._runner.running.report_overdue()
+        self._leave_hanging_batches()
         now = self._loop.time()
         running = (each for each in self._databases.values() if each.running)
         self._stalled.update(each for each in running if now - each.progressed_at >= STALL_S)
@@ -461,6 +486,22 @@ class Scheduler:
         self._start()
         if self._branches:
             self._schedule_timeout_check()
+
+    def _leave_hanging_batches(self) -> None:
+        """Queue the calls that share a batch with a hanging handler again, as individual calls."""
+        if not self._in_turn:
+            return
+        hanging = self._runner.running.running_for(_HANGING_S)
+        for batch in list(self._in_turn.values()):
+            cause = next((one for one in batch.queued if key_of(one.call) in hanging), None)
+            if cause is None:
+                continue
+            self._runner.pauses.pause(cause.call, TOO_SLOW)
+            for queued in batch.queued:
+                if queued is not cause:
+                    self._queue_for(queued, None).calls.append(queued)
+            batch.queued[:] = [cause]
+            del self._in_turn[id(batch)]
 
 
 def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:

@@ -171,7 +171,7 @@ class ParticipantServer:
 
         Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
         """
-        await self._inspector.require_fitting_columns()
+        await self._inspector.check_database()
         if self._coordinator is not None:
             await self._inspector.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)

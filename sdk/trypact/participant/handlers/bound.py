@@ -6,6 +6,7 @@ many, and statements run as a batch handler that trypact provides.
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from trypact._database.loaded_types import is_loaded_type
@@ -41,8 +42,10 @@ if TYPE_CHECKING:
 
 Handler = Callable[..., object]
 MarkedT = TypeVar("MarkedT", bound=Handler)
+TargetT = TypeVar("TargetT")
 
 _BATCH_MARK = "__trypact_batch_handler__"
+_SHARING_MARK = "__trypact_shares_commit__"
 # A function of a request's type, which raises PayloadError for the payload of a Try or a message.
 NEW_PAYLOAD_CHECK = "__trypact_check_new_payload__"
 
@@ -64,12 +67,45 @@ def batch_handler(handler: MarkedT) -> MarkedT:
 
     Raises TypeError for an object that cannot be marked.
     """
-    try:
-        setattr(handler, _BATCH_MARK, True)
-    except AttributeError:
-        name = type(handler).__name__
-        raise TypeError(f"a {name} cannot be marked; allowed: the function itself") from None
+    _mark(handler, _BATCH_MARK)
     return handler
+
+
+def shares_commit(target: TargetT) -> TargetT:
+    """Let the calls of a plain handler, or of all in a class, share commits with other calls.
+
+        @bank.tcc("debit")
+        @shares_commit
+        class Debit: ...
+
+    Under load, up to 32 calls then run one after another in one local transaction, each behind a
+    savepoint. A call ends as it would alone, except that PostgreSQL gives all of them the same
+    `now()`. The handler should run a few quick statements and wait for nothing else, because the
+    other calls wait for it.
+
+    It needs PostgreSQL, MySQL or MariaDB at READ COMMITTED. At another level and on SQLite, the
+    participant logs a warning and commits each call individually. With a fence outside of a SQL
+    database, the participant raises TypeError at its start.
+
+    Raises TypeError for a statement or a batch handler, which need no mark, and for an object that
+    cannot be marked.
+    """
+    if is_statement(target) or is_batch_handler(target):
+        raise TypeError(
+            "shares_commit: statements and batch handlers already share commits; allowed: a plain "
+            "handler, or the class of an action"
+        )
+    is_wrapped = isinstance(target, staticmethod | classmethod)
+    _mark(target.__func__ if is_wrapped else target, _SHARING_MARK)  # type: ignore[attr-defined]
+    return target
+
+
+def _mark(target: object, mark: str) -> None:
+    try:
+        setattr(target, mark, True)
+    except AttributeError:
+        name = type(target).__name__
+        raise TypeError(f"a {name} cannot be marked; allowed: the function itself") from None
 
 
 def is_batch_handler(handler: object) -> bool:
@@ -100,6 +136,7 @@ class BoundHandler:
         checks: of the request and the result, for a Try or Deliver in an action with statements.
         columns: compares the action's statements with a database, if it has statements.
         no_cancel: whether the action has no compensation.
+        declared_by: the user's handler and its action's class; either may have `shares_commit`.
     """
 
     def __init__(
@@ -112,7 +149,9 @@ class BoundHandler:
         checks: "TryChecks | None" = None,
         columns: "ColumnChecks | None" = None,
         no_cancel: bool = False,
+        declared_by: Sequence[object] = (),
     ) -> None:
+        self._declared_by = declared_by
         self._request = request
         self._strict = strict
         self._checks = checks
@@ -121,6 +160,12 @@ class BoundHandler:
         self.function: Callable[..., object] = self.statement.run if self.statement else function
         self.takes_many = takes_many
         self.no_cancel = no_cancel
+
+    @cached_property
+    def shares_commit(self) -> bool:
+        """Whether it is a plain handler with the mark, which may follow its registration."""
+        is_marked = any(getattr(each, _SHARING_MARK, None) is True for each in self._declared_by)
+        return is_marked and not (self.statement or self.takes_many)
 
     def decode(
         self, incoming: IncomingCall, try_result: bytes = b"", handle: Any = None

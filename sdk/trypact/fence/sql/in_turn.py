@@ -1,0 +1,111 @@
+"""Answers the calls of handlers with `shares_commit`, one after another in one local transaction.
+
+A call ends as it would alone. If that is in doubt, its writes are undone, and it runs again in a
+transaction of its own. See docs/decisions/0053-functions-can-share-a-commit.md.
+"""
+
+import logging
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Generic
+
+from trypact._database.adapters.guard import savepoint_problem
+from trypact._database.adapters.turns import TransactionScope, Turns
+from trypact._database.after_transaction import has_callbacks
+from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
+from trypact._database.time_limits import TOO_SLOW
+from trypact.errors import HandlerAnswer
+from trypact.fence.fence import follows_database_error, subject_of
+from trypact.fence.rules import RUN_INDIVIDUALLY, Claim, HandlerResult, Rerun
+from trypact.fence.sql.claim import SqlRows
+from trypact.fence.store import HandleT, Work
+
+logger = logging.getLogger("trypact.fence")
+
+# No further call of a batch starts after this time, so that slow handlers keep few locks. The
+# remaining calls run individually, on several workers.
+BATCH_MAX_S = 0.1
+
+_USES_CALLBACKS = "uses after_transaction, so the next call could wait for its lock"
+
+
+class CallsInTurn(Generic[HandleT]):
+    """The calls of one local transaction that have no stored answer."""
+
+    def __init__(self, rows: SqlRows[HandleT], work: Work[HandleT], scope: TransactionScope):
+        self._rows = rows
+        self._work = work
+        self._turns = Turns(rows.transaction, scope)
+
+    def run(self, claims: Sequence[Claim]) -> list[HandlerResult]:
+        """Return a result for each call. Raises an error that affects the whole transaction."""
+        results: list[HandlerResult] = [RUN_INDIVIDUALLY] * len(claims)
+        end_at = time.monotonic() + BATCH_MAX_S
+        for n, claim in enumerate(claims):
+            try:
+                results[n] = self._answer(claim)
+            except Exception as error:
+                if savepoint_problem(error):
+                    others = zip(claims, results, strict=True)
+                    self._retract([c for c, r in others if c is not claim and not _has_writes(r)])
+                raise
+            if has_callbacks() or time.monotonic() >= end_at:
+                break
+        return results
+
+    def _answer(self, claim: Claim) -> HandlerResult:
+        turns = self._turns
+        handler = partial(self._work.handler, [claim])
+        result: HandlerResult = RUN_INDIVIDUALLY
+        try:
+            try:
+                (result,) = turns.run(handler, subject_of(claim.call))
+            except HandlerAnswer as answer:
+                result = RUN_INDIVIDUALLY if follows_database_error(answer) else answer
+            if not turns.is_independent(has_succeeded=_has_writes(result)):
+                result = RUN_INDIVIDUALLY
+            if _has_writes(result):
+                turns.keep()
+        except Exception as error:
+            if self._rows.transaction.classify_error(error) is not ErrorClass.NONE:
+                if not is_lock_wait(error):
+                    self._report_obstacle(claim)
+                raise
+            # Alone, the call reports its error in the usual way, if it still has one.
+            result = RUN_INDIVIDUALLY
+        try:
+            if not _has_writes(result):
+                turns.undo()
+            turns.require_same_connection()
+        finally:
+            self._report_obstacle(claim)
+        return result
+
+    def _report_obstacle(self, claim: Claim) -> None:
+        if self._turns.obstacle:
+            self._work.on_obstacle(claim.call, self._turns.obstacle)
+        elif has_callbacks():
+            self._work.on_obstacle(claim.call, _USES_CALLBACKS)
+        elif self._turns.is_slow:
+            self._work.on_obstacle(claim.call, TOO_SLOW)
+
+    def _retract(self, claims: Sequence[Claim]) -> None:
+        """Remove the successes that the claim has recorded in advance for calls without writes.
+
+        A handler has ended the transaction behind the library's back. If that was a commit, these
+        calls would be taken for duplicates, and succeed without an effect.
+        """
+        try:
+            self._rows.retract(claims)
+        except Exception as error:
+            xids = ", ".join(claim.call.xid for claim in claims)
+            message = (
+                "a handler has ended its shared transaction; if it has committed, the calls of %s "
+                "count as done without their writes, because their rows were not corrected: %s"
+            )
+            logger.error(message, xids, driver_message(error))
+
+
+def _has_writes(result: HandlerResult) -> bool:
+    return not isinstance(result, Exception | Rerun)
