@@ -36,10 +36,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from trypact._optional_imports import requires_extra
-from trypact.participant.handlers.statements import declared_reason
+from trypact.participant.handlers.counter_declaration import Declaration, declaration
 
 if TYPE_CHECKING:
-    from trypact.participant.handlers.counter_columns import Declaration
     from trypact.participant.handlers.counters import Counter
 
 __all__ = ["add", "take"]
@@ -76,7 +75,7 @@ def take(
 
     Raises ValueError for an empty name, and for a column or a field with two roles.
     """
-    declared = _declaration(table, key, column, reserved, amount, each)
+    declared = declaration(table, key, column, amount, reserved, each)
     return _counter(declared, refuse, missing, takes=True)
 
 
@@ -97,12 +96,12 @@ def add(
 
     For the arguments and errors, see `take`.
     """
-    declared = _declaration(table, key, column, None, amount, each)
+    declared = declaration(table, key, column, amount, each=each)
     return _counter(declared, None, missing, takes=False)
 
 
 def _counter(
-    declared: "Declaration",
+    declared: Declaration,
     refuse: str | tuple[str, str] | None,
     missing: str | tuple[str, str] | None,
     *,
@@ -112,42 +111,4 @@ def _counter(
     with requires_extra("trypact.counter"):
         from trypact.participant.handlers.counters import Counter
 
-    return Counter(
-        declared,
-        takes=takes,
-        refuse=declared_reason("refuse", refuse),
-        missing=declared_reason("missing", missing),
-    )
-
-
-def _declaration(
-    table: str,
-    key: str | Sequence[str] | Mapping[str, str],
-    column: str,
-    reserved: str | None,
-    amount: str,
-    each: str | None,
-) -> "Declaration":
-    from trypact.participant.handlers.counter_columns import Declaration
-
-    columns = [key] if isinstance(key, str) or not isinstance(key, Sequence | Mapping) else [*key]
-    fields = list(key.values()) if isinstance(key, Mapping) else columns
-    if not columns:
-        raise ValueError("key: is empty; allowed: the columns of a unique key")
-    names = [("table", table), ("column", column), ("amount", amount)]
-    names += [("key", name) for name in (*columns, *fields)]
-    names += [one for one in (("reserved", reserved), ("each", each)) if one[1] is not None]
-    for argument, name in names:
-        if not (isinstance(name, str) and name):
-            raise ValueError(f"{argument}: {name!r}; allowed: a name in a string")
-    used = [name.lower() for name in (*columns, column, reserved) if name]
-    if repeated := [name for name in used if used.count(name) > 1]:
-        raise ValueError(
-            f"the column {repeated[0]} is named twice; allowed: different columns in key, column "
-            "and reserved"
-        )
-    if amount in fields:
-        raise ValueError(f"amount: {amount} is also a field of the key; allowed: another field")
-    schema, _, name = table.rpartition(".")
-    by_column = dict(zip(columns, fields, strict=True))
-    return Declaration(schema or None, name, by_column, column, reserved, amount, each)
+    return Counter(declared, takes=takes, refuse=refuse, missing=missing)

@@ -27,10 +27,13 @@ from trypact._database.compiled import compiled
 from trypact._database.dialects import DRIVERS
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.time_limits import time_limits
+from trypact.enums import Kind
 from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
 from trypact.participant.handlers.column_checks import Catalog, column_problem, inexact_ids
+from trypact.participant.handlers.counter_declaration import declaration
+from trypact.participant.handlers.counters import Counter, CounterStatement
 from trypact.participant.handlers.statements import Statement, statement
 from trypact.participant.participant import Participant
 from trypact.payload.encoding import JSON_SYNTAX, decode, encode
@@ -73,6 +76,8 @@ _NOTATION = {
     ", as SQL text or a statement of SQLAlchemy Core": "",
     ", or a plain handler": "",
     "Connection.__init__() got ": "",
+    "request= with a dataclass or a model that has this field": "this field in `request`",
+    "`Annotated[Decimal, trypact.Places(2)]`": '"decimal(2)"',
 }
 
 
@@ -146,24 +151,39 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
     return participant
 
 
+def counter_statements(participant: Participant[Connection]) -> Iterator[str]:
+    """Yield the generated statements of a participant's counters, each after its name."""
+    for (verb, kind), handlers in participant.runner.actions.handlers.items():
+        for operation, handler in handlers.items():
+            if isinstance(handler.statement, CounterStatement) and handler.statement.text:
+                yield f"{kind}.{verb}.{operation}: {handler.statement.text}"
+
+
 def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> None:
     """Raise ValueError for the innermost invalid key, without its value, which may be a secret.
 
-    It reads only the keywords that our schema uses, in which each array has a fixed length.
+    It reads only the keywords that our schema uses.
     """
-    allowed = _resolved(schema).get("description", allowed)
+    schema = _resolved(schema)
+    allowed = schema.get("description", allowed)
     options = map(_resolved, schema.get("anyOf", [schema]))
-    rule = next((each for each in options if _JSON_TYPES[each["type"]] is type(value)), None)
+    rule = next(
+        (each for each in options if _JSON_TYPES.get(each.get("type", "")) is type(value)), None
+    )
     match value:
         case dict() if rule:
             known = rule.get("properties", {})
-            for name in [*value, *rule.get("required", ())]:
+            for name in [*value, *_required(value, rule, key)]:
                 inner = known.get(name) or rule["additionalProperties"]
                 path = join_path(key, name)
                 if not inner:
-                    raise ValueError(f"{path}: is unknown; allowed: {', '.join(known)}")
+                    names = ", ".join(each for each in known if "not" not in known[each])
+                    raise ValueError(f"{path}: is unknown; allowed: {names}")
                 _check_keys(value.get(name), inner, path)
-        case list() if rule and len(value) == len(rule["items"]):
+        case [_, *_] if rule and isinstance(rule["items"], dict):
+            for item in value:
+                _check_keys(item, rule["items"], key, allowed)
+        case list() if rule and value and len(value) == len(rule["items"]):
             for item, inner in zip(value, rule["items"], strict=True):
                 _check_keys(item, inner, key, allowed)
         case str() | int() if rule and re.match(rule.get("pattern", ""), str(value)):
@@ -171,6 +191,16 @@ def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> No
         case _:
             problem = "missing" if value is None else "invalid"
             raise ValueError(f"{key}: is {problem}; allowed: {allowed}")
+
+
+def _required(table: Table, rule: Table, key: str) -> list[str]:
+    """Return the keys that a table needs. Raises ValueError if it mixes the forms of `oneOf`."""
+    forms: list[list[str]] = [each["required"] for each in rule.get("oneOf", [])]
+    used = [form for form in forms if table.keys() & form]
+    if len(used) > 1:
+        first, second = (next(name for name in form if name in table) for form in used[:2])
+        raise ValueError(f"{key}: has {first} and {second}; allowed: {rule['description']}")
+    return (used or forms or [rule.get("required", [])])[0]
 
 
 def _resolved(schema: Table) -> Table:
@@ -215,6 +245,9 @@ def _add_action(
         model = _type(request) if request or action.get("strict") else None
     if model and "strict" not in action:
         setattr(model, NEW_PAYLOAD_CHECK, partial(_reject_misspelt, request))
+    if "take" in action or "add" in action:
+        _add_counter(participant, kind, verb, action, model, database)
+        return
     for name in ("try", "confirm", "cancel", "deliver"):
         if isinstance(table := action.get(name), dict):
             result = {} if name == "try" else action.get("result", {})
@@ -227,6 +260,37 @@ def _add_action(
     handler = handlers.get("deliver") or SimpleNamespace(**handlers)
     with _at(f"{kind}.{verb}"):
         getattr(participant, kind)(verb, handler=handler, request=model, **options)
+
+
+def _add_counter(
+    participant: Participant[Connection],
+    kind: str,
+    verb: str,
+    action: Table,
+    model: Annotation | None,
+    database: Connection,
+) -> None:
+    takes = "take" in action
+    name = "take" if takes else "add"
+    names = dict(action[name])
+    refuse = _reason(names.pop("refuse", None))
+    missing = _reason(names.pop("missing", None))
+    strict = action.get("strict", False)
+    transaction = transaction_of(database)
+    with _at(f"{kind}.{verb}.{name}"):
+        counter = Counter(declaration(**names), takes=takes, refuse=refuse, missing=missing)
+        getattr(participant, kind)(verb, handler=counter, request=model, strict=strict)
+        for handler in participant.runner.actions.handlers[verb, Kind(kind)].values():
+            one = cast("CounterStatement", handler.statement)
+            parsed = one.parsed(transaction.backend)
+            catalog = Catalog(transaction, [parsed])
+            if problem := column_problem(parsed, {}, catalog) or one.fit("", catalog):
+                raise ValueError(problem)
+            _check_in_database(one, {}, database)
+
+
+def _reason(value: str | list[str] | None) -> str | tuple[str, str] | None:
+    return (value[0], value[1]) if isinstance(value, list) else value
 
 
 def _statement(key: str, table: Table, request: Table, result: Table, db: Connection) -> Statement:
@@ -242,7 +306,7 @@ def _statement(key: str, table: Table, request: Table, result: Table, db: Connec
     places = {name: one.places for name, one in parsed.items() if one.python in (int, Decimal)}
     if isinstance(rows := table.get("rows"), list):
         rows = rows[0], None if rows[1] == "any" else rows[1]
-    refuse = tuple(reason) if isinstance(reason := table.get("refuse"), list) else reason
+    refuse = _reason(table.get("refuse"))
     with _at(key):
         one = statement(table["sql"], refuse=refuse, each=each, rows=rows, places=places)
     with _at(f"{key}.sql"):

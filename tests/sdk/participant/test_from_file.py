@@ -35,7 +35,19 @@ from tests.support.servers.process import BIN, ServerProcess, free_address, star
 from tests.support.waiting import SECONDS_MAX, until, wait_until
 
 DATABASES = ("sqlite", "postgres", "mariadb", "mysql")
-EXAMPLE = (ROOT / "examples/file/stock.toml").read_text()
+EXAMPLE = '''\
+name = "stock"
+database = "sqlite:///stock.db"
+
+[tcc.reserve]
+request = { sku = "string", n = "integer" }
+try.sql = """
+    UPDATE stock SET free = free - :n, held = held + :n
+    WHERE sku = :sku AND free >= :n AND :n > 0"""
+try.refuse = "out_of_stock"
+confirm.sql = "UPDATE stock SET held = held - :n WHERE sku = :sku"
+cancel.sql = "UPDATE stock SET free = free + :n, held = held - :n WHERE sku = :sku"
+'''
 TABLES = (ROOT / "examples/file/stock.sql").read_text().splitlines()
 GUIDE = sections("docs/how-to/participant-from-a-file.md")
 SCHEMA = jsonschema.Draft7Validator(

@@ -193,6 +193,7 @@ def test_fragments_of_all_pages_are_run() -> None:
         "docs/explanation/reading-the-sample-application.md",
         "docs/how-to/choose-a-handler.md",
         "docs/how-to/pay-through-a-provider.md",
+        "docs/how-to/shared-commits.md",
     }
     pages = {page for page, block in shown() if is_fragment(block)} - checked_elsewhere
     missing = [
@@ -891,7 +892,6 @@ async def test_statements_page_claim_keeps_the_case_of_an_xid(
 
 async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: str) -> None:
     recipes = [
-        ("docs/how-to/statements.md", "A counter: stock or balance"),
         ("docs/how-to/statements.md", "A claim: coupon or seat"),
         ("docs/how-to/statements.md", "A pending row: order"),
         ("docs/how-to/statements.md", "Order lines"),
@@ -920,14 +920,15 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
                 "Places": trypact.Places,
             },
         )
-    sql("INSERT INTO stock VALUES ('tea', 3, 0); INSERT INTO coupon VALUES ('hi', NULL, 'free')")
+    sql("INSERT INTO item VALUES ('pot', 9, 3, 0); INSERT INTO coupon VALUES ('hi', NULL, 'free')")
 
     async with Environment([shop]) as env:
 
         async def order(pieces: int, code: str) -> Any:
             create = trypact.tcc("shop.create", {"buyer": "Ada"})
             use = trypact.tcc("shop.use", {"code": code}, after=["create"])
-            reserve = trypact.tcc("shop.reserve", {"sku": "tea", "n": pieces}, after=["use"])
+            line = {"sku": "pot", "n": pieces, "price": "9"}
+            reserve = trypact.tcc("shop.sell", {"lines": [line]}, after=["use"])
             try:
                 return (await env.execute("order", [create, use, reserve])).result("create")
             except trypact.TransactionCancelled as error:
@@ -942,9 +943,9 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
                 await env.execute("order", [trypact.tcc("shop.sell", {"lines": [tea, cup | odd]})])
         await env.execute("order", [trypact.tcc("shop.sell", {"lines": [tea, cup]})])
 
-    assert sql("SELECT free, held FROM item ORDER BY sku") == [(0, 0), (1, 0)]
-    assert outcomes == ["out_of_stock", "out_of_stock", {"id": 3}, "coupon_taken"]
-    assert sql("SELECT free, held FROM stock") == [(1, 0)]
+    assert sql("SELECT free, held FROM item ORDER BY sku") == [(0, 0), (1, 0), (1, 0)]
+    refused = "not_available: lines[0] (sku=pot)"
+    assert outcomes == [refused, refused, {"id": 3}, "coupon_taken"]
     assert sql("SELECT state FROM coupon") == [("used",)]
     assert sql("SELECT id, state FROM orders") == [(3, "placed")]
     engine.dispose()

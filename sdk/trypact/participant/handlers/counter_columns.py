@@ -1,16 +1,17 @@
-"""The declaration of a counter, and its comparison with a request's type and with a table."""
+"""Compares the declaration of a counter with the type of its request, and with its table."""
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import MAX_PREC, Context, Decimal
 from enum import Enum
+from functools import cache
 from typing import Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 from trypact._database.columns import Column, TableDefinition
 from trypact.participant.handlers.column_values import INTEGER_BITS
+from trypact.participant.handlers.counter_declaration import Declaration
 from trypact.payload.places import Annotation, allows_null, alternatives
 
 Number = int | Decimal
@@ -42,25 +43,6 @@ _KEYS_OF_COLUMNS: dict[str, tuple[type, ...]] = {
     r"bytea|(var)?binary|\w*blob": (bytes, str),
     r".": (str, UUID),
 }
-
-
-@dataclass(frozen=True)
-class Declaration:
-    """The names that `counter.take` and `counter.add` receive."""
-
-    schema: str | None
-    table: str
-    # Each column of the key, with the field that has its value.
-    key: Mapping[str, str]
-    column: str
-    reserved: str | None
-    amount: str
-    each: str | None
-
-    @property
-    def counters(self) -> list[str]:
-        """The columns that change."""
-        return [self.column, self.reserved] if self.reserved else [self.column]
 
 
 class RequestFields(NamedTuple):
@@ -127,6 +109,7 @@ def plain_value(value: object) -> object:
     return value.value if isinstance(value, Enum) else value
 
 
+@cache
 def key_type(class_: object) -> type | None:
     """Return the supported type of key to which a class belongs."""
     bases = (each for each in _KEY_TYPES if isinstance(class_, type) and issubclass(class_, each))

@@ -23,12 +23,12 @@ from trypact.participant.handlers.column_checks import Catalog
 from trypact.participant.handlers.counter_columns import (
     EXACT,
     CounterColumns,
-    Declaration,
     Number,
     RequestFields,
     plain_value,
     request_fields,
 )
+from trypact.participant.handlers.counter_declaration import Declaration
 from trypact.participant.handlers.sql_expressions import (
     Expression,
     Form,
@@ -40,6 +40,7 @@ from trypact.participant.handlers.statements import (
     StatementRun,
     UnprovenRefusal,
     backend_named,
+    declared_reason,
 )
 from trypact.payload.places import Annotation, decimal_places
 
@@ -76,11 +77,16 @@ class Counter:
     """The handler that `counter.take` and `counter.add` return."""
 
     def __init__(
-        self, declared: Declaration, *, takes: bool, refuse: str | None, missing: str | None
+        self,
+        declared: Declaration,
+        *,
+        takes: bool,
+        refuse: str | tuple[str, str] | None,
+        missing: str | tuple[str, str] | None,
     ) -> None:
         self.declared = declared
-        self.refuse = refuse or (INSUFFICIENT if takes else None)
-        self.missing = missing
+        self.refuse = declared_reason("refuse", refuse) or (INSUFFICIENT if takes else None)
+        self.missing = declared_reason("missing", missing)
         self._takes = takes
         column = declared.column
         reserved = declared.reserved
@@ -106,7 +112,7 @@ class Counter:
         column can hold, minus the amount.
         """
         return {
-            str(operation): " ".join(str(_sql(self.declared, change)).split(" \n"))
+            str(operation): _in_one_line(_sql(self.declared, change))
             for operation, change in self._changes.items()
             if change != _NO_CHANGE
         }
@@ -160,6 +166,8 @@ class CounterStatement(Statement):
         self._missing = counter.missing
         self._change = change
         self._changes_nothing = change == _NO_CHANGE
+        # The statement for people to read; "" if the operation has none.
+        self.text = "" if self._changes_nothing else _in_one_line(self.sql)
         self._changed_columns = [name for name in (change.decreases, change.increases) if name]
         self._select_row = _select_row(declared)
         self._table_name = TableName(declared.schema, declared.table, declared.table.lower())
@@ -364,6 +372,10 @@ def _folded(value: object, columns: CounterColumns, name: str) -> object:
 
 
 # ---------------------------------------------------------------- SQL
+
+
+def _in_one_line(sql: sa.ClauseElement) -> str:
+    return str(sql).replace(" \n", " ")
 
 
 def _parameter(field: str) -> str:

@@ -2,9 +2,9 @@
 
     report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
-The cases cover atomicity, crashes, lost updates, rounded amounts, and duplicate, reordered,
-concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them against a
-participant in any language.
+The cases cover atomicity, crashes, lost updates, rounded amounts, shared commits, and duplicate,
+reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them
+against a participant in any language.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -62,7 +62,7 @@ async def conformance(
         probe: reads the business state as any comparable value; async, or sync on a thread.
         waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
             "external-effects", "lost-updates", and "try", "confirm" or "cancel" if that handler
-            writes nothing.
+            writes nothing, which a counter declares itself.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
     Raises NotConformant, whose message is the report, if a case fails or if a check could not run
@@ -85,7 +85,7 @@ async def conformance(
         decline=None if pending_payload is None else target.decline,
         probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
-        waived=waive,
+        waived={*waive, *_without_writes(target.participant, action)},
         request_timeout=request_timeout,
         metadata=metadata or {},
         shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
@@ -123,6 +123,17 @@ def _served(participant: Participant, action: str | None) -> tuple[str, Sequence
     return action, served[action]
 
 
+def _without_writes(participant: Participant, action: str) -> set[str]:
+    """Return the operations for which a counter has no write, in any kind of an action."""
+    writes: dict[str, bool] = {}
+    for (verb, _), handlers in participant.runner.actions.handlers.items():
+        if action == f"{participant.name}.{verb}":
+            for operation, one in handlers.items():
+                only_reads = one.statement is not None and one.statement.sql.is_select
+                writes[operation.value] = writes.get(operation.value, False) or not only_reads
+    return {operation for operation in writes if not writes[operation]}
+
+
 async def run_cases(
     target: Target, subject: ActionUnderTest, cases: Sequence[Case] = CASES
 ) -> Report:
@@ -131,10 +142,12 @@ async def run_cases(
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
     await target.wait_ready(subject.request_timeout)
+    marked = await target.marked_operations(subject.action, subject.kind)
+    subject = replace(subject, marked_operations=marked)
     results: list[CaseResult] = []
     obstacle = ""
     for case in cases:
-        if subject.kind in case.kinds:
+        if subject.kind in case.kinds and case.applies_to(subject):
             results.append(await _run(case, CaseRun(target, subject), obstacle))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
                 obstacle = f"{case.name} failed"
