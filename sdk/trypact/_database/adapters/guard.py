@@ -201,7 +201,8 @@ class SqlTransaction(SqlConnection):
 
     def send(self, text: str, parameters: Parameters | None = None) -> Result:
         """Run the deferred statements and an SQL text. Raises the library's errors."""
-        self._send_deferred()
+        if self._deferred:
+            self._send_deferred()
         return super().send(text, parameters)
 
     def send_script(self, script: Sequence[str]) -> None:

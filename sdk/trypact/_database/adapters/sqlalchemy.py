@@ -164,7 +164,9 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     @property
     def driver_connection(self) -> Any:
-        return self.handle.connection.driver_connection
+        pooled = self.handle.connection
+        # For a sync driver both are the same object, and this attribute saves three calls.
+        return pooled.driver_connection if self.dialect.is_async else pooled.dbapi_connection
 
     @contextmanager
     def wrapped_errors(self, text: str) -> Iterator[None]:

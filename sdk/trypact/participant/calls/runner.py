@@ -110,7 +110,7 @@ class Runner:
             return [self._choose_database(first)]
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
-        if problem := self._column_problem(calls, fence):
+        if (is_batch or handler.columns) and (problem := self._column_problem(calls, fence)):
             if is_batch:
                 return [RUN_INDIVIDUALLY] * len(calls)
             # The fence still answers a duplicate, and a Cancel that has nothing to undo.
@@ -123,7 +123,10 @@ class Runner:
         in_turn = is_batch and handler.shares_commit
 
         def run(claims: Sequence[Claim], handle: HandleT) -> list[HandlerResult]:
-            jobs = [(self.actions.handler_of(claim.call), claim) for claim in claims]
+            if is_batch:
+                jobs = [(self.actions.handler_of(claim.call), claim) for claim in claims]
+            else:
+                jobs = [(handler, claims[0])]
             return run_handler(jobs, handle, self.running, is_batch=is_batch and not in_turn)
 
         def rehearse(claims: Sequence[Claim], handle: HandleT) -> NoReturn:
