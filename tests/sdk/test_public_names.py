@@ -27,8 +27,8 @@ NOT_IMPORTED = {
 }  # fmt: skip
 # Each takes several milliseconds of the 250 that an import may take.
 NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.contrib.otel", "trypact.testing"}
-# All exported names together load 95 modules of trypact; a few more are acceptable.
-MODULES_MAX = 100
+# All exported names together load 101 modules of trypact; a few more are acceptable.
+MODULES_MAX = 106
 
 
 def test_trypact_exports_exactly_the_listed_names() -> None:

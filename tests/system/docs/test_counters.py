@@ -49,7 +49,7 @@ def save_programs(sandbox: Sandbox, url: str) -> None:
     for account in ACCOUNTS:
         sql.execute(url, f"INSERT INTO checking VALUES ({account}, {CENTS})")
         sql.execute(url, f"INSERT INTO savings VALUES ({account}, 0)")
-    text = program.text.replace("127.0.0.1:7010", "127.0.0.1:0")
+    text = program.text.replace("127.0.0.1:7028", "127.0.0.1:0")
     if not url.startswith("sqlite"):
         text = text.replace("sqlite_engine", "postgresql_engine").replace("bank.db", url)
     (sandbox.folder / "bank.py").write_text(
