@@ -787,6 +787,13 @@ components:
                 type: array
                 description: The xid, branch id, kind, status and action of a row.
                 items: {type: string}
+        shared_commits_of:
+          type: object
+          description: Set only by `trypact conformance`. Requests `shared_operations`.
+          required: [name, kind]
+          properties:
+            name: {$ref: "#/components/schemas/Action"}
+            kind: {$ref: "#/components/schemas/Kind"}
         payload: {type: "null"}
     FencePage:
       type: object
@@ -813,6 +820,10 @@ components:
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
         expired_until_us: {$ref: "#/components/schemas/Microseconds"}
+        shared_operations:
+          type: array
+          description: Only for `shared_commits_of`; the operations whose functions share commits.
+          items: {enum: [try, confirm, cancel, deliver]}
     Database:
       type: string
       pattern: "^[A-Za-z0-9_.-]{1,64}$"

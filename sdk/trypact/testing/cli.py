@@ -133,9 +133,10 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries about 120 branches and confirms up to 30, so use a test database. The calls
-    to a URL are signed with the secret in TRYPACT_SIGNING_SECRET. The exit code is 1 if a case
-    fails, or if a check could not run and is not waived.
+    The test tries about 120 branches and confirms up to 30, or a few dozen more if the action has
+    `shares_commit`, so use a test database. The calls to a URL are signed with the secret in
+    TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if a check could not run and is
+    not waived.
     """
     if _is_url(address):
         payloads = (payload, refused_payload or "", pending_payload or "")

@@ -500,6 +500,27 @@ class InspectRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class Action(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        KIND_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
+        """For example "inventory.reserve"."""
+        kind: _transaction_pb2.BranchKind.ValueType
+        def __init__(
+            self,
+            *,
+            name: _builtins.str = ...,
+            kind: _transaction_pb2.BranchKind.ValueType = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Key(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -558,6 +579,7 @@ class InspectRequest(_message.Message):
     FENCE_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     CLEANUP_FIELD_NUMBER: _builtins.int
+    SHARED_COMMITS_OF_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -578,6 +600,12 @@ class InspectRequest(_message.Message):
     def cleanup(self) -> Global___InspectRequest.Cleanup:
         """Selects a page of the expired rows, whose `changed_at_us` may be 0, or deletes some of them."""
 
+    @_builtins.property
+    def shared_commits_of(self) -> Global___InspectRequest.Action:
+        """Set only by `trypact conformance`: requests the `shared_operations` of this action instead of
+        rows. A participant whose functions never share a commit ignores it.
+        """
+
     def __init__(
         self,
         *,
@@ -588,10 +616,11 @@ class InspectRequest(_message.Message):
         fence_id: _builtins.str = ...,
         database: _builtins.str = ...,
         cleanup: Global___InspectRequest.Cleanup | None = ...,
+        shared_commits_of: Global___InspectRequest.Action | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup", "shared_commits_of", b"shared_commits_of"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cleanup", b"cleanup", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cleanup", b"cleanup", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "shared_commits_of", b"shared_commits_of"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -661,6 +690,7 @@ class InspectResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     EXPIRED_UNTIL_US_FIELD_NUMBER: _builtins.int
+    SHARED_OPERATIONS_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -690,6 +720,13 @@ class InspectResponse(_message.Message):
         none.
         """
 
+    @_builtins.property
+    def shared_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
+        """For a request with `shared_commits_of`: the operations whose handlers are functions that may
+        share a commit. The successful calls of one such commit have the same `changed_at_us`, if all
+        or none of them have a result.
+        """
+
     def __init__(
         self,
         *,
@@ -700,10 +737,11 @@ class InspectResponse(_message.Message):
         error: _transaction_pb2.Answer.Error | None = ...,
         databases: Global___InspectResponse.Databases | None = ...,
         expired_until_us: _builtins.int = ...,
+        shared_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,8 @@ def validate(document: Any, name: str, value: object) -> None:
         "shared_results",
         "cleanup",
         "expired_until_us",
+        "shared_commits_of",
+        "shared_operations",
         "tried",
         "no_cancel",
         "fence_id",

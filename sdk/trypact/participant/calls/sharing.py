@@ -63,6 +63,12 @@ def marked_actions(actions: Actions) -> list[str]:
     return [f"{actions.participant}.{verb}" for verb in sorted(verbs)]
 
 
+def marked_operations(actions: Actions, action: str, kind: Kind) -> list[Operation]:
+    """Return the operations of an action whose handlers have `shares_commit`."""
+    handlers = actions.handlers.get((action.partition(".")[2], kind), {})
+    return [operation for operation, handler in handlers.items() if handler.shares_commit]
+
+
 def check_marks(actions: Actions, fence: Fence, batch_size: int) -> None:
     """Raise TypeError if a fence can never share commits, and warn if this setup shares none.
 

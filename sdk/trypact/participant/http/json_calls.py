@@ -150,6 +150,9 @@ def _inspection(members: Mapping[str, str]) -> Inspection:
         for xid, branch_id, kind, status, action in cleanup["rows"]:
             row = InspectedRow(xid, branch_id, action, kind, status, 0)
             request.cleanup.rows.append(message_of(row))
+    if action := _field(members, "shared_commits_of", dict, {}):
+        request.shared_commits_of.name = action["name"]
+        request.shared_commits_of.kind = Kind(action["kind"]).wire
     return Inspection(request, timeout_ms)
 
 
@@ -242,8 +245,12 @@ def response_of_inspection(request: InspectRequest, answer: InspectResponse) -> 
     names = ["now_us", "cleaned_until_us", "next_cursor"]
     if request.HasField("cleanup"):
         names.append("expired_until_us")
-    rows = [row_of(row)._asdict() for row in answer.rows]
-    return _response(200, {"rows": rows, **{name: getattr(answer, name) for name in names}})
+    fields: dict[str, _Json] = {"rows": [row_of(row)._asdict() for row in answer.rows]}
+    fields.update((name, getattr(answer, name)) for name in names)
+    if request.HasField("shared_commits_of"):
+        shared = answer.shared_operations
+        fields["shared_operations"] = [each for each in Operation if each.number in shared]
+    return _response(200, fields)
 
 
 def _instant(instant_us: int) -> str:

@@ -2,9 +2,9 @@
 
     report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
-The cases cover atomicity, crashes, lost updates, rounded amounts, and duplicate, reordered,
-concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them against a
-participant in any language.
+The cases cover atomicity, crashes, lost updates, rounded amounts, shared commits, and duplicate,
+reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them
+against a participant in any language.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -142,10 +142,12 @@ async def run_cases(
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
     await target.wait_ready(subject.request_timeout)
+    marked = await target.marked_operations(subject.action, subject.kind)
+    subject = replace(subject, marked_operations=marked)
     results: list[CaseResult] = []
     obstacle = ""
     for case in cases:
-        if subject.kind in case.kinds:
+        if subject.kind in case.kinds and case.applies_to(subject):
             results.append(await _run(case, CaseRun(target, subject), obstacle))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
                 obstacle = f"{case.name} failed"

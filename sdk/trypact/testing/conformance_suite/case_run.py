@@ -67,6 +67,8 @@ class ActionUnderTest:
     restart: Restart | None = None
     # Whether a payload fits the request type, which is known only in the participant's process.
     fits_request: Callable[[bytes], bool] = lambda payload: True
+    # The operations whose handlers have `shares_commit`, as the participant reports them.
+    marked_operations: Collection[Operation] = ()
     # Seconds within which a call must succeed or be refused, retries included.
     request_timeout: float = 10.0
     # The metadata of each call, and its results of earlier steps.

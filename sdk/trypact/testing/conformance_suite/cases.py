@@ -16,7 +16,7 @@ from trypact_coordinator.core.transaction import FenceStatus
 from trypact import clock
 from trypact.enums import Kind, Operation
 from trypact.fence.fence import SLOW_COMMIT_S
-from trypact.testing.conformance_suite import amounts, lost_updates
+from trypact.testing.conformance_suite import amounts, lost_updates, shared_commits
 from trypact.testing.conformance_suite.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
@@ -79,6 +79,8 @@ class Case(NamedTuple):
     # The key in `WAIVERS` of an optional input that the case needs, and whether it was given.
     requires: str = ""
     is_available: Callable[[ActionUnderTest], bool] = lambda subject: True
+    # Whether the case concerns an action at all. Otherwise the report does not list it.
+    applies_to: Callable[[ActionUnderTest], bool] = lambda subject: True
 
     @property
     def name(self) -> str:
@@ -502,6 +504,10 @@ def _can_restart(subject: ActionUnderTest) -> bool:
     return subject.restart is not None
 
 
+def _is_marked(subject: ActionUnderTest) -> bool:
+    return bool(subject.marked_operations)
+
+
 CASES: tuple[Case, ...] = (
     Case(atomicity, frozenset(Kind), _PROBE, _has_probe),
     Case(try_and_cancel, _WITH_TRY),
@@ -540,4 +546,5 @@ CASES: tuple[Case, ...] = (
     # These come last, because they may use up most of a limited stock.
     Case(lost_updates.lost_update_in_confirm, _TCC, _PROBE, _has_probe),
     Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _PROBE, _has_probe),
+    Case(shared_commits.shared_commit, frozenset(Kind), _PROBE, _has_probe, _is_marked),
 )

@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+import json
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 import aiohttp
@@ -15,9 +16,9 @@ from trypact_coordinator.transport import http_wire, inspection
 from yarl import URL
 
 from trypact.clock import now_us
-from trypact.enums import Operation
+from trypact.enums import Kind, Operation
 from trypact.protocol.limits import INSPECT_ANSWER_BYTES_MAX
-from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, Unreachable
+from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, Unreachable, empty_query
 from trypact.v1 import participant_pb2
 
 _CONNECT_INTERVAL_S = 0.05
@@ -93,6 +94,19 @@ class HttpTarget:
         if isinstance(response, Unknown):
             return response
         return inspection.page_of_response(query, response, now_us() / 1e6)
+
+    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
+        """Return the operations whose handlers have `shares_commit`; none after an error."""
+        fields = json.loads(inspection.body_of(empty_query(action), round(CALL_TIMEOUT_S * 1000)))
+        data = json.dumps({**fields, "shared_commits_of": {"name": action, "kind": kind}}).encode()
+        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
+        response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return ()
+        try:
+            return list(map(Operation, json.loads(response.body)["shared_operations"]))
+        except (ValueError, TypeError, KeyError):
+            return ()
 
     async def _post(
         self, data: bytes, headers: dict[str, str], body_bytes_max: int

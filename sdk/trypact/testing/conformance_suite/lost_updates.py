@@ -45,8 +45,8 @@ LOST_UPDATE = (
     "lock before the first read, and release it and evict the cache after the fence's commit or "
     "rollback; see docs/how-to/fences.md#locks-and-caches."
 )
-_TOO_FEW = "requires an action that accepts more open branches"
-_NO_COUNTER = "requires a number in the probe that each call changes by the same amount"
+TOO_FEW = "requires an action that accepts more open branches"
+NO_COUNTER = "requires a number in the probe that each call changes by the same amount"
 _NO_WAIT = "requires a fence that waits for `slow_commit`, as the current SDK and SQL routines do"
 _MUST_SUCCEED = {
     Operation.CONFIRM: CONFIRM_MUST,
@@ -57,17 +57,17 @@ _MUST_SUCCEED = {
 
 async def lost_update_in_try(case: CaseRun) -> None:
     """Concurrent Tries of different branches all take effect."""
-    before, control = await case.business_state(), _branches(case, CALLS)
+    before, control = await case.business_state(), new_branches(case, CALLS)
     in_turn = [await case.call(Operation.TRY, branch) for branch in control]
-    await _in_turn(case, Operation.CANCEL, control)
+    await succeed_in_turn(case, Operation.CANCEL, control)
     await case.expect_state(before, "The Cancels of several open branches did not undo them all.")
     for number in range(ROUNDS):
         case.trace.clear()
-        branches = _branches(case, CALLS)
+        branches = new_branches(case, CALLS)
         # The Tries are not repeated, because an action may postpone or fail all but the first.
         at_once = await _at_once(case, Operation.TRY, branches, is_slow=number == 0)
         try:
-            await _in_turn(case, Operation.CANCEL, branches)
+            await succeed_in_turn(case, Operation.CANCEL, branches)
         except Failed as failure:
             raise Failed(
                 f"{failure} It had succeeded after sequential Tries. {LOST_UPDATE}"
@@ -86,30 +86,30 @@ async def lost_update_in_cancel(case: CaseRun) -> None:
     """Concurrent Cancels of different branches all take effect."""
     before = await case.business_state()
     for number in range(ROUNDS):
-        branches = await _open(case, CALLS)
+        branches = await open_branches(case, CALLS)
         case.trace.clear()
         await _finish_at_once(case, Operation.CANCEL, branches, is_slow=number == 0)
         await case.expect_state(before, LOST_UPDATE)
         if len(branches) <= 1:
-            raise Skipped(_TOO_FEW)
+            raise Skipped(TOO_FEW)
     _require_slow_commit(case, Operation.CANCEL)
 
 
 async def lost_update_in_confirm(case: CaseRun) -> None:
     """Concurrent Confirms of different branches all take effect."""
-    branches = await _open(case, _needed(CALLS) + 1)
+    branches = await open_branches(case, _needed(CALLS) + 1)
     # At least one branch is cancelled, so that the case does not use up a limited stock.
     calls = next((n for n in range(CALLS, 1, -1) if _needed(n) < len(branches)), 0)
     confirmed = _needed(calls) if calls else 0
-    await _in_turn(case, Operation.CANCEL, branches[confirmed:])
+    await succeed_in_turn(case, Operation.CANCEL, branches[confirmed:])
     if not confirmed:
-        raise Skipped(_TOO_FEW)
+        raise Skipped(TOO_FEW)
     await _count(case, Operation.CONFIRM, branches[:confirmed], calls)
 
 
 async def lost_update_in_delivery(case: CaseRun) -> None:
     """Concurrent deliveries of different branches all take effect."""
-    await _count(case, Operation.DELIVER, _branches(case, _needed(CALLS)), CALLS)
+    await _count(case, Operation.DELIVER, new_branches(case, _needed(CALLS)), CALLS)
 
 
 def _needed(calls: int) -> int:
@@ -131,7 +131,7 @@ async def _count(
     for group in (branches[:1], *groups[:ROUNDS], *([branch] for branch in groups[ROUNDS])):
         await _finish_at_once(case, operation, group, is_slow=group is groups[0])
         states.append(await case.business_state())
-    first, *others = map(_rounded_changes, states, states[1:])
+    first, *others = map(rounded_changes, states, states[1:])
     concurrent, sequential = others[:ROUNDS], others[ROUNDS:]
     counters = {
         at: step
@@ -139,7 +139,7 @@ async def _count(
         if step and all(change.get(at) == step for change in sequential)
     }
     if not counters:
-        raise Skipped(_NO_COUNTER)
+        raise Skipped(NO_COUNTER)
     for at, step in counters.items():
         counted = [change.get(at, 0) / step for change in concurrent]
         # The id of the last writer may fall short in one round, but catches up in a later one.
@@ -164,12 +164,14 @@ def _require_slow_commit(case: CaseRun, operation: Operation) -> None:
         case.unchecked.append("lost-updates")
 
 
-def _rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
+def rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
+    """Return by how much each number differs between two states, without the errors of floats."""
     scale = 10**_PLACES
     return {at: Decimal(round(by * scale)) / scale for at, by in changes(before, after).items()}
 
 
-def _branches(case: CaseRun, count: int) -> list[Branch]:
+def new_branches(case: CaseRun, count: int) -> list[Branch]:
+    """Return branches of new transactions."""
     return [case.branch(f"b{number + 1}") for number in range(count)]
 
 
@@ -177,7 +179,7 @@ def _is_accepted(answer: Answer) -> bool:
     return isinstance(answer, Ok | Pending)
 
 
-async def _open(case: CaseRun, count: int) -> list[Branch]:
+async def open_branches(case: CaseRun, count: int) -> list[Branch]:
     """Try branches in turn until a Try does not succeed, and return those before it."""
     opened = []
     for number in range(count):
@@ -222,7 +224,8 @@ async def _at_once(
     return answers
 
 
-async def _in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
+async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
+    """Call an operation other than Try for one branch after another, and require success."""
     for branch in branches:
         await case.expect_ok(operation, branch, _MUST_SUCCEED[operation])
 
@@ -232,4 +235,6 @@ async def _finish_at_once(
 ) -> None:
     """Send concurrent calls, and repeat in turn those that have lost a conflict."""
     answers = zip(branches, await _at_once(case, operation, branches, is_slow=is_slow), strict=True)
-    await _in_turn(case, operation, [one for one, answer in answers if not isinstance(answer, Ok)])
+    await succeed_in_turn(
+        case, operation, [one for one, answer in answers if not isinstance(answer, Ok)]
+    )

@@ -1,6 +1,7 @@
 """Reads the numbers in a business state, whose format only the user's probe knows."""
 
 import re
+from collections import Counter
 from decimal import Decimal
 from typing import Any, TypeAlias
 
@@ -19,8 +20,19 @@ def changes(before: Any, after: Any) -> dict[Position, Decimal]:
     return {at: number - old[at] for at, number in _numbers(after).items() if at in old}
 
 
+def added_words(before: Any, after: Any) -> Counter[str]:
+    """Return how many times more the second state has each word that is not a number."""
+    counts = Counter(word for word in _words(after) if not _NUMBER.fullmatch(word))
+    counts.subtract(word for word in _words(before) if not _NUMBER.fullmatch(word))
+    return counts
+
+
+def _words(state: Any) -> list[str]:
+    return _WORD.findall(_ESCAPED_SPACE.sub(" ", repr(state)))
+
+
 def _numbers(state: Any) -> dict[Position, Decimal]:
-    words = _WORD.findall(_ESCAPED_SPACE.sub(" ", repr(state)))
+    words = _words(state)
     numbers: dict[Position, Decimal] = {None: Decimal(len(words))}
     for index, word in enumerate(words):
         if _NUMBER.fullmatch(word):

@@ -1,7 +1,7 @@
 """Calls the participant under test: over gRPC, or in this process."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, NoReturn, Protocol
 
@@ -15,6 +15,7 @@ from trypact_coordinator.transport import inspection, wire
 from trypact.call import IncomingCall
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import Refuse, TrypactError
+from trypact.participant.calls.sharing import marked_operations
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.testing.probes import read
@@ -49,6 +50,10 @@ class Target(Protocol):
         """Read rows of the fence. Never raises: errors become Unknown."""
         ...
 
+    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
+        """Return the operations whose handlers have `shares_commit`; none after an error."""
+        ...
+
     async def wait_ready(self, seconds: float) -> None:
         """Wait until the participant accepts calls. Raises Unreachable."""
         ...
@@ -56,6 +61,11 @@ class Target(Protocol):
     async def close(self) -> None:
         """Close the connection."""
         ...
+
+
+def empty_query(action: str) -> FenceQuery:
+    """Return a query that selects no row, for a participant that ignores `shared_commits_of`."""
+    return FenceQuery(action.partition(".")[0], (("conformance", "none"),))
 
 
 class RemoteTarget:
@@ -84,6 +94,16 @@ class RemoteTarget:
             return inspection.page_of_message(query, await method(request, timeout=CALL_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             return wire.from_exception(error)
+
+    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
+        request = inspection.request_of(empty_query(action))
+        request.shared_commits_of.name = action
+        request.shared_commits_of.kind = kind.wire
+        try:
+            response = await self._stub.Inspect(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError:
+            return ()
+        return [each for each in Operation if each.number in response.shared_operations]
 
     async def wait_ready(self, seconds: float) -> None:
         try:
@@ -128,6 +148,9 @@ class LocalTarget:
                 return await self._process.call(body, operation, decision.number)
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+
+    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
+        return marked_operations(self.participant.runner.actions, action, kind)
 
     def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
         """Whether a payload fits the action's request type, with the places that it declares."""
