@@ -82,6 +82,7 @@ def in_each_mode(inventory: Inventory) -> list[Any]:
     ]
 
 
+@pytest.mark.soak_with("mariadb+asyncmy", "django mariadb", "psycopg, async")
 @on(FENCES)
 def test_counters_move_amounts_and_refuse_alike_in_each_mode(inventory: Inventory) -> None:
     create(inventory, 100, 0, LARGEST)
