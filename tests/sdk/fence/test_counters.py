@@ -82,7 +82,7 @@ def in_each_mode(inventory: Inventory) -> list[Any]:
     ]
 
 
-@pytest.mark.soak_with("mariadb+asyncmy", "django mariadb", "psycopg, async")
+@pytest.mark.soak_with("async", "django mariadb", "django postgresql", "mysql")
 @on(FENCES)
 def test_counters_move_amounts_and_refuse_alike_in_each_mode(inventory: Inventory) -> None:
     create(inventory, 100, 0, LARGEST)
@@ -315,8 +315,7 @@ def test_counter_uses_the_schema_of_its_name_or_of_its_tenant(inventory: Invento
     inventory.sql("DROP SCHEMA acme CASCADE")
 
 
-@pytest.mark.long
-@pytest.mark.soak_with(*SERVERS)
+@pytest.mark.soak
 @on(DATABASES)
 def test_counters_pass_conformance(inventory: Inventory) -> None:
     create(inventory, 10_000)

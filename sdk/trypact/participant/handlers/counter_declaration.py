@@ -36,7 +36,7 @@ def declaration(
     fields = list(key.values()) if isinstance(key, Mapping) else columns
     if not columns:
         raise ValueError("key: is empty; allowed: the columns of a unique key")
-    names = [("table", table), ("column", column), ("amount", amount)]
+    names: list[tuple[str, str | None]] = [("table", table), ("column", column), ("amount", amount)]
     names += [("key", name) for name in (*columns, *fields)]
     names += [one for one in (("reserved", reserved), ("each", each)) if one[1] is not None]
     for argument, name in names:

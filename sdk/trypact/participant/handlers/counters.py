@@ -9,7 +9,7 @@ which SQLite would turn into a float.
 import re
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import sqlalchemy as sa
 
@@ -400,13 +400,13 @@ def _of_key(
     return [columns[name] == sa.bindparam(_parameter(f)) for name, f in declared.key.items()]
 
 
-def _select_row(declared: Declaration) -> sa.Select[tuple[object, ...]]:
+def _select_row(declared: Declaration) -> sa.Executable:
     _, columns = _table(declared)
     counters = [columns[name] for name in declared.counters]
     return sa.select(*counters).where(*_of_key(declared, columns))
 
 
-def _sql(declared: Declaration, change: Change) -> sa.Update | sa.Select[tuple[int]]:
+def _sql(declared: Declaration, change: Change) -> "sa.Update | sa.Select[Any]":
     """Return the statement of an operation, which matches one row if the operation succeeds."""
     one = sa.select(sa.literal_column("1", sa.Integer))
     if change == _NO_CHANGE:
