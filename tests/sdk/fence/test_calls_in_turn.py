@@ -2,7 +2,7 @@
 
 import random
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 import flask
 import pytest
 import sqlalchemy as sa
+from django.db import connections
 from sqlalchemy.orm import Session, registry
 from trypact import PENDING, Call, Refuse, RetryLater
 from trypact.call import IncomingCall, Ok, Refused
@@ -33,6 +34,7 @@ from tests.sdk.fence.marked import (
     run_sql,
     savepoint_in,
 )
+from tests.support.django_stock import add_database
 
 SELL = "UPDATE stock SET sold = sold + 1 WHERE sku = 'a'"
 ALONE = RUN_INDIVIDUALLY
@@ -113,7 +115,8 @@ class Bank:
         declare(inventory, handle, name, self.handle)
 
     def handle(self, call: Call[Any], handle: Any) -> object:
-        on_commit(handle, lambda: self.hooks.append(f"{call.xid} {call.operation}"))
+        if call.request["n"] % 6 == 0:
+            on_commit(handle, lambda: self.hooks.append(f"{call.xid} {call.operation}"))
         free = self._debit(handle, call.request["id"], call.request["n"])
         if free < 0:
             raise Refuse("no_money")
@@ -231,7 +234,7 @@ def test_random_calls_get_the_same_answers_rows_and_hooks_in_turn_as_alone(
         assert rows[0] == rows[1]
     assert of(many, many.hooks) == of(sole, sole.hooks)
     assert bool(many.hooks) == has_commit_hooks(inventory, handle)
-    assert shared >= 30
+    assert shared >= 25
 
 
 # ---------------------------------------------------------------- the state of a transaction
@@ -243,6 +246,7 @@ CREATE FUNCTION log_in() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM enter('
 CREATE FUNCTION visit() RETURNS trigger LANGUAGE plpgsql
     AS 'BEGIN SET LOCAL app.tenant = north; RETURN NULL; END';
 CREATE TABLE visits (n INT);
+CREATE TABLE arrivals (tenant text DEFAULT set_config('app.tenant', 'north', true));
 CREATE TRIGGER visit AFTER INSERT ON visits EXECUTE FUNCTION visit()"""
 _POSTGRES_SETTINGS = (
     "SET LOCAL app.tenant = 'north'",
@@ -252,6 +256,7 @@ _POSTGRES_SETTINGS = (
     "SELECT enter('north')",
     "SELECT LOG_IN()",
     "INSERT INTO visits VALUES (1)",
+    "INSERT INTO arrivals DEFAULT VALUES",
 )
 _MYSQL_SETTINGS = (
     "SET @tenant = 'north'",
@@ -348,36 +353,107 @@ def test_batch_ends_when_a_handler_reconfigures_its_connection(
 
 
 @in_forms([("postgresql", "session"), ("asyncpg", "session"), ("django postgresql", "connection")])
-def test_handler_and_its_hooks_have_their_own_context_variables_and_flask_globals(
+def test_handler_has_its_own_context_variables_and_flask_globals(
     inventory: Inventory, handle: str
 ) -> None:
     buyer = ContextVar("buyer", default="none")
     application = flask.Flask("shop")
-    seen: list[tuple[str, ...]] = []
+    seen: list[tuple[object, ...]] = []
 
     def note(when: str) -> None:
-        seen.append((when, buyer.get(), flask.g.get("buyer", "none")))
+        seen.append((when, buyer.get(), flask.g.buyer, inventory.store.stock()[2]))
 
     def remember(call: Call[Any], handle: Any) -> None:
-        note("start")
+        seen.append(("start", buyer.get(), flask.g.buyer))
         sell(call, handle)
         buyer.set(call.request)
         flask.g.buyer = call.request
-        on_commit(handle, lambda: note("hook"))
+        if call.request == "bob":
+            raise Refuse("no")
 
-    application.teardown_appcontext(lambda error: note("teardown"))
+    application.teardown_appcontext(lambda error: note("undone" if error else "committed"))
     declare(inventory, handle, "remember", remember)
 
     with application.app_context():
-        assert inventory.together(*tries("remember", "ann", "bob")) == [Ok(), Ok()]
-        ends = [(step, name, name) for name in ("ann", "bob") for step in ("hook", "teardown")]
-        assert seen == [("start", "none", "none")] * 2 + ends
+        flask.g.buyer = "guest"
+        assert inventory.together(*tries("remember", "ann", "bob")) == [Ok(), Refused("no")]
+        assert seen == [
+            *[("start", "none", "guest")] * 2,
+            ("undone", "bob", "bob", 0),
+            ("committed", "ann", "ann", 1),
+        ]
+
+
+@in_forms([("postgresql", "session"), ("asyncpg", "session"), ("django mariadb", "connection")])
+def test_commit_hook_runs_alone_with_the_state_that_its_handler_has_left(
+    inventory: Inventory, handle: str
+) -> None:
+    current = SimpleNamespace(tenant="")
+    seen: list[str] = []
+
+    def notify(call: Call[Any], handle: Any) -> None:
+        current.tenant = call.request
+        sell(call, handle)
+        if call.request != "silent":
+            on_commit(handle, lambda: seen.append(current.tenant))
+
+    declare(inventory, handle, "notify", notify)
+    calls = tries("notify", "north", "silent", "south")
+
+    assert inventory.together(*calls) == [ALONE, Ok(), ALONE]
+    assert [inventory.individually(one) for one in calls] == [Ok()] * 3
+    assert seen == ["north", "south"]
+    assert inventory.store.stock()[2] == 3
+
+
+@in_forms(
+    [("postgresql", "session"), ("mariadb", "connection"), ("django postgresql", "connection")]
+)
+def test_call_runs_alone_when_its_handler_reads_on_another_connection(
+    inventory: Inventory, handle: str
+) -> None:
+    alias = add_database(inventory.store.observer.url) if inventory.store.engine is None else ""
+
+    def sell_one(call: Call[Any], handle: Any) -> None:
+        run_sql(handle, "SELECT sold FROM stock WHERE sku = 'a' FOR UPDATE")
+        with closing(connections[alias] if alias else inventory.store.engine.connect()) as other:
+            if run_sql(other, "SELECT sold FROM stock WHERE sku = 'a'"):
+                raise Refuse("sold_out")
+        sell(call, handle)
+
+    declare(inventory, handle, "sell", sell_one)
+    try:
+        assert inventory.answers(*tries("sell", 1, 2)) == [Ok(), Refused("sold_out")]
+    finally:
+        if alias:
+            del connections.databases[alias]
+
+
+@in_forms(ON_POSTGRES[:1])
+@pytest.mark.parametrize(("default", "time"), [("DEFAULT now()", "DEFAULT"), ("", "now()")])
+@pytest.mark.parametrize(
+    "latest", ['ORDER BY "at" DESC LIMIT 1', "WHERE at = (SELECT max(at) FROM ledger)"]
+)
+def test_call_runs_alone_when_it_looks_for_the_latest_of_rows_with_the_time_of_the_batch(
+    inventory: Inventory, handle: str, default: str, time: str, latest: str
+) -> None:
+    inventory.sql(f"CREATE TABLE ledger (balance INT, at timestamptz {default})")
+    inventory.sql("INSERT INTO ledger VALUES (100, '2000-01-01')")
+
+    def debit(call: Call[Any], handle: Any) -> None:
+        balance = run_sql(handle, f"SELECT balance FROM ledger {latest}")
+        if balance < 30:
+            raise Refuse("no_money")
+        run_sql(handle, f"INSERT INTO ledger VALUES ({balance - 30}, {time})")
+
+    declare(inventory, handle, "debit", debit)
+
+    assert inventory.answers(*tries("debit", *range(5))) == [Ok()] * 3 + [Refused("no_money")] * 2
 
 
 @in_forms([("postgresql", "connection"), ("asyncpg", "session"), ("django mariadb", "connection")])
-@pytest.mark.parametrize("refuses", [False, True])
 def test_batch_ends_after_a_handler_that_holds_a_lock_until_the_commit(
-    inventory: Inventory, handle: str, refuses: bool
+    inventory: Inventory, handle: str
 ) -> None:
     lock = threading.Lock()
 
@@ -385,14 +461,12 @@ def test_batch_ends_after_a_handler_that_holds_a_lock_until_the_commit(
         assert lock.acquire(blocking=False)
         after_transaction(lock.release)
         sell(call, handle)
-        if refuses:
-            raise Refuse("no")
 
     declare(inventory, handle, "locked", locked)
     calls = tries("locked", 1, 2)
 
-    assert inventory.together(*calls) == [Refused("no") if refuses else Ok(), ALONE]
-    assert inventory.store.stock()[2] == (0 if refuses else 1)
+    assert inventory.together(*calls) == [ALONE, ALONE]
+    assert inventory.store.stock()[2] == 0
     assert not lock.locked()
     assert inventory.participant.runner.batch_key(calls[1]) is None
 

@@ -19,7 +19,6 @@ from sqlalchemy import Table
 
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import (
-    Hook,
     SqlDatabase,
     SqlTransaction,
     log_failed_hook,
@@ -230,27 +229,15 @@ class DjangoTransaction(SqlTransaction):
     def _cursor(self) -> CursorWrapper:
         return self.handle.cursor()
 
-    def roll_back_to(self, savepoint: str) -> None:
+    def undo_handler(self, savepoint: str) -> None:
+        del self.handle.run_on_commit[self._callbacks :]
         # After an error of the ORM, Django rejects every statement of the `atomic()` block.
         self.handle.set_rollback(False)
-        super().roll_back_to(savepoint)
+        super().undo_handler(savepoint)
 
-    @contextmanager
-    def collecting_hooks(self, hooks: list[Hook]) -> Iterator[None]:
-        """Also take the block's `on_commit` callbacks from Django."""
-        earlier = len(self.handle.run_on_commit)
-        try:
-            with super().collecting_hooks(hooks):
-                yield
-        finally:
-            if callbacks := self.handle.run_on_commit[earlier:]:
-                del self.handle.run_on_commit[earlier:]
-                hooks.append((partial(self._run_on_commit, callbacks), self._subject))
-
-    def _run_on_commit(self, callbacks: list[object], committed: bool) -> None:
-        if committed:
-            self.handle.run_on_commit = callbacks
-            self.handle.run_and_clear_commit_hooks()
+    @property
+    def has_user_hooks(self) -> bool:
+        return self.has_commit_hooks
 
     @property
     def has_commit_hooks(self) -> bool:

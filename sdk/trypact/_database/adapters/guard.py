@@ -16,8 +16,8 @@ The classes here are the base classes of the adapters, and contain nothing of a 
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
@@ -53,8 +53,6 @@ _TEMPORARY_TABLE = re.compile(
 
 # An SQL text, and its parameters in the driver's style.
 BoundText = tuple[str, Parameters | None]
-# A function of whether a handler's writes were committed, and the name of that handler.
-Hook = tuple[Callable[[bool], object], str]
 
 
 class Driver:
@@ -176,8 +174,11 @@ class SqlTransaction(SqlConnection):
     has_written = False
     # Whether a statement of the last handler has failed, even if the handler has caught the error.
     has_failed_statement = False
-    # Receives the text of each statement of a handler, and may reject it.
+    # Whether a session of the last handler has listeners that wait for the commit.
+    has_commit_listeners = False
+    # These may reject a statement of a handler: on this connection, and on another one.
     before_statement: Callable[[str], None] | None = None
+    before_other_statement: Callable[[], None] | None = None
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -191,7 +192,9 @@ class SqlTransaction(SqlConnection):
         self._other_write: ParticipantError | None = None
         # The errors of its statements after which another attempt can succeed.
         self._interruptions: list[Exception] = []
-        self._hooks: list[Hook] = []
+        # Each with the name of its handler; and their number when the last handler started.
+        self._hooks: list[tuple[Callable[[bool], object], str]] = []
+        self._earlier_hooks = 0
 
     # ------------------------------------------------------------ statements
 
@@ -209,10 +212,6 @@ class SqlTransaction(SqlConnection):
         """Run the deferred statements, and further ones without parameters and results."""
         self._deferred += script
         self._send_deferred()
-
-    def roll_back_to(self, savepoint: str) -> None:
-        """Undo the writes after a savepoint, and make the transaction usable again."""
-        self.send(f"ROLLBACK TO {savepoint}")
 
     def _send_deferred(self) -> None:
         if script := self._deferred:
@@ -242,6 +241,8 @@ class SqlTransaction(SqlConnection):
         self._other_write = None
         self._interruptions = []
         self.has_failed_statement = False
+        self.has_commit_listeners = False
+        self._earlier_hooks = len(self._hooks)
         self._send_deferred()
         if not has_savepoint:
             self.driver.before_handler(self)
@@ -284,14 +285,15 @@ class SqlTransaction(SqlConnection):
         """Call `hook` later, with whether the running handler's writes were committed."""
         self._hooks.append((hook, self._subject))
 
-    @contextmanager
-    def collecting_hooks(self, hooks: list[Hook]) -> Iterator[None]:
-        """Append the hooks of a block to a list, instead of running them after this transaction."""
-        own, self._hooks = self._hooks, hooks
-        try:
-            yield
-        finally:
-            self._hooks = own
+    @property
+    def has_user_hooks(self) -> bool:
+        """Whether code of the application follows the commit of the last handler's writes."""
+        return self.has_commit_listeners
+
+    def undo_handler(self, savepoint: str) -> None:
+        """Roll back to a savepoint that precedes the last handler, and run that handler's hooks."""
+        self.send(f"ROLLBACK TO {savepoint}")
+        self._run_hooks(committed=False, start=self._earlier_hooks)
 
     def connection_state(self) -> object:
         """Return a value that differs if a handler has reconfigured the library's connection."""
@@ -319,6 +321,8 @@ class SqlTransaction(SqlConnection):
         """Reject a handler's statement on another connection if it writes."""
         if is_write(text) and not others_allowed.get():
             raise self.note_other_write(f"writes {where}")
+        if self.before_other_statement is not None:
+            self.before_other_statement()
 
     def reject(self, what: str) -> NoReturn:
         """Raise ParticipantError in the running handler, and again when the handler returns."""
@@ -369,10 +373,14 @@ class SqlTransaction(SqlConnection):
         if not self._problem():
             self.driver.before_end(self, method)
 
-    def _run_hooks(self, *, committed: bool) -> None:
-        if hooks := self._hooks:
-            self._hooks = []
-            run_hooks(hooks, committed=committed)
+    def _run_hooks(self, *, committed: bool, start: int = 0) -> None:
+        hooks = self._hooks[start:]
+        del self._hooks[start:]
+        for hook, subject in hooks:
+            try:
+                hook(committed)
+            except Exception:
+                log_failed_hook(subject, committed=committed)
 
     # ------------------------------------------------------------ for each library
 
@@ -456,15 +464,6 @@ def savepoint_problem(error: Exception) -> str:
         return HID_DATABASE_ERROR
     # SQLite has no code for this error.
     return ENDED_TRANSACTION if code in _NO_SAVEPOINT or "no such savepoint" in str(error) else ""
-
-
-def run_hooks(hooks: Sequence[Hook], *, committed: bool) -> None:
-    """Run all hooks, and log their exceptions."""
-    for hook, subject in hooks:
-        try:
-            hook(committed)
-        except Exception:
-            log_failed_hook(subject, committed=committed)
 
 
 def log_failed_hook(subject: str, *, committed: bool) -> None:

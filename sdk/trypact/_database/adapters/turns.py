@@ -1,30 +1,33 @@
 """Runs the handlers of several calls one after another in one local transaction.
 
-Each handler is written for a transaction of its own, so its turn separates it from the others:
+Each handler is written for a transaction of its own, so its turn separates it from the others. Its
+writes are behind a savepoint, its constraints are checked before its turn ends, and it has its own
+context variables and its own application context of Flask.
 
-* Its writes are behind a savepoint, and its constraints are checked before its turn ends.
-* It has its own context variables and its own application context of Flask.
-* Its commit hooks run in that context, only if its writes are committed, and even if the hooks of
-  another handler fail.
-
-A savepoint does not separate the settings of a transaction. A statement that may change one is
-therefore rejected before it runs, and its call runs again alone.
+Some things cannot be separated, such as the settings of the transaction and its commit. A handler
+that uses one of them has an *obstacle*: its writes are undone, and its call runs again alone.
 """
 
 import asyncio
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from trypact._database.adapters.guard import Hook, SqlConnection, SqlTransaction, run_hooks
-from trypact._database.adapters.sql_text import find_lasting_effect, reads_clock, words_of
+from trypact._database.adapters.guard import SqlConnection, SqlTransaction
+from trypact._database.adapters.sql_text import (
+    find_lasting_effect,
+    is_write,
+    reads_clock,
+    sorted_by,
+    words_of,
+)
 from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS
+from trypact.errors import ParticipantError
 
 ResultT = TypeVar("ResultT")
 
@@ -36,9 +39,12 @@ class TransactionScope(NamedTuple):
 
     # The constraint triggers that run at the commit, with their schemas, as SQL.
     deferred_triggers: Sequence[str] = ()
-    # In lower case: the functions that change a setting or read the transaction's id, and the
-    # tables whose triggers call them.
+    # The functions whose effect lasts until the end of the transaction, such as a setting, and the
+    # tables whose triggers or defaults call them. These and the following names are in lower case.
     lasting_names: frozenset[str] = frozenset()
+    # The columns that hold a time, and those of them whose default is the transaction's time.
+    time_columns: frozenset[str] = frozenset()
+    clock_columns: frozenset[str] = frozenset()
 
     @classmethod
     def read(cls, connection: SqlConnection) -> "TransactionScope":
@@ -48,7 +54,13 @@ class TransactionScope(NamedTuple):
             return cls()
         triggers = connection.send(backend.find_deferred_triggers).rows
         names = connection.send(backend.find_lasting_names).rows
-        return cls([name for (name,) in triggers], frozenset(name for (name,) in names))
+        columns = connection.send(backend.find_time_columns).rows
+        return cls(
+            [name for (name,) in triggers],
+            frozenset(name for (name,) in names),
+            frozenset(name for name, _ in columns),
+            frozenset(name for name, has_clock in columns if has_clock),
+        )
 
 
 class ConnectionChanged(Exception):
@@ -67,24 +79,29 @@ class Turns:
         self._scope = scope
         self._connection_state = transaction.connection_state()
         self._check_constraints = transaction.backend.check_constraints(scope.deferred_triggers)
-        self._turn = _Turn(is_async=False)
-        self._reads_clock = False
+        self._turn = _Turn()
+        # The columns in which several calls may have stored the same time.
+        self._tied_columns = scope.clock_columns
         self.obstacle = ""
         transaction.before_statement = self._check_statement
+        transaction.before_other_statement = self._reject_other_statement
         transaction.backend.limit_statements(TURN_MAX_MS, transaction.defer)
         transaction.send_script([*self._check_constraints, _SAVEPOINT])
 
     def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run the next handler. Raises the errors of `SqlTransaction.run`."""
         transaction = self._transaction
-        self._turn = turn = _Turn(is_async=transaction.dialect.is_async)
-        self._reads_clock = False
+        self._turn = turn = _Turn()
         self.obstacle = ""
+        run = partial(transaction.run, handler, subject, has_savepoint=True)
         try:
-            with transaction.collecting_hooks(turn.hooks):
-                return turn.run(partial(transaction.run, handler, subject, has_savepoint=True))
+            return turn.run(run, is_async=transaction.dialect.is_async)
         finally:
             transaction.after_transaction(turn.finish)
+            # A hook may be slow, or read state that the next handler would replace, such as a
+            # tenant in a thread-local variable. Libraries also clear their state in such hooks.
+            if transaction.has_user_hooks:
+                self.obstacle = "has a commit hook, such as on_commit or an after_commit listener"
 
     @property
     def is_slow(self) -> bool:
@@ -99,19 +116,18 @@ class Turns:
         row with the same time, and changed nothing.
         """
         transaction = self._transaction
-        if transaction.has_violation or transaction.has_failed_statement:
+        if self.obstacle or transaction.has_violation or transaction.has_failed_statement:
             return False
-        return has_succeeded or not self._reads_clock
+        return has_succeeded or not self._turn.reads_clock
 
     def keep(self) -> None:
         """Keep the last handler's writes. Raises the library's error, after which `undo` is due."""
         deferred = self._check_constraints if self._scope.deferred_triggers else []
         self._transaction.send_script([*deferred, f"RELEASE {_SAVEPOINT}", _SAVEPOINT])
-        self._turn.is_kept = True
 
     def undo(self) -> None:
         """Roll back the last handler's writes. Raises the library's error."""
-        self._transaction.roll_back_to(_SAVEPOINT)
+        self._transaction.undo_handler(_SAVEPOINT)
 
     def require_same_connection(self) -> None:
         """Raise ConnectionChanged if a handler has left options or listeners on the connection."""
@@ -120,48 +136,50 @@ class Turns:
             raise ConnectionChanged(self.obstacle)
 
     def _check_statement(self, text: str) -> None:
-        self._reads_clock = self._reads_clock or reads_clock(text)
-        if word := find_lasting_effect(text):
-            self.obstacle = f"uses {word}, whose effect may last until the end of the transaction"
-        elif names := self._scope.lasting_names & words_of(text):
-            self.obstacle = (
-                f"uses {min(names)}, which changes a setting or reads the id of the transaction"
+        if reads_clock(text):
+            self._turn.reads_clock = True
+            if is_write(text):
+                self._tied_columns = self._scope.time_columns
+        if names := find_lasting_effect(text) or self._scope.lasting_names & words_of(text):
+            self._reject(
+                f"uses {min(names)}, whose effect may last until the end of the transaction"
             )
-        elif self.is_slow:
-            self.obstacle = TOO_SLOW
-        if self.obstacle:
-            self._transaction.reject(f"{self.obstacle}, so its call runs again alone")
+        if columns := self._tied_columns & sorted_by(text):
+            self._reject(f"sorts by {min(columns)}, and the calls of a batch have the same now()")
+        if self.is_slow:
+            self._reject(TOO_SLOW)
+
+    def _reject_other_statement(self) -> NoReturn:
+        self._reject("uses another connection, which does not see the writes of the earlier calls")
+
+    def _reject(self, obstacle: str) -> NoReturn:
+        self.obstacle = obstacle
+        self._transaction.reject(f"{obstacle}, so its call runs again alone")
 
 
 class _Turn:
-    """The context of one handler, which lasts until its commit hooks have run."""
+    """The context of one handler."""
 
-    def __init__(self, *, is_async: bool) -> None:
-        self.hooks: list[Hook] = []
-        self.is_kept = False
+    def __init__(self) -> None:
         self.started_at = time.monotonic()
-        self._is_async = is_async
+        self.reads_clock = False
         self._context = copy_context()
-        self._application: ExitStack | None = None
+        self._application: Any = None
 
-    def run(self, handler: Callable[[], ResultT]) -> ResultT:
+    def run(self, handler: Callable[[], ResultT], *, is_async: bool) -> ResultT:
         flask = sys.modules.get("flask")
         if flask is not None and flask.has_app_context():
             # The calls would otherwise share `flask.g`.
-            self._application = ExitStack()
-            self._context.run(self._application.enter_context, flask.current_app.app_context())
-        return _run_in(self._context, handler, is_async=self._is_async)
+            self._application = flask.current_app.app_context()
+            vars(self._application.g).update(vars(flask.g))
+            self._context.run(self._application.push)
+        if not is_async:
+            return self._context.run(handler)
+        # A greenlet awaits in the context of its task.
+        return await_only(asyncio.create_task(greenlet_spawn(handler), context=self._context))
 
     def finish(self, committed: bool) -> None:
-        if self.hooks:
-            hooks = partial(run_hooks, self.hooks, committed=committed and self.is_kept)
-            _run_in(self._context, hooks, is_async=self._is_async)
+        """Run Flask's teardown functions, with an error unless the writes are committed."""
         if self._application is not None:
-            self._context.run(self._application.close)
-
-
-def _run_in(context: Context, function: Callable[[], ResultT], *, is_async: bool) -> ResultT:
-    """Call a blocking function in a context. A greenlet awaits in the context of its task."""
-    if not is_async:
-        return context.run(function)
-    return await_only(asyncio.create_task(greenlet_spawn(function), context=context))
+            error = None if committed else ParticipantError("the handler's writes were rolled back")
+            self._context.run(self._application.pop, error)

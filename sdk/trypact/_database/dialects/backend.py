@@ -49,9 +49,10 @@ class Backend:
     holds_unicode = ""
     # Checks deferred constraints now, and keeps them deferred for other handlers.
     check_deferred = ""
-    # Select the two parts of `turns.TransactionScope`; "" if the database has no such objects.
+    # Select the parts of `turns.TransactionScope`; "" if the database has no such objects.
     find_deferred_triggers = ""
     find_lasting_names = ""
+    find_time_columns = ""
     # Selects the schema in which a session finds the table `:name`.
     find_schema: TextClause
     # Selects the microseconds since 1970-01-01T00:00Z; None for the clock of this process.

@@ -41,17 +41,19 @@ FROM pg_constraint JOIN pg_namespace n ON n.oid = connamespace
 WHERE contype = 't' AND condeferred AND has_schema_privilege(n.oid, 'USAGE')"""
 # The server cannot list the settings that an application has invented, so this query searches the
 # functions of users (from the oid 16384) for statements that change any setting. It then follows
-# the names of these functions to their callers, and through triggers to tables.
+# the names of these functions to their callers, and through triggers and defaults to tables.
 _LASTING_NAMES = r"""WITH RECURSIVE code (name, source) AS (
     SELECT proname, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END
         FROM pg_proc WHERE oid >= 16384 AND prokind IN ('f', 'p')
     UNION ALL
     SELECT relname, proname
         FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid JOIN pg_proc p ON p.oid = tgfoid
-        WHERE NOT tgisinternal),
+        WHERE NOT tgisinternal
+    UNION ALL
+    SELECT relname, pg_get_expr(adbin, adrelid) FROM pg_attrdef JOIN pg_class c ON c.oid = adrelid),
 lasting (name) AS (
     SELECT lower(name) FROM code
-        WHERE source ~* '\m(set_config|txid_current|pg_current_xact_id)\M'
+        WHERE source ~* '\m(set_config|txid_current|pg_current_xact_id|pg_notify|NOTIFY)\M'
             OR source ~* '\mSET\s+(LOCAL|SESSION)\s'
             OR source ~* '(^|[;'']|\m(BEGIN|THEN|ELSE|LOOP)\M)(\s|--[^\n]*\n)*(RE)?SET\s'
     UNION
@@ -59,6 +61,10 @@ lasting (name) AS (
         ON strpos(lower(source), lasting.name) > 0
         AND lasting.name = ANY (regexp_split_to_array(lower(source), '\W+')))
 SELECT name FROM lasting"""
+_TIME_COLUMNS = """SELECT DISTINCT lower(attname),
+    pg_get_expr(adbin, adrelid) ~* 'now[(]|CURRENT_TIMESTAMP|LOCALTIMESTAMP|transaction_timestamp'
+FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+WHERE attrelid >= 16384 AND atttypid IN (to_regtype('timestamp'), to_regtype('timestamptz'))"""
 
 
 class PostgreSql(Backend):
@@ -77,6 +83,7 @@ class PostgreSql(Backend):
     )
     find_deferred_triggers = _DEFERRED_TRIGGERS
     find_lasting_names = _LASTING_NAMES
+    find_time_columns = _TIME_COLUMNS
     find_schema = text(
         "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
         " WHERE pg_class.oid = to_regclass(quote_ident(:name))"

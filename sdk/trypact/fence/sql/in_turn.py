@@ -27,7 +27,7 @@ logger = logging.getLogger("trypact.fence")
 # remaining calls run individually, on several workers.
 BATCH_MAX_S = 0.1
 
-_USES_CALLBACKS = "uses after_transaction, so the next call could wait for its lock"
+_USES_CALLBACKS = "uses after_transaction"
 
 
 class CallsInTurn(Generic[HandleT]):
@@ -50,6 +50,7 @@ class CallsInTurn(Generic[HandleT]):
                     others = zip(claims, results, strict=True)
                     self._retract([c for c, r in others if c is not claim and not _has_writes(r)])
                 raise
+            # A callback may release a lock, for which the next handler would wait for ever.
             if has_callbacks() or time.monotonic() >= end_at:
                 break
         return results
@@ -63,7 +64,7 @@ class CallsInTurn(Generic[HandleT]):
                 (result,) = turns.run(handler, subject_of(claim.call))
             except HandlerAnswer as answer:
                 result = RUN_INDIVIDUALLY if follows_database_error(answer) else answer
-            if not turns.is_independent(has_succeeded=_has_writes(result)):
+            if has_callbacks() or not turns.is_independent(has_succeeded=_has_writes(result)):
                 result = RUN_INDIVIDUALLY
             if _has_writes(result):
                 turns.keep()
