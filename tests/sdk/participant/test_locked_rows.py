@@ -44,6 +44,8 @@ def handler(form: str, sql: str) -> Any:
         connection.execute(sa.text(sql), [vars(call.request) for call in calls])
 
     functions: dict[str, Any] = {"plain": plain, "async": asynchronous, "batch": batch}
+    if form == "marked":
+        return staticmethod(trypact.shares_commit(plain))
     return staticmethod(functions[form]) if form in functions else trypact.statement(sql)
 
 
@@ -54,8 +56,8 @@ class LockableAccounts:
 
     def __init__(self, url: str, form: str, call_timeout: float) -> None:
         blocking, awaited = (url.replace(":", f"+{d}:", 1) for d in DRIVERS[url.split(":")[0]])
-        # Statements form groups only at this level.
-        level: Any = "READ COMMITTED" if form == "statement" else None
+        # Statements and marked handlers share commits only at this level.
+        level: Any = "READ COMMITTED" if form in ("statement", "marked") else None
         self.engine = sa.create_engine(blocking, isolation_level=level)
         self.async_engine = create_async_engine(awaited)
         with self.engine.begin() as connection:
@@ -106,10 +108,16 @@ class LockableAccounts:
             await self.async_engine.dispose()
 
 
-@pytest.mark.soak_with("mysql", "async", "batch", "mariadb-statement", "postgres-plain")
+@pytest.mark.soak_with("mysql", "async", "batch", "marked", "mariadb-statement", "postgres-plain")
 @pytest.mark.parametrize(
     ("form", "front"),
-    [("statement", "grpc"), ("plain", "http"), ("batch", "http"), ("async", "grpc")],
+    [
+        ("statement", "grpc"),
+        ("plain", "http"),
+        ("batch", "http"),
+        ("async", "grpc"),
+        ("marked", "grpc"),
+    ],
 )
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 async def test_participant_serves_other_rows_while_calls_wait_for_a_locked_row(
