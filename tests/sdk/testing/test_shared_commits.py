@@ -169,6 +169,19 @@ async def test_case_passes_handlers_with_ids_timestamps_and_changing_results(
 
 
 @on("postgres")
+@pytest.mark.soak
+async def test_whole_suite_passes_a_marked_action(shop: Shop) -> None:
+    shop.declare()
+
+    report = await conformance(
+        lambda: shop.participant, "shop.buy", 1, refused_payload=TOO_MANY, probe=shop.probe
+    )
+
+    statuses = [result.status for result in report.results if result.name == "shared-commit"]
+    assert statuses == [CaseStatus.PASSED] * 2
+
+
+@on("postgres")
 async def test_case_passes_a_handler_that_skips_ids_when_it_runs_again_alone(shop: Shop) -> None:
     runs = itertools.count(1)
 
