@@ -33,7 +33,7 @@ a counter has its statements, by the names of their operations.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from trypact._optional_imports import requires_extra
 from trypact.participant.handlers.counter_declaration import Declaration, declaration
@@ -52,6 +52,7 @@ def take(
     amount: str,
     reserved: str | None = None,
     each: str | None = None,
+    version: str | Literal[False] | None = None,
     refuse: str | tuple[str, str] | None = None,
     missing: str | tuple[str, str] | None = None,
 ) -> "Counter":
@@ -70,12 +71,15 @@ def take(
         reserved: for a tcc action, a column that holds the amount from Try to Confirm or Cancel.
         each: a list in the request, such as "lines", whose elements can have the key and the
             amount. All elements take effect or none does.
+        version: the column with which your ORM detects concurrent changes. Each change of the
+            counter increments it, so that the ORM does not overwrite the amount. If the table has
+            a column such as `version` or `lock_version` for another purpose, pass False.
         refuse: replaces `insufficient`: a code, or a code and a text.
         missing: replaces `not_found` in the same way.
 
     Raises ValueError for an empty name, and for a column or a field with two roles.
     """
-    declared = declaration(table, key, column, amount, reserved, each)
+    declared = declaration(table, key, column, amount, reserved, each, version)
     return _counter(declared, refuse, missing, takes=True)
 
 
@@ -86,6 +90,7 @@ def add(
     column: str,
     amount: str,
     each: str | None = None,
+    version: str | Literal[False] | None = None,
     missing: str | tuple[str, str] | None = None,
 ) -> "Counter":
     """Return the handler of a tcc action or a message that adds an amount after the decision.
@@ -96,7 +101,7 @@ def add(
 
     For the arguments and errors, see `take`.
     """
-    declared = declaration(table, key, column, amount, each=each)
+    declared = declaration(table, key, column, amount, each=each, version=version)
     return _counter(declared, None, missing, takes=False)
 
 

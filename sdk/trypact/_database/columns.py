@@ -191,7 +191,8 @@ def _read_mysql(send: Send, name: Sequence[str]) -> _Definition:
         if error_code(error) != _DENIED:
             raise
         definition = ""
-    keys = [re.findall('[`"]([^`"]+)[`"]', key) for key in _MYSQL_KEY.findall(definition)]
+    uncommented = re.sub(r" COMMENT '(?:[^']|'')*'", "", definition)
+    keys = [re.findall('[`"]([^`"]+)[`"]', key) for key in _MYSQL_KEY.findall(uncommented)]
     defaults = _MYSQL_DEFAULTS.search(definition)
     columns = [_mysql_column(table, one, defaults) for one in _MYSQL_COLUMN.finditer(definition)]
     engine = found[1] if (found := _MYSQL_ENGINE.search(definition)) else ""

@@ -76,6 +76,7 @@ _NOTATION = {
     ", as SQL text or a statement of SQLAlchemy Core": "",
     ", or a plain handler": "",
     "Connection.__init__() got ": "",
+    "version=False": "version=false",
     "request= with a dataclass or a model that has this field": "this field in `request`",
     "`Annotated[Decimal, trypact.Places(2)]`": '"decimal(2)"',
 }

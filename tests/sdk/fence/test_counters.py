@@ -348,7 +348,7 @@ UNFIT = [
     (DATABASES, f"(id INT, k INT, {FREE}, UNIQUE (id, k))", Move, "allowed: the key (id, k), or"),
     (DATABASES, f"(id VARCHAR(8) PRIMARY KEY, {FREE})", Move, "but the field id is an integer"),
     (DATABASES, f"({KEY}, {FREE})", make_dataclass("R", [("id", str), ("n", int)]), "is a string"),
-    (DATABASES, "VIEW", Move, "allowed: a table instead of a view"),
+    (DATABASES, "VIEW", Move, "allowed: a table (not a view)"),
     (SERVERS, f"({KEY}, free REAL NOT NULL)", Move, "which is no exact number"),
     (SERVERS, f"({KEY}, free TEXT NOT NULL)", Move, "which is no exact number"),
     (SERVERS, f"({KEY}, free NUMERIC(9, 1) NOT NULL)", Payment, "would round n, which declares 2"),
@@ -390,3 +390,56 @@ def test_key_of_a_union_fails_when_the_database_would_convert_it(inventory: Inve
     answers = inventory.answers(*(new_try(take, {"id": key, "n": 1}) for key in ("1x", 1)))
 
     assert answers == [Refused("invalid payload: id is not an integer", failed=True), Ok()]
+
+
+@pytest.mark.soak_with("mysql")
+@on(DATABASES)
+def test_counter_increments_the_version_so_that_an_orm_cannot_overwrite_its_change(
+    inventory: Inventory,
+) -> None:
+    inventory.sql("CREATE TABLE purse (id INT PRIMARY KEY, free INT NOT NULL, lock_version INT)")
+    inventory.sql("INSERT INTO purse VALUES (1, 100, 0)")
+    undeclared = declare(inventory, counter.take("purse", **NAMES))
+    ignoring = declare(inventory, counter.take("purse", **NAMES, version=False))
+    take = declare(inventory, counter.take("purse", **NAMES, version="lock_version"))
+    add = declare(inventory, counter.add("purse", **NAMES, version="lock_version"))
+
+    assert (
+        'allowed: version="lock_version"'
+        in inventory.answers(new_try(undeclared, Move(1, 1)))[0].reason
+    )
+    assert inventory.answers(new_try(ignoring, Move(1, 1))) == [Ok()]
+    for done, answer in enumerate(in_each_mode(inventory), 1):
+        taken, added = new_try(take, Move(1, 5)), new_try(add, Move(1, 5))
+        assert answer([taken, added]) == [Ok()] * 2
+        assert answer([then("cancel", taken), then("confirm", added)]) == [Ok()] * 2
+        assert inventory.sql("SELECT free, lock_version FROM purse") == [(99 + 5 * done, 3 * done)]
+
+
+@on(["mariadb"])
+@pytest.mark.parametrize("type_", [UUID, str])
+def test_counter_finds_a_uuid_in_its_binary_form_behind_a_commented_key(
+    inventory: Inventory, type_: type
+) -> None:
+    key = UUID(int=7)
+    inventory.sql(
+        "CREATE TABLE purse (id BINARY(16), free INT NOT NULL, UNIQUE (id) COMMENT 'one (each)')"
+    )
+    inventory.sql(f"INSERT INTO purse VALUES (x'{key.hex}', 9)")
+    request = make_dataclass("Request", [("id", type_), ("n", int)])
+    take = declare(inventory, counter.take("purse", **NAMES), request)
+
+    assert inventory.answers(new_try(take, {"id": str(key), "n": 2})) == [Ok()]
+    assert inventory.sql("SELECT free FROM purse") == [(7,)]
+
+
+@on(["sqlite"])
+def test_counter_rejects_a_key_that_both_the_request_and_its_lines_have(
+    inventory: Inventory,
+) -> None:
+    request = make_dataclass("Request", [("id", int), ("lines", list[Move])])
+
+    with pytest.raises(
+        TypeError, match="both the request and the elements of lines have the field id"
+    ):
+        declare(inventory, counter.take("purse", **NAMES, each="lines"), request)

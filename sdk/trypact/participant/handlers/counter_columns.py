@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 from trypact._database.columns import Column, TableDefinition
+from trypact.participant.handlers.attribute_types import attribute_types, parameter_types
 from trypact.participant.handlers.column_values import INTEGER_BITS
 from trypact.participant.handlers.counter_declaration import Declaration
 from trypact.payload.places import Annotation, allows_null, alternatives
@@ -23,6 +24,8 @@ _UNLIMITED = Decimal(10) ** 100
 _SQLITE_MAX = 2**63 - 1
 _PRECISION = re.compile(r"(?i)(?:numeric|decimal)\s*\(\s*(\d+)")
 _ENGINES_WITH_ROLLBACK = ("", "innodb", "rocksdb", "ndbcluster", "tokudb")
+# The usual names of the column for optimistic locking in Hibernate, Rails and SQLAlchemy.
+_VERSION_NAMES = ("version", "lock_version", "version_id", "row_version", "optlock", "revision")
 # A subclass comes before its base class.
 _KEY_TYPES = {
     bool: "a boolean",
@@ -40,6 +43,7 @@ _KEYS_OF_COLUMNS: dict[str, tuple[type, ...]] = {
     r"(tiny|small|medium|big)?int(eger|\d)?\b|numeric|decimal|real|float|double|year|bit": (int,),
     r"timestamp|datetime": (datetime,),
     r"date": (date,),
+    r"binary\(16\)": (UUID, bytes, str),
     r"bytea|(var)?binary|\w*blob": (bytes, str),
     r".": (str, UUID),
 }
@@ -68,6 +72,20 @@ def request_fields(declared: Declaration, fields: Mapping[str, Annotation]) -> R
             raise TypeError(f"the field {name} is optional; allowed: a required field")
     key_types = {name: _key_types(name, fields[name]) for name in declared.key.values()}
     return RequestFields(_places(declared.amount, fields[declared.amount]), key_types)
+
+
+def require_unambiguous(declared: Declaration, request: Annotation) -> None:
+    """Raise TypeError if both a request and the elements of `each` have a field of the counter."""
+    if not declared.each:
+        return
+    own = attribute_types(request)
+    of_element = attribute_types(parameter_types(declared.each, request)[declared.each])
+    for name in (*declared.key.values(), declared.amount):
+        if name in own and name in of_element:
+            raise TypeError(
+                f"both the request and the elements of {declared.each} have the field {name}, so "
+                "the counter could change the wrong row; allowed: a name that only one of them has"
+            )
 
 
 def _places(name: str, annotation: Annotation) -> int:
@@ -127,6 +145,8 @@ class KeyColumn:
         # SQLAlchemy and Django store a UUID without hyphens in a CHAR(32).
         self._omits_hyphens = type_.endswith("(32)")
         self._has_uuids = type_ == "uuid" and dialect != "sqlite"
+        # Hibernate stores a UUID as its 16 bytes.
+        self._has_binary_uuids = type_ == "binary(16)"
         matching = (keys for start, keys in _KEYS_OF_COLUMNS.items() if re.match(start, type_))
         # A column of SQLite may have no type.
         self.types = next(matching, tuple(_KEY_TYPES))
@@ -140,11 +160,14 @@ class KeyColumn:
             raise ValueError(f"is not {_KEY_TYPES[self.types[0]]}")
         if isinstance(value, int) and self._is_integer and not -(2**63) <= value < self._end:
             raise ValueError("has more than 64 bits")
-        if isinstance(value, str) and self._has_uuids:
+        is_too_long = isinstance(value, str) and self._has_binary_uuids and len(value) > 16
+        if isinstance(value, str) and (self._has_uuids or is_too_long):
             try:
-                return UUID(value)
+                value = UUID(value)
             except ValueError:
                 raise ValueError("is not a UUID") from None
+        if isinstance(value, UUID) and self._has_binary_uuids:
+            return value.bytes
         if isinstance(value, UUID) and not self._has_uuids:
             return value.hex if self._omits_hyphens else str(value)
         return value
@@ -194,6 +217,7 @@ class CounterColumns:
             column = self._column(table, each)
             self._require(each, _counter_problem(column, declared.amount, fields.places, dialect))
             self.maxima[each] = _maximum(column, dialect)
+        self._require_version(declared, table)
         in_lower_case = {each.lower(): each for each in declared.key}
         # The columns by which statements sort the rows that they lock.
         self.lock_order = [in_lower_case[c] for c in table.key_order if c in in_lower_case]
@@ -209,13 +233,30 @@ class CounterColumns:
         if problem:
             raise ValueError(f"the column {self._name}.{column} {problem}")
 
+    def _require_version(self, declared: Declaration, table: TableDefinition) -> None:
+        """Reject a table whose ORM would not notice the counter's changes, and overwrite them."""
+        if declared.version:
+            column = self._column(table, declared.version)
+            if column.scale != 0:
+                self._require(column.name, f"is {column.type}; allowed: an integer as the version")
+        elif declared.version is None:
+            others = table.columns.keys() - {n.lower() for n in (*self.key, *declared.counters)}
+            for column in (table.columns[name] for name in _VERSION_NAMES if name in others):
+                if column.scale == 0:
+                    self._require(
+                        column.name,
+                        "may be the version of an ORM's optimistic locking, and that ORM would "
+                        f'overwrite the counter\'s changes; allowed: version="{column.name}" to '
+                        "increment it, or version=False if it has another purpose",
+                    )
+
     def _require_unique(self, table: TableDefinition) -> None:
         names = {name.lower() for name in self.key}
         if any(names.issuperset(key) for key in table.unique_keys):
             return
         listed = ", ".join(self.key)
         keys = " or ".join(f"({', '.join(key)})" for key in sorted(table.unique_keys))
-        alternative = f"the key {keys}" if keys else "a table instead of a view"
+        alternative = f"the key {keys}" if keys else "a table (not a view) with a primary key"
         raise ValueError(
             f"the key {self._name} ({listed}) is not unique, so a call could change several rows; "
             f"allowed: {alternative}, or a unique index on ({listed})"

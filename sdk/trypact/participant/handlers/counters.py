@@ -27,6 +27,7 @@ from trypact.participant.handlers.counter_columns import (
     RequestFields,
     plain_value,
     request_fields,
+    require_unambiguous,
 )
 from trypact.participant.handlers.counter_declaration import Declaration
 from trypact.participant.handlers.sql_expressions import (
@@ -188,6 +189,7 @@ class CounterStatement(Statement):
         """Raise TypeError unless the request has the key and an exact amount."""
         try:
             self._fields = request_fields(self._declared, parameter_types(self.each, request))
+            require_unambiguous(self._declared, request)
         except TypeError as error:
             raise TypeError(f"{action}: {error}") from None
 
@@ -339,9 +341,12 @@ class CounterStatement(Statement):
             raise RetryLater(0.0, f"the type of {declared.table}.{increased} has changed")
         # Otherwise the row has changed since the statement, perhaps for a call of the same group.
         refusal = Refuse if is_short or is_full else UnprovenRefusal
-        if is_full or decreased is None:
+        if is_full:
             column = f"{declared.table}.{increased}"
             return refusal(f"{OVERFLOW}{where}: {column} cannot hold the sum for {key}")
+        if decreased is None:
+            why = "a policy or a trigger may prevent that"
+            return refusal(f"the row of {declared.table} with {key} was not changed{where}; {why}")
         if is_try:
             return refusal(self.refusal(call) + where)
         column = f"{declared.table}.{decreased}"
@@ -384,10 +389,11 @@ def _parameter(field: str) -> str:
 
 def _table(declared: Declaration) -> tuple[sa.Table, dict[str, sa.Column[object]]]:
     """Return a table with quoted names, and its columns by their names."""
+    names = [*declared.key, *declared.counters, *filter(None, [declared.version])]
     # SQLAlchemy reserves the key of a column for a parameter, and no field's parameter has a space.
     columns: dict[str, sa.Column[object]] = {
         name: sa.Column(name, key=f"column {number}", quote=True)
-        for number, name in enumerate([*declared.key, *declared.counters])
+        for number, name in enumerate(names)
     }
     schema = declared.schema and sa.quoted_name(declared.schema, quote=True)
     table = sa.Table(declared.table, sa.MetaData(), *columns.values(), schema=schema, quote=True)
@@ -425,4 +431,6 @@ def _sql(declared: Declaration, change: Change) -> "sa.Update | sa.Select[Any]":
         assignments[column] = column + amount
     if change.is_check:
         return one.where(*conditions)
+    if declared.version:
+        assignments[columns[declared.version]] = columns[declared.version] + sa.literal_column("1")
     return table.update().where(*conditions).values(assignments)
