@@ -2,6 +2,7 @@
 
 from asyncio import CancelledError
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,20 +11,11 @@ import pytest
 from trypact import Call, Refuse
 from trypact._database import deadline
 from trypact.call import Ok, Refused
-from trypact.fence import allow_other_connections
 from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.fence.sql import rows
 
 from tests.sdk.fence.inventory import Inventory, call
-from tests.sdk.fence.marked import (
-    FORMS,
-    has_commit_hooks,
-    in_forms,
-    marked,
-    on_commit,
-    remove_time_limits,
-    run_sql,
-)
+from tests.sdk.fence.marked import FORMS, in_forms, marked, remove_time_limits, run_sql
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import MYSQL_FAMILY, open_store, server_of
 from tests.support.servers.proxy import Cut
@@ -46,13 +38,10 @@ class Sales:
     def __init__(self, inventory: Inventory, handle: str) -> None:
         self.inventory = inventory
         self.fault: Callable[[Any], object] = lambda handle: None
-        self.hooks: list[str] = []
-        self._has_hooks = has_commit_hooks(inventory, handle)
         one = marked(inventory, handle, self._handle)
         inventory.participant.tcc("sell")(SimpleNamespace(try_=one, confirm=one, cancel=one))
         earlier = [call("try", xid, 1, "sell") for xid in ("confirmed", "cancelled")]
         assert inventory.together(*earlier) == [Ok(), Ok()]
-        self.hooks.clear()
         self.calls = [
             call("confirm", "confirmed", 1, "sell"),
             *(call("try", xid, 1, "sell") for xid in ("tried", "refused", "faulty")),
@@ -62,7 +51,6 @@ class Sales:
     def _handle(self, call: Call[Any], handle: Any) -> None:
         step = {"try": 1, "confirm": 10, "cancel": 100}[call.operation]
         run_sql(handle, f"UPDATE stock SET sold = sold + {step} WHERE sku = 'a'")
-        on_commit(handle, lambda: self.hooks.append(call.xid))
         if call.xid == "refused":
             raise Refuse("no")
         if call.xid == "faulty":
@@ -81,12 +69,10 @@ class Sales:
         return int(self.inventory.sql("SELECT sold FROM stock WHERE sku = 'a' FOR UPDATE")[0][0])
 
     def assert_retries_take_effect_once(self, *, has_committed: bool = False) -> None:
-        assert (self.sold(), self.hooks) == (self.AFTER if has_committed else self.BEFORE, [])
+        assert self.sold() == (self.AFTER if has_committed else self.BEFORE)
         assert self.inventory.answers(*self.calls) == ANSWERS
         assert self.inventory.answers(*self.calls) == ANSWERS
         assert self.sold() == self.AFTER
-        if self._has_hooks and not has_committed:
-            assert self.hooks == ["confirmed", "tried", "faulty", "cancelled"]
 
 
 @pytest.fixture(autouse=True)
@@ -157,8 +143,9 @@ def test_frozen_batch_loses_its_locks_and_commits_nothing_when_it_continues(
     seen_by_others = []
 
     def freeze(handle: Any) -> None:
-        with allow_other_connections():
-            seen_by_others.append(sales.sold())
+        # On a thread, because a handler that uses another connection leaves its batch.
+        with ThreadPoolExecutor() as other:
+            seen_by_others.append(other.submit(sales.sold).result())
 
     sales = Sales(inventory, handle)
     with monkeypatch.context() as frozen:
