@@ -334,6 +334,22 @@ def test_refusal_is_decided_alone_when_the_time_of_the_batch_may_cause_it(
     assert inventory.answers(*tries("log", 1, 2, 3)) == [Ok()] * 3
 
 
+@in_forms([("postgresql", "session"), ("mariadb", "session")])
+def test_rollback_of_a_session_undoes_only_what_follows_its_last_commit(
+    inventory: Inventory, handle: str
+) -> None:
+    def sell_once(call: Call[Any], session: Session) -> None:
+        for end in call.request:
+            run_sql(session, SELL if end == "commit" else "SELECT 1")
+            getattr(session, end)()
+
+    declare(inventory, handle, "sell", sell_once)
+    calls = tries("sell", ["commit", "rollback"], ["rollback", "commit"], ["commit", "close"])
+
+    assert inventory.together(*calls) == [Ok()] * 3
+    assert inventory.store.stock()[2] == 3
+
+
 @in_forms([("postgresql", "connection"), ("asyncpg", "connection")])
 @pytest.mark.parametrize("change", ["option", "listener"])
 def test_batch_ends_when_a_handler_reconfigures_its_connection(

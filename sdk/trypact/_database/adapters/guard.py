@@ -176,6 +176,8 @@ class SqlTransaction(SqlConnection):
     has_failed_statement = False
     # Whether a session of the last handler has listeners that wait for the commit.
     has_commit_listeners = False
+    # The caller's savepoint before the running handler, until that handler sends a statement.
+    fresh_savepoint = ""
     # These may reject a statement of a handler: on this connection, and on another one.
     before_statement: Callable[[str], None] | None = None
     before_other_statement: Callable[[], None] | None = None
@@ -220,15 +222,13 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def run(
-        self, handler: Callable[[Any], ResultT], subject: str, *, has_savepoint: bool = False
-    ) -> ResultT:
+    def run(self, handler: Callable[[Any], ResultT], subject: str, savepoint: str = "") -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:
             handler: writes on the connection.
             subject: names the handler in error messages.
-            has_savepoint: whether the caller has set a savepoint and will release it, which
+            savepoint: the name of a savepoint that the caller has just set, and whose release
                 replaces the driver's check.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
@@ -244,7 +244,8 @@ class SqlTransaction(SqlConnection):
         self.has_commit_listeners = False
         self._earlier_hooks = len(self._hooks)
         self._send_deferred()
-        if not has_savepoint:
+        self.fresh_savepoint = savepoint
+        if not savepoint:
             self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
@@ -261,7 +262,7 @@ class SqlTransaction(SqlConnection):
         if self._violation is not None:
             # The handler has caught the error and continued.
             raise self._violation
-        if problem := self._problem() or ("" if has_savepoint else self.driver.after_handler(self)):
+        if problem := self._problem() or ("" if savepoint else self.driver.after_handler(self)):
             raise ParticipantError(f"{subject} {problem}")
         return result
 
@@ -292,7 +293,7 @@ class SqlTransaction(SqlConnection):
 
     def undo_handler(self, savepoint: str) -> None:
         """Roll back to a savepoint that precedes the last handler, and run that handler's hooks."""
-        self.send(f"ROLLBACK TO {savepoint}")
+        self.send(f"ROLLBACK TO SAVEPOINT {savepoint}")
         self._run_hooks(committed=False, start=self._earlier_hooks)
 
     def connection_state(self) -> object:
@@ -334,6 +335,7 @@ class SqlTransaction(SqlConnection):
 
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
+        self.fresh_savepoint = ""
         self.has_written = self.has_written or is_write(text)
         if words := find_transaction_end(text, implicit_commits=self.backend.commits_ddl):
             self.reject_end(words)

@@ -47,8 +47,8 @@ AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_s
 _WATCHED = "trypact.watched"
 # libpq's status of a connection without an open transaction.
 _LIBPQ_IDLE = 0
-# The events of a connection whose listeners end a transaction or alter its statements.
-_CONNECTION_EVENTS = ("commit", "rollback", "before_execute", "before_cursor_execute")
+# The events of a connection whose listeners act at its commit, or alter its statements.
+_CONNECTION_EVENTS = ("commit", "before_execute", "before_cursor_execute")
 
 
 class SqlAlchemyDatabase(SqlDatabase):

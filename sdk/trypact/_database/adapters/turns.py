@@ -31,7 +31,8 @@ from trypact.errors import ParticipantError
 
 ResultT = TypeVar("ResultT")
 
-_SAVEPOINT = "SAVEPOINT trypact_turn"
+_SAVEPOINT = "trypact_turn"
+_SET = f"SAVEPOINT {_SAVEPOINT}"
 
 
 class TransactionScope(NamedTuple):
@@ -86,14 +87,14 @@ class Turns:
         transaction.before_statement = self._check_statement
         transaction.before_other_statement = self._reject_other_statement
         transaction.backend.limit_statements(TURN_MAX_MS, transaction.defer)
-        transaction.send_script([*self._check_constraints, _SAVEPOINT])
+        transaction.send_script([*self._check_constraints, _SET])
 
     def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run the next handler. Raises the errors of `SqlTransaction.run`."""
         transaction = self._transaction
         self._turn = turn = _Turn()
         self.obstacle = ""
-        run = partial(transaction.run, handler, subject, has_savepoint=True)
+        run = partial(transaction.run, handler, subject, _SAVEPOINT)
         try:
             return turn.run(run, is_async=transaction.dialect.is_async)
         finally:
@@ -123,7 +124,7 @@ class Turns:
     def keep(self) -> None:
         """Keep the last handler's writes. Raises the library's error, after which `undo` is due."""
         deferred = self._check_constraints if self._scope.deferred_triggers else []
-        self._transaction.send_script([*deferred, f"RELEASE {_SAVEPOINT}", _SAVEPOINT])
+        self._transaction.send_script([*deferred, f"RELEASE {_SET}", _SET])
 
     def undo(self) -> None:
         """Roll back the last handler's writes. Raises the library's error."""

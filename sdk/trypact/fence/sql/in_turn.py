@@ -25,7 +25,7 @@ logger = logging.getLogger("trypact.fence")
 
 # No further call of a batch starts after this time, so that slow handlers keep few locks. The
 # remaining calls run individually, on several workers.
-BATCH_MAX_S = 0.1
+BATCH_MAX_S = 0.2
 
 _USES_CALLBACKS = "uses after_transaction"
 

@@ -12,7 +12,7 @@ from trypact.participant.handlers.actions import Actions
 logger = logging.getLogger("trypact.participant")
 
 # The largest batch. PostgreSQL slows down when a transaction has written in more than 64
-# savepoints, and a call with an ORM session has two.
+# savepoints, and each call has one, or two if its handler sets one too.
 CALLS_IN_TURN_MAX = 32
 # After a handler has had to leave a batch, its calls run alone for this long.
 PAUSE_S = 60.0
