@@ -31,7 +31,7 @@ from trypact_shop.flows.return_timer import ReturnTimer
 from trypact_shop.flows.settle import Settle
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
-from trypact_shop.participants.order.submit import OrderRequest, PricedOrder, Submission
+from trypact_shop.participants.order.api.submit import OrderRequest, PricedOrder, Submission
 
 HEAD = """# Transactions of the sample application
 

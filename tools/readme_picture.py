@@ -18,7 +18,7 @@ from trypact_shop.credentials import token_path
 from trypact_shop.demo import orders
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
-from trypact_shop.runtime import failpoint
+from trypact_shop.runtime.process import failpoint
 
 PICTURE = Path(__file__).resolve().parent.parent / "docs/how-to/images/recovery.png"
 

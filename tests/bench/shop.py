@@ -13,7 +13,7 @@ from trypact_shop import seed
 from trypact_shop.credentials import FOLDER_VARIABLE
 from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import with_any_key
-from trypact_shop.runtime.endpoints import REDIS_VARIABLE, environment_variable
+from trypact_shop.runtime.process.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
 from tests.bench.client import LoadSpec

@@ -8,8 +8,8 @@ import pytest
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
 from trypact_shop.participants.member.tables import metadata
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
+from trypact_shop.runtime.persistence.database import open_database
+from trypact_shop.runtime.process.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
 from trypact_shop.v1 import member_pb2
 
 from tests.shop.storefront_user import (

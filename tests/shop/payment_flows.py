@@ -7,8 +7,8 @@ from sqlalchemy import insert
 from trypact import tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
-from trypact_shop.participants.order.service import OrderService
-from trypact_shop.participants.order.tables import order_submission
+from trypact_shop.participants.order.api.service import OrderService
+from trypact_shop.participants.order.storage.tables import order_submission
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.cashier import Cashier
 from trypact_shop.participants.payment.jobs import FlowPublisher, GatewayPublisher

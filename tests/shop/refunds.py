@@ -5,11 +5,11 @@ from typing import Any
 from trypact import tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
-from trypact_shop.participants.order import queries, returns
-from trypact_shop.participants.order.changes import Changed, OrderChanges, Terms
-from trypact_shop.participants.order.relay import FlowPublisher
-from trypact_shop.participants.order.returns import Step
-from trypact_shop.participants.order.tables import ReturnReason, ReturnState, outbox
+from trypact_shop.participants.order.api.changes import Changed, OrderChanges, Terms
+from trypact_shop.participants.order.jobs.relay import FlowPublisher
+from trypact_shop.participants.order.storage import queries, returns
+from trypact_shop.participants.order.storage.returns import Step
+from trypact_shop.participants.order.storage.tables import ReturnReason, ReturnState, outbox
 from trypact_shop.participants.payment.payments import open_payment
 from trypact_shop.v1 import order_pb2
 

@@ -10,7 +10,7 @@ from trypact_shop.access import RIGHTS, STOREFRONT, methods_of
 from trypact_shop.contracts.business import STOCK
 from trypact_shop.credentials import token_path, write_secret
 from trypact_shop.credentials.keys import METADATA_KEY, load_keys, write_keys
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.shop.methods import SHOP, all_methods
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from trypact_shop.contracts.errors import SignInFailed
 from trypact_shop.participants.member import accounts
-from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.calls.callers import Role
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

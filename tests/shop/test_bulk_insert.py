@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 from sqlalchemy import select
 from sqlalchemy.exc import DataError, IntegrityError
-from trypact_shop.participants.order.tables import blocked_buyer
-from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.participants.order.storage.tables import blocked_buyer
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

@@ -3,7 +3,7 @@
 import grpc
 import pytest
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.runtime.endpoints import PAY_WITHIN_VARIABLE
+from trypact_shop.runtime.process.endpoints import PAY_WITHIN_VARIABLE
 from trypact_shop.v1 import balance_pb2, order_pb2, payment_pb2, warehouse_pb2
 
 from tests.support.shop.buyer import TIMEOUT, Buyer, Payer

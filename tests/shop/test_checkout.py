@@ -9,8 +9,8 @@ import pytest
 from redis import Redis
 from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.runtime.endpoints import REDIS_VARIABLE
-from trypact_shop.runtime.redis_storage import server_url
+from trypact_shop.runtime.persistence.redis_storage import server_url
+from trypact_shop.runtime.process.endpoints import REDIS_VARIABLE
 from trypact_shop.v1 import checkout_pb2, inventory_pb2, order_pb2
 
 from tests.shop.checkout import preview, set_item, submit

@@ -10,8 +10,8 @@ from sqlalchemy import Engine, event
 from trypact_shop.contracts.business import Business
 from trypact_shop.participants.balance.queries import BalanceService
 from trypact_shop.participants.inventory.queries import InventoryService
-from trypact_shop.participants.order import businesses, queries
-from trypact_shop.runtime.database import in_thread
+from trypact_shop.participants.order.storage import businesses, queries
+from trypact_shop.runtime.persistence.database import in_thread
 from trypact_shop.v1 import balance_pb2, inventory_pb2
 
 from tests.support.shop import harnesses

@@ -10,9 +10,9 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.participants.inventory.tables import stock
 from trypact_shop.participants.member import accounts
-from trypact_shop.participants.order.tables import order_submission
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import open_database, reading
+from trypact_shop.participants.order.storage.tables import order_submission
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import open_database, reading
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

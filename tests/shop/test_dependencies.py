@@ -12,7 +12,7 @@ import sys
 from importlib import import_module
 
 sys.modules.update(dict.fromkeys({MISSING}))
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 import_module("trypact_shop.runtime.serve")
 for name in ENDPOINTS:

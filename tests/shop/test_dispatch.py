@@ -8,7 +8,7 @@ from trypact.call import Ok
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.participants.dispatch.jobs import find, save
 from trypact_shop.participants.dispatch.splitting import Destination
-from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.persistence.database import reading
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

@@ -25,13 +25,19 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Refused
 from trypact_shop.participants.member import spending
 from trypact_shop.participants.member.tables import inbox, metadata
-from trypact_shop.participants.order import events
-from trypact_shop.participants.order.submit import record_refusal
-from trypact_shop.participants.order.tables import order_event
-from trypact_shop.runtime.brokers import UNROUTED, consuming, group_of, open_broker, publishing
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
-from trypact_shop.runtime.redis_storage import RedisStorage
+from trypact_shop.participants.order.api.submit import record_refusal
+from trypact_shop.participants.order.storage import events
+from trypact_shop.participants.order.storage.tables import order_event
+from trypact_shop.runtime.messaging.brokers import (
+    UNROUTED,
+    consuming,
+    group_of,
+    open_broker,
+    publishing,
+)
+from trypact_shop.runtime.persistence.database import open_database
+from trypact_shop.runtime.persistence.redis_storage import RedisStorage
+from trypact_shop.runtime.process.endpoints import EVENTS_VARIABLE
 
 from tests.shop.storefront_user import StorefrontUser
 from tests.support.servers.nats import NatsServer

@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.participants.payment.accounts import open_gateways
-from trypact_shop.runtime.endpoints import KEYS_VARIABLE
-from trypact_shop.runtime.gateway_keys import load_key, load_public_key, load_secret
+from trypact_shop.runtime.process.endpoints import KEYS_VARIABLE
+from trypact_shop.runtime.web.gateway_keys import load_key, load_public_key, load_secret
 
 PEM = serialization.Encoding.PEM
 

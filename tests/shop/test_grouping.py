@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
-from trypact_shop.runtime import grouping
-from trypact_shop.runtime.grouping import Grouped
+from trypact_shop.runtime.persistence import grouping
+from trypact_shop.runtime.persistence.grouping import Grouped
 
 from tests.support.stopped_clock import StoppedClock
 

@@ -12,8 +12,8 @@ from trypact_shop.contracts.events import GROUPS, Event
 from trypact_shop.demo import money_back
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.demo.processes import Children
-from trypact_shop.runtime.brokers import group_of
-from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
+from trypact_shop.runtime.messaging.brokers import group_of
+from trypact_shop.runtime.process.endpoints import EVENTS_VARIABLE
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 

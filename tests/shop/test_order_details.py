@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import select
 from trypact_shop.contracts.errors import Forbidden, Invalid, NotFound, PreconditionFailed
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.participants.order import queries, seller_notes, tables
-from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.participants.order.storage import queries, seller_notes, tables
+from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.v1 import checkout_pb2, order_pb2
 
 from tests.shop.checkout import preview, set_item

@@ -13,7 +13,7 @@ from trypact_shop.participants.coupon.queries import CouponService
 from trypact_shop.participants.inventory.queries import InventoryService
 from trypact_shop.participants.member.queries import MemberService
 from trypact_shop.participants.notification.queries import NotificationService
-from trypact_shop.participants.order.service import OrderService
+from trypact_shop.participants.order.api.service import OrderService
 from trypact_shop.v1 import (
     balance_pb2,
     coupon_pb2,

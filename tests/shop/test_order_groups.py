@@ -17,17 +17,17 @@ from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import with_any_key
 from trypact_shop.participants.inventory.queries import InventoryService
 from trypact_shop.participants.inventory.tables import metadata as inventory_tables
-from trypact_shop.participants.order.order_numbers import OrderNumbers
-from trypact_shop.participants.order.price_lookup import Offer, Prices
-from trypact_shop.participants.order.submit import (
+from trypact_shop.participants.order.api.price_lookup import Offer, Prices
+from trypact_shop.participants.order.api.submit import (
     OrderRequest,
     PricedOrder,
     Submission,
     find,
     record_many,
 )
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.interceptor import intercepted
+from trypact_shop.participants.order.storage.order_numbers import OrderNumbers
+from trypact_shop.runtime.calls.interceptor import intercepted
+from trypact_shop.runtime.persistence.database import open_database
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 from tests.support.shop import harnesses

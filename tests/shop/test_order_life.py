@@ -8,7 +8,7 @@ from trypact_shop import seed
 from trypact_shop.contracts.business import Business
 from trypact_shop.demo import money_back
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     EVENTS_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
     RETURN_WITHIN_VARIABLE,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
-from trypact_shop.participants.order.jobs import delete_logs
+from trypact_shop.participants.order.jobs.periodic import delete_logs
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

@@ -12,14 +12,14 @@ import pytest
 from redis import Redis
 from sqlalchemy import Engine, update
 from trypact_shop.contracts.errors import NotAnswering
-from trypact_shop.participants.order.order_numbers import (
+from trypact_shop.participants.order.storage.order_numbers import (
     BLOCK,
     NUMBERS_A_DAY_MAX,
     RANGE,
     OrderNumbers,
     suborder_ids,
 )
-from trypact_shop.participants.order.tables import order_number
+from trypact_shop.participants.order.storage.tables import order_number
 
 from tests.support.servers.redis import RedisServer
 from tests.support.shop import harnesses
@@ -33,7 +33,7 @@ import json, sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from sqlalchemy import create_engine
-from trypact_shop.participants.order.order_numbers import OrderNumbers
+from trypact_shop.participants.order.storage.order_numbers import OrderNumbers
 
 numbers = OrderNumbers(create_engine(sys.argv[1]), sys.argv[2])
 day = date(2026, 12, 18)
@@ -89,7 +89,7 @@ def test_order_numbers_report_when_a_day_is_used_up(engine: Engine) -> None:
 @pytest.fixture
 def redis_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[RedisServer]:
     """A server of this test, which keeps nothing on disk and is not skipped when it is slow."""
-    monkeypatch.setattr("trypact_shop.participants.order.redis_counter._TIMEOUT_S", TIMEOUT)
+    monkeypatch.setattr("trypact_shop.participants.order.storage.redis_counter._TIMEOUT_S", TIMEOUT)
     server = RedisServer(appendonly="no")
     yield server
     server.remove()

@@ -4,8 +4,8 @@ import pytest
 from trypact.outbox import Delivered, Message, PublishResult, Sent, Unknown
 from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.flows.flow import Refused
-from trypact_shop.participants.order.changes import Changed, OrderChanges
-from trypact_shop.participants.order.relay import FlowPublisher
+from trypact_shop.participants.order.api.changes import Changed, OrderChanges
+from trypact_shop.participants.order.jobs.relay import FlowPublisher
 from trypact_shop.v1 import order_pb2
 
 CREATED = order_pb2.ORDER_STATUS_CREATED

@@ -19,12 +19,17 @@ from trypact_shop.contracts.order import Item
 from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.participants.order.price_lookup import Prices
-from trypact_shop.participants.order.service import OrderService
-from trypact_shop.participants.order.submit import OrderRequest, PricedOrder, Submission, execute
-from trypact_shop.participants.order.tables import metadata
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.interceptor import intercepted
+from trypact_shop.participants.order.api.price_lookup import Prices
+from trypact_shop.participants.order.api.service import OrderService
+from trypact_shop.participants.order.api.submit import (
+    OrderRequest,
+    PricedOrder,
+    Submission,
+    execute,
+)
+from trypact_shop.participants.order.storage.tables import metadata
+from trypact_shop.runtime.calls.interceptor import intercepted
+from trypact_shop.runtime.persistence.database import open_database
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.support.shop.buyer import TIMEOUT, Buyer

@@ -12,14 +12,14 @@ from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
 from trypact_shop.flows.flow import Refused
 from trypact_shop.participants.member.membership import MONTH_S
-from trypact_shop.participants.order.order_numbers import OrderNumbers
-from trypact_shop.participants.order.submit import (
+from trypact_shop.participants.order.api.submit import (
     OrderRequest,
     PricedOrder,
     Submission,
     execute,
     record_many,
 )
+from trypact_shop.participants.order.storage.order_numbers import OrderNumbers
 from trypact_shop.participants.payment.payments import open_payment
 from trypact_shop.participants.payment.tables import Status
 from trypact_shop.seed import BOOKING, DOWNLOAD, MEMBERSHIP, PHONE_CREDIT, VOUCHER

@@ -9,7 +9,7 @@ import pytest
 from trypact_shop.contracts.errors import Conflict
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.runtime.failpoint import VARIABLE as FAILPOINT
+from trypact_shop.runtime.process.failpoint import VARIABLE as FAILPOINT
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 

@@ -15,7 +15,7 @@ from trypact_shop.contracts.order import ItemRefund, RefundRequest
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.flow import wait_for_flow
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
-from trypact_shop.participants.order.tables import Status as OrderStatus
+from trypact_shop.participants.order.storage.tables import Status as OrderStatus
 from trypact_shop.participants.payment.gateways import EXPIRES_AFTER_S, RefundRefused
 from trypact_shop.participants.payment.jobs import (
     RECONCILE_AT_S,

@@ -6,7 +6,7 @@ from typing import Any
 import httpx
 import pytest
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.runtime.http_server import BODY_BYTES_MAX
+from trypact_shop.runtime.web.http_server import BODY_BYTES_MAX
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import payment_pb2
 

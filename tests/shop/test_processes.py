@@ -14,8 +14,8 @@ from trypact.fence import SqlAlchemyFence
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.demo.processes import Child, ChildFailed
 from trypact_shop.participants.inventory.tables import metadata
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.failpoint import Failpoint
+from trypact_shop.runtime.persistence.database import open_database
+from trypact_shop.runtime.process.failpoint import Failpoint
 from trypact_shop.runtime.serve import serve
 
 from tests.support.calls import run_call

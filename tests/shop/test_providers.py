@@ -6,8 +6,8 @@ import httpx
 import pytest
 from starlette.routing import Route
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
-from trypact_shop.runtime.endpoints import SMS_VARIABLE
-from trypact_shop.runtime.providers import (
+from trypact_shop.runtime.process.endpoints import SMS_VARIABLE
+from trypact_shop.runtime.web.providers import (
     ParcelNumber,
     ParcelNumberRequest,
     Provider,

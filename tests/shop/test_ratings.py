@@ -4,7 +4,7 @@ import grpc
 import pytest
 from trypact_shop.contracts.validation import RATING_CHARACTERS_MAX
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, rating_pb2
 
 from tests.shop.delivery import deliver

@@ -8,15 +8,16 @@ from sqlalchemy import insert, select
 from trypact import RetryLater
 from trypact.testing import Environment
 from trypact_shop.contracts.errors import Invalid, PreconditionFailed
-from trypact_shop.participants.order import queries, rating_service, returns
-from trypact_shop.participants.order.returns import Step
-from trypact_shop.participants.order.tables import (
+from trypact_shop.participants.order.api import rating_service
+from trypact_shop.participants.order.storage import queries, returns
+from trypact_shop.participants.order.storage.returns import Step
+from trypact_shop.participants.order.storage.tables import (
     ReturnReason,
     ReturnState,
     order_return,
     rating,
 )
-from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, return_pb2
 
 from tests.shop.payment_flows import PARTICIPANTS

@@ -11,9 +11,9 @@ from trypact.testing import Environment
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.contracts.order import Coupon, Item
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.participants.order import snapshots
-from trypact_shop.participants.order.submit import PricedOrder
-from trypact_shop.participants.order.tables import order_snapshot, order_submission
+from trypact_shop.participants.order.api.submit import PricedOrder
+from trypact_shop.participants.order.storage import snapshots
+from trypact_shop.participants.order.storage.tables import order_snapshot, order_submission
 from trypact_shop.participants.payment.tables import Status
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import order_pb2, payment_pb2

@@ -7,7 +7,7 @@ import grpc
 import pytest
 from trypact_shop.access import server_of
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.runtime.callers import METHODS, Caller, Role
+from trypact_shop.runtime.calls.callers import METHODS, Caller, Role
 from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
 
 from tests.shop.storefront_user import PASSWORD, StorefrontUser, register_seller

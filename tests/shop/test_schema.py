@@ -7,9 +7,9 @@ from click.testing import CliRunner
 from sqlalchemy import Column, DateTime, MetaData, String, Table, func, inspect, select
 from trypact.clock import now_us
 from trypact_shop.cli.schema import schema
-from trypact_shop.runtime.database import open_database, time_s
-from trypact_shop.runtime.endpoints import ENDPOINTS
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.persistence.database import open_database, time_s
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.shop.deployments import create_database
 

@@ -1,7 +1,7 @@
 """The division of the money for a shop's order."""
 
 import pytest
-from trypact_shop.participants.order.refunds import settlement
+from trypact_shop.participants.order.api.refunds import settlement
 from trypact_shop.v1 import order_pb2
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import text
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.participants.order.shards import SHARDS_VARIABLE, shard_count
+from trypact_shop.participants.order.storage.shards import SHARDS_VARIABLE, shard_count
 
 from tests.support.shop import harnesses
 from tests.support.shop.deployments import create_database

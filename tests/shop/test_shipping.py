@@ -9,8 +9,8 @@ import pytest
 from trypact import Kind
 from trypact.call import Ok
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.participants.order.tables import Status, StatusEx
-from trypact_shop.runtime.endpoints import RECEIVED_AFTER_VARIABLE
+from trypact_shop.participants.order.storage.tables import Status, StatusEx
+from trypact_shop.runtime.process.endpoints import RECEIVED_AFTER_VARIABLE
 from trypact_shop.v1 import order_pb2
 
 from tests.support.shop import harnesses

@@ -2,7 +2,7 @@
 
 import pytest
 from trypact_shop.contracts.order import Item, ShippingFee
-from trypact_shop.participants.order.price_lookup import shipping_fees
+from trypact_shop.participants.order.api.price_lookup import shipping_fees
 from trypact_shop.v1.inventory_pb2 import Shop
 
 

@@ -27,7 +27,7 @@ from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo.cluster import LISTENERS, ShopCluster, wait_for
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Child, Children, find_trypact
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ENDPOINTS,
     STOREFRONT_VARIABLE,
     environment_variable,

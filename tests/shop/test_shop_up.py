@@ -4,7 +4,7 @@ import socket
 
 import pytest
 from trypact_shop.cli import processes
-from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, COORDINATOR
+from trypact_shop.runtime.process.endpoints import CONSOLE_VARIABLE, COORDINATOR
 
 
 def test_shop_up_links_to_the_console_while_trypact_dev_runs(

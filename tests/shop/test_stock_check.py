@@ -8,8 +8,8 @@ from trypact import tcc
 from trypact.clock import now_us
 from trypact.testing import Environment
 from trypact_shop.participants.inventory.jobs import release_cancelled
-from trypact_shop.participants.order.service import OrderService
-from trypact_shop.participants.order.tables import order_submission
+from trypact_shop.participants.order.api.service import OrderService
+from trypact_shop.participants.order.storage.tables import order_submission
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

@@ -30,7 +30,7 @@ from trypact_shop.credentials import token_path
 from trypact_shop.credentials.keys import METADATA_KEY, load_keys, with_key
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Flow
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 from trypact_shop.v1 import (
     member_pb2,
     member_pb2_grpc,

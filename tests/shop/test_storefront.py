@@ -14,8 +14,8 @@ from trypact_shop import seed
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.participants.checkout.cart import cart_key, entry_of
-from trypact_shop.runtime.endpoints import REDIS_VARIABLE
-from trypact_shop.runtime.redis_storage import server_url
+from trypact_shop.runtime.persistence.redis_storage import server_url
+from trypact_shop.runtime.process.endpoints import REDIS_VARIABLE
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2, return_pb2
 from trypact_shop.v1.checkout_pb2 import CartItem

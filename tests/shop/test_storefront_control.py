@@ -13,7 +13,7 @@ from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import LISTENERS, wait_for
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Children, find_trypact
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     CONSOLE_VARIABLE,
     STOREFRONT_VARIABLE,
     environment_variable,

@@ -5,7 +5,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from trypact_shop.credentials import FOLDER_VARIABLE
-from trypact_shop.runtime.endpoints import environment_variable
+from trypact_shop.runtime.process.endpoints import environment_variable
 from trypact_shop.storefront.services import Services
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 

@@ -20,7 +20,7 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.participants.warehouse import actions, shipments
 from trypact_shop.participants.warehouse.packing import RETRY_AFTER_S, Packer
 from trypact_shop.participants.warehouse.tables import State, shipment
-from trypact_shop.runtime.providers import Provider
+from trypact_shop.runtime.web.providers import Provider
 from trypact_shop.sandbox.faults import ResponseFault
 from trypact_shop.v1 import inventory_pb2, order_pb2, warehouse_pb2
 

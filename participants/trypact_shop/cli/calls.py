@@ -19,7 +19,7 @@ from trypact_shop.cli.output import show_json
 from trypact_shop.contracts import validation
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.credentials.keys import load_keys, with_key
-from trypact_shop.runtime.endpoints import endpoint_of
+from trypact_shop.runtime.process.endpoints import endpoint_of
 
 # How long a command waits for an answer, in seconds: longer than a transaction may take.
 TIMEOUT_S = 60.0

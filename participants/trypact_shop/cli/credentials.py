@@ -9,7 +9,7 @@ import click
 
 from trypact_shop.cli.errors import Failure
 from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE, token_path, write_secret
-from trypact_shop.runtime.options import coordinator_option
+from trypact_shop.runtime.process.options import coordinator_option
 
 OPEN_WARNING = (
     "warning: the coordinator accepts callers without a token, so a service can evade its scopes;"

@@ -23,7 +23,7 @@ from trypact_shop.cli.errors import Failure
 from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE, token_path
 from trypact_shop.demo.cluster import LISTENERS, ShopCluster
 from trypact_shop.demo.processes import Child, ChildFailed, Children
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
     COORDINATOR,
@@ -42,7 +42,7 @@ from trypact_shop.runtime.endpoints import (
     endpoint_of,
     environment_variable,
 )
-from trypact_shop.runtime.options import coordinator_option, data_option, databases_option
+from trypact_shop.runtime.process.options import coordinator_option, data_option, databases_option
 
 # The processes with web pages.
 _PAGES = {"shop": "storefront", "gateway": "gateway"}

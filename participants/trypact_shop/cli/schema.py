@@ -4,7 +4,7 @@ from importlib.resources import files
 
 import click
 
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 # Importing the tables here would slow down the start of all commands.
 _FOLDER = files("trypact_shop.participants")
@@ -40,8 +40,8 @@ def schema(service: str, database: str, shards: int | None) -> None:
     from sqlalchemy import MetaData, create_mock_engine
     from trypact.fence import fence_table
 
-    from trypact_shop.participants.order.shards import SHARDS_VARIABLE
-    from trypact_shop.runtime.database import create_tables
+    from trypact_shop.participants.order.storage.shards import SHARDS_VARIABLE
+    from trypact_shop.runtime.persistence.database import create_tables
 
     if shards is not None:
         os.environ[SHARDS_VARIABLE] = str(shards)

@@ -30,7 +30,7 @@ GOODS = "goods"
 
 
 class Delivery(IntEnum):
-    """How the goods of an order reach the buyer; see `order/deliveries.py`."""
+    """How the goods of an order reach the buyer; see `order/storage/deliveries.py`."""
 
     PARCEL = 1
     DIRECT = 2

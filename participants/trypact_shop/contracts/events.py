@@ -1,4 +1,4 @@
-"""The events that the order service publishes to a message broker; see `order/events.py`."""
+"""The events that the order service publishes to a broker; see `order/storage/events.py`."""
 
 from dataclasses import dataclass
 

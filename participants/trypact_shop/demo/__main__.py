@@ -17,7 +17,7 @@ from trypact_shop.demo.cluster import DemoFailed, ShopCluster
 from trypact_shop.demo.console import DemoConsole
 from trypact_shop.demo.processes import ChildFailed, Children
 from trypact_shop.demo.steps import Demo
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     PAY_WITHIN_VARIABLE,
     RECEIVED_AFTER_VARIABLE,

@@ -6,7 +6,7 @@ from redis import Redis
 from trypact.outbox.brokers.redis_streams import stream_of
 
 from trypact_shop.contracts.events import GROUPS
-from trypact_shop.runtime.redis_storage import server_url
+from trypact_shop.runtime.persistence.redis_storage import server_url
 
 _GROUP = "member"
 _STREAMS = [stream_of(topic) for topic in GROUPS[_GROUP]]

@@ -21,7 +21,7 @@ from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo.clients import ShopClients, with_any_key
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Child, Children, find_trypact
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ENDPOINTS,
     EVENTS_VARIABLE,
     EXPRESS_VARIABLE,

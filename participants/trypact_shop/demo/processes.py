@@ -21,7 +21,7 @@ from trypact.protocol.extras import install_hint
 from trypact.protocol.private_files import create_private
 from trypact.protocol.urls import hide_secrets
 
-from trypact_shop.runtime.exit_with_parent import exit_with_parent
+from trypact_shop.runtime.process.exit_with_parent import exit_with_parent
 
 _READY = "listening on "
 # The line of a command's error, or the last line of a traceback.

@@ -14,8 +14,8 @@ from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.console import DemoConsole
 from trypact_shop.demo.endings import Ending, end, outcome
 from trypact_shop.demo.orders import Answers
-from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
-from trypact_shop.runtime.failpoint import VARIABLE as PARTICIPANT_FAILPOINT
+from trypact_shop.runtime.process.endpoints import EVENTS_VARIABLE
+from trypact_shop.runtime.process.failpoint import VARIABLE as PARTICIPANT_FAILPOINT
 from trypact_shop.v1 import inventory_pb2, member_pb2, order_pb2, payment_pb2
 
 COORDINATOR_FAILPOINT = "TRYPACT_FAILPOINT"

@@ -23,16 +23,21 @@ from trypact.protocol.metadata import using_token_file
 
 from trypact_shop.credentials import configured_folder, token_path
 from trypact_shop.credentials.keys import load_keys
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.calls.interceptor import intercepted
+from trypact_shop.runtime.process.endpoints import (
     DATABASE_VARIABLE,
     ENDPOINTS,
     database_variable,
     endpoint_of,
 )
-from trypact_shop.runtime.failpoint import armed_by_environment
-from trypact_shop.runtime.interceptor import intercepted
-from trypact_shop.runtime.options import coordinator_option, data_option, listen_option, run_program
-from trypact_shop.runtime.service import Service
+from trypact_shop.runtime.process.failpoint import armed_by_environment
+from trypact_shop.runtime.process.options import (
+    coordinator_option,
+    data_option,
+    listen_option,
+    run_program,
+)
+from trypact_shop.runtime.process.service import Service
 
 logger = logging.getLogger("trypact_shop")
 

@@ -9,10 +9,10 @@ import click
 import httpx
 from trypact.clock import now_us
 
-from trypact_shop.runtime.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
-from trypact_shop.runtime.gateway_keys import load_gateway_keys
-from trypact_shop.runtime.http_server import bind, serve_until_signal
-from trypact_shop.runtime.options import data_option, listen_option, run_program
+from trypact_shop.runtime.process.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
+from trypact_shop.runtime.process.options import data_option, listen_option, run_program
+from trypact_shop.runtime.web.gateway_keys import load_gateway_keys
+from trypact_shop.runtime.web.http_server import bind, serve_until_signal
 from trypact_shop.sandbox.app import Gateway
 from trypact_shop.sandbox.trade_store import open_trades
 

@@ -15,8 +15,8 @@ from starlette.templating import Jinja2Templates
 
 from trypact_shop.contracts.amounts import cents, yuan
 from trypact_shop.contracts.errors import Conflict, Invalid, ShopError
-from trypact_shop.runtime.gateway_keys import GatewayKeys
-from trypact_shop.runtime.http_server import show_error
+from trypact_shop.runtime.web.gateway_keys import GatewayKeys
+from trypact_shop.runtime.web.http_server import show_error
 from trypact_shop.sandbox.alipay import Alipay
 from trypact_shop.sandbox.callbacks import Callbacks, Clock
 from trypact_shop.sandbox.faults import CallbackFault, ResponseFault

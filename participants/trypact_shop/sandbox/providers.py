@@ -9,7 +9,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.runtime.providers import (
+from trypact_shop.runtime.web.providers import (
     ParcelNumber,
     ParcelNumberRequest,
     SentMessage,

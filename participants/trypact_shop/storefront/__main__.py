@@ -6,15 +6,15 @@ from typing import Any
 
 import click
 
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     CONSOLE_VARIABLE,
     HTTPS_VARIABLE,
     PAYMENT_HTTP,
     STOREFRONT,
     without_secret,
 )
-from trypact_shop.runtime.http_server import bind, serve_until_signal
-from trypact_shop.runtime.options import listen_option, run_program
+from trypact_shop.runtime.process.options import listen_option, run_program
+from trypact_shop.runtime.web.http_server import bind, serve_until_signal
 from trypact_shop.storefront.app import storefront
 from trypact_shop.storefront.control import CONTROL_VARIABLE, Control
 from trypact_shop.storefront.services import Services

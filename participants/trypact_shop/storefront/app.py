@@ -12,7 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Mount
 from starlette.staticfiles import StaticFiles
 
-from trypact_shop.runtime.http_server import SecurityHeaders
+from trypact_shop.runtime.web.http_server import SecurityHeaders
 from trypact_shop.storefront.accounts import SAMPLES, Accounts
 from trypact_shop.storefront.addresses import Addresses
 from trypact_shop.storefront.control import Control

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.calls.callers import Role
 from trypact_shop.storefront.filters import delivery, status
 from trypact_shop.v1 import order_pb2, return_pb2
 

@@ -10,8 +10,8 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError
 
 from trypact_shop.access import STOREFRONT
-from trypact_shop.runtime.callers import SendCaller
-from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.calls.callers import SendCaller
+from trypact_shop.runtime.calls.rpc import channel_to
 from trypact_shop.storefront.filters import reason_text
 from trypact_shop.v1 import (
     balance_pb2,

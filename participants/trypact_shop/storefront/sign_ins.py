@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.storefront.limits import SIGN_IN_LIFETIME_S, SIGN_INS_MAX, SIGN_INS_OF_USER_MAX
 
 

@@ -20,7 +20,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.runtime.callers import UNRESTRICTED, Role, acting_for
+from trypact_shop.runtime.calls.callers import UNRESTRICTED, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.control import Control
 from trypact_shop.storefront.filters import FILTERS

@@ -1,6 +1,6 @@
 """The open work of sellers and of the platform."""
 
-from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.calls.callers import Role
 from trypact_shop.storefront.services import Services
 from trypact_shop.v1 import order_pb2, return_pb2
 

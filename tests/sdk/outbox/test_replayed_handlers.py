@@ -20,7 +20,7 @@ from trypact.fence.sql.django import DjangoFence
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import BranchPublisher, Message, Outbox, transaction_message
 from trypact.testing import Environment
-from trypact_shop.participants.order.deliveries import issue_codes
+from trypact_shop.participants.order.storage.deliveries import issue_codes
 
 from tests.support.calls import answer_async, answer_many, answer_one
 from tests.support.django_stock import add_database

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import grpc
 import httpx
 from trypact_shop.contracts.validation import TEXT_CHARACTERS_MAX
-from trypact_shop.participants.order.seller_notes import TAGS_MAX
+from trypact_shop.participants.order.storage.seller_notes import TAGS_MAX
 from trypact_shop.sandbox.faults import CallbackFault
 from trypact_shop.v1 import (
     order_pb2,

@@ -14,7 +14,7 @@ from trypact_coordinator.journal.row import labels_of
 from trypact_shop.demo import invariants
 from trypact_shop.demo.orders import Answers
 from trypact_shop.flows.submit import xid_of
-from trypact_shop.participants.order.tables import Status, order_return, orders
+from trypact_shop.participants.order.storage.tables import Status, order_return, orders
 from trypact_shop.v1 import (
     order_pb2,
     payment_pb2,

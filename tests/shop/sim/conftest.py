@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from trypact import Participant
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,

@@ -12,9 +12,9 @@ from trypact import Participant
 from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Outbox
-from trypact_shop.participants.order.tables import order_event
-from trypact_shop.runtime.endpoints import ENDPOINTS
-from trypact_shop.runtime.service import Service
+from trypact_shop.participants.order.storage.tables import order_event
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.service import Service
 
 from tests.support.shop.portability import check_portability
 

@@ -15,8 +15,8 @@ from trypact.testing import Environment
 from trypact_shop.credentials.keys import load_keys, with_key
 from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import TIMEOUT_S
-from trypact_shop.runtime import rpc
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.calls import rpc
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.shop.sim.process import Crashed, ShopProcess
 from tests.support.shop.keys import credentials

@@ -23,8 +23,8 @@ from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import ShopClients
 from trypact_shop.participants.payment import process as payment
 from trypact_shop.participants.payment.links import PaymentLinks
-from trypact_shop.runtime.endpoints import REDIS_VARIABLE
-from trypact_shop.runtime.interceptor import intercepted
+from trypact_shop.runtime.calls.interceptor import intercepted
+from trypact_shop.runtime.process.endpoints import REDIS_VARIABLE
 from trypact_shop.sandbox.__main__ import FastClock
 
 from tests.shop.sim.databases import Database

@@ -19,7 +19,7 @@ from trypact.testing import assert_atomic
 from trypact.testing.simulation import FaultInjector
 from trypact_shop import seed as samples
 from trypact_shop.contracts.order import ADDRESS_PARTS
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,

@@ -6,8 +6,8 @@ import pytest
 from grpc.aio import AioRpcError
 from sqlalchemy import select
 from trypact_shop.participants.notification.tables import sent_log
-from trypact_shop.participants.order import queries
-from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role
+from trypact_shop.participants.order.storage import queries
+from trypact_shop.runtime.calls.callers import UNRESTRICTED, Caller, Role
 from trypact_shop.v1 import coupon_pb2, order_pb2, return_pb2
 from trypact_shop.v1.coupon_pb2_grpc import CouponServiceStub
 

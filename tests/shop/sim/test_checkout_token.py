@@ -16,7 +16,7 @@ from trypact_shop.credentials.keys import load_keys
 from trypact_shop.participants.checkout import actions
 from trypact_shop.participants.checkout.cart import cart_key, entry_of
 from trypact_shop.participants.checkout.service import CheckoutService
-from trypact_shop.runtime.interceptor import intercepted
+from trypact_shop.runtime.calls.interceptor import intercepted
 from trypact_shop.v1 import checkout_pb2, checkout_pb2_grpc, member_pb2, order_pb2
 from trypact_shop.v1.checkout_pb2 import CartItem
 from trypact_shop.v1.member_pb2_grpc import MemberServiceStub

@@ -9,7 +9,7 @@ from sqlalchemy import Column, select, update
 from trypact_shop.contracts.validation import CENTS_MAX
 from trypact_shop.participants.coupon.tables import coupon
 from trypact_shop.participants.inventory.tables import goods, shop
-from trypact_shop.participants.order.tables import order_submission
+from trypact_shop.participants.order.storage.tables import order_submission
 from trypact_shop.participants.payment.tables import ledger
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, create_engine
 from trypact_shop.participants.inventory.jobs import check_stock
-from trypact_shop.participants.order.jobs import delete_old_logs, end_pending_orders
+from trypact_shop.participants.order.jobs.periodic import delete_old_logs, end_pending_orders
 from trypact_shop.participants.payment.jobs import compare_bills
 from trypact_shop.participants.payment.lost_callbacks import TradeQueries
 from trypact_shop.participants.warehouse.jobs import pack_by_time

@@ -12,11 +12,12 @@ from sqlalchemy import select
 from trypact_shop.flows import cancel
 from trypact_shop.participants.dispatch import actions as dispatch
 from trypact_shop.participants.member import actions as member
-from trypact_shop.participants.order import actions, changes
+from trypact_shop.participants.order import actions
 from trypact_shop.participants.order.actions import payment_order, refund
 from trypact_shop.participants.order.actions.payment_order import Pay
-from trypact_shop.participants.order.tables import orders
-from trypact_shop.participants.order.tables import outbox as order_outbox
+from trypact_shop.participants.order.api import changes
+from trypact_shop.participants.order.storage.tables import orders
+from trypact_shop.participants.order.storage.tables import outbox as order_outbox
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.warehouse import actions as warehouse
 from trypact_shop.participants.warehouse import shipments

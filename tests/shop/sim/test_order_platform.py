@@ -16,7 +16,7 @@ from sqlalchemy import select, update
 from trypact_shop import seed
 from trypact_shop.participants.balance.tables import account
 from trypact_shop.participants.member.tables import points_log
-from trypact_shop.participants.order.tables import order_business, order_submission
+from trypact_shop.participants.order.storage.tables import order_business, order_submission
 from trypact_shop.participants.supplier.tables import recharge
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 

@@ -11,7 +11,7 @@ import pytest
 from grpc.aio import AioRpcError
 from sqlalchemy import update
 from trypact_shop.participants.inventory.jobs import release_by
-from trypact_shop.participants.order.tables import order_submission
+from trypact_shop.participants.order.storage.tables import order_submission
 from trypact_shop.participants.payment.lost_callbacks import REQUEST_PAUSE_S, REQUESTED_MAX
 from trypact_shop.sandbox.faults import CallbackFault, ResponseFault
 from trypact_shop.seed import GOODS

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, event
-from trypact_shop.participants.order import queries
-from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.participants.order.storage import queries
+from trypact_shop.runtime.calls.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, rating_pb2, return_pb2
 from trypact_shop.v1.rating_pb2_grpc import RatingServiceStub
 

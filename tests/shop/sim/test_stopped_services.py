@@ -10,7 +10,7 @@ from redis import Redis
 from trypact import Participant
 from trypact.fence import RedisFence
 from trypact_shop.participants.checkout import actions as checkout
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 from trypact_shop.v1 import order_pb2
 
 from tests.shop.sim.actions import Purchase, attempt, cancel, receive, refund, ship, submit

@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 from trypact_shop.demo import orders
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.participants.member.tables import users
-from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.sandbox import buyer as browser
 from trypact_shop.v1 import (
     balance_pb2,

@@ -22,8 +22,8 @@ from trypact_shop.participants.member import tables as member_tables
 from trypact_shop.participants.notification import actions as notification_actions
 from trypact_shop.participants.notification import tables as notification_tables
 from trypact_shop.participants.order import actions as order_actions
-from trypact_shop.participants.order import tables as order_tables
-from trypact_shop.participants.order.price_lookup import Offer
+from trypact_shop.participants.order.api.price_lookup import Offer
+from trypact_shop.participants.order.storage import tables as order_tables
 from trypact_shop.participants.payment import actions as payment_actions
 from trypact_shop.participants.payment import tables as payment_tables
 from trypact_shop.participants.supplier import actions as supplier_actions

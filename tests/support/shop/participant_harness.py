@@ -9,7 +9,7 @@ from trypact import Decision, Kind, Operation, Participant, RetryLater
 from trypact.call import Answer, IncomingCall, Ok, Refused
 from trypact.fence import Fence, SqlAlchemyFence
 from trypact.payload import encode
-from trypact_shop.runtime.database import open_database
+from trypact_shop.runtime.persistence.database import open_database
 
 from tests.support.calls import answer_many, answer_one
 

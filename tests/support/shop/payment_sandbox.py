@@ -5,7 +5,7 @@ import asyncio
 import httpx
 from cryptography.hazmat.primitives.asymmetric import rsa
 from trypact_shop.participants.payment.gateways import Gateways, alipay, wechat
-from trypact_shop.runtime.gateway_keys import GatewayKeys
+from trypact_shop.runtime.web.gateway_keys import GatewayKeys
 from trypact_shop.sandbox.app import Gateway
 from trypact_shop.sandbox.callbacks import Clock
 from trypact_shop.sandbox.trades import Trades

@@ -12,7 +12,7 @@ import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
 from trypact_shop.access import RIGHTS, methods_of, server_of
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.commands import usage_error
 from tests.support.repository import ROOT

@@ -7,7 +7,7 @@ import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
 from trypact_shop.access import methods_of, server_of
-from trypact_shop.runtime.endpoints import environment_variable
+from trypact_shop.runtime.process.endpoints import environment_variable
 
 from tests.support.repository import ROOT
 

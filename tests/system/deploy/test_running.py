@@ -12,7 +12,7 @@ from urllib.parse import urlencode, urljoin
 import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.cli.certificates import write_certificates
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.repository import ROOT
 from tests.support.servers.kubernetes import ControlPlane, Node

@@ -13,7 +13,7 @@ import trypact
 import trypact.outbox
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import find_trypact
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     ENDPOINTS,
     PAYMENT_HTTP_VARIABLE,
     STOREFRONT_VARIABLE,

@@ -16,8 +16,8 @@ from trypact_coordinator.core.errors import JournalError
 from trypact_coordinator.journal import copying, maintenance
 from trypact_coordinator.journal.sqlite.file_check import rescued_path
 from trypact_shop.demo.processes import Children
-from trypact_shop.runtime.gateway_keys import load_secret
-from trypact_shop.runtime.redis_storage import RedisStorage
+from trypact_shop.runtime.persistence.redis_storage import RedisStorage
+from trypact_shop.runtime.web.gateway_keys import load_secret
 from trypact_shop.sandbox.trade_store import open_trades
 
 # Creates files in a folder, and keeps them open.

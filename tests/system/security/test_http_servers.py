@@ -16,8 +16,8 @@ from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
 from trypact_coordinator.console.model.commands import COMMANDS
 from trypact_coordinator.settings import Settings
-from trypact_shop.runtime.endpoints import HOSTS_VARIABLE
-from trypact_shop.runtime.http_server import bind, serve_http
+from trypact_shop.runtime.process.endpoints import HOSTS_VARIABLE
+from trypact_shop.runtime.web.http_server import bind, serve_http
 
 from tests.support.console import execute_until_stuck
 from tests.support.harness import run_harness

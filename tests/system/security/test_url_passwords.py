@@ -27,11 +27,11 @@ from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.settings import load_settings
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
-from trypact_shop.runtime.brokers import open_broker
-from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.endpoints import without_secret
-from trypact_shop.runtime.providers import SentMessage, open_provider
-from trypact_shop.runtime.redis_storage import RedisStorage
+from trypact_shop.runtime.messaging.brokers import open_broker
+from trypact_shop.runtime.persistence.database import open_database
+from trypact_shop.runtime.persistence.redis_storage import RedisStorage
+from trypact_shop.runtime.process.endpoints import without_secret
+from trypact_shop.runtime.web.providers import SentMessage, open_provider
 
 from tests.support.cli import run
 from tests.support.servers.webhook import webhook_receiver

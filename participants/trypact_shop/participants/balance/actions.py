@@ -16,7 +16,7 @@ from trypact_shop.contracts.balance import (
     RefundRequest,
 )
 from trypact_shop.participants.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.runtime.database import must_change
+from trypact_shop.runtime.persistence.database import must_change
 
 NAME = "balance"
 

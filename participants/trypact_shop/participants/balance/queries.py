@@ -4,10 +4,10 @@ from sqlalchemy import func, select, update
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.participants.balance.tables import LogType, account, applied_request, money_log
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import SqlServicer
-from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import from_row, threaded
+from trypact_shop.runtime.calls.rpc import from_row, threaded
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import SqlServicer
+from trypact_shop.runtime.persistence.idempotency import claim_request
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
 
 

@@ -18,8 +18,8 @@ from sqlalchemy import (
 )
 
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.runtime.database import COUNTED, time_column
-from trypact_shop.runtime.idempotency import request_table
+from trypact_shop.runtime.persistence.database import COUNTED, time_column
+from trypact_shop.runtime.persistence.idempotency import request_table
 
 metadata = MetaData()
 # The request ids of deposits.

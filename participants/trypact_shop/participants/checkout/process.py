@@ -7,9 +7,9 @@ from redis.asyncio import Redis
 
 from trypact_shop.participants.checkout import actions
 from trypact_shop.participants.checkout.service import CheckoutService
-from trypact_shop.runtime.redis_storage import RedisStorage
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.redis_storage import RedisStorage
+from trypact_shop.runtime.process.service import Service, Servicers
 
 
 @asynccontextmanager

@@ -1,8 +1,8 @@
 """The coupon participant as a process."""
 
 from trypact_shop.participants.coupon import actions, queries, tables
-from trypact_shop.runtime.service import Service, plain
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.service import Service, plain
 
 
 def service() -> Service:

@@ -7,8 +7,8 @@ from sqlalchemy import Row, insert, select
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.participants.coupon.tables import coupon, has_expired
-from trypact_shop.runtime.database import SqlServicer
-from trypact_shop.runtime.rpc import from_row, threaded
+from trypact_shop.runtime.calls.rpc import from_row, threaded
+from trypact_shop.runtime.persistence.database import SqlServicer
 from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc
 
 _STATES = {

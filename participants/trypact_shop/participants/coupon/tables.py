@@ -5,7 +5,7 @@ from typing import Any
 from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, MetaData, Row, String, Table
 from trypact.clock import now_us
 
-from trypact_shop.runtime.database import time_column
+from trypact_shop.runtime.persistence.database import time_column
 
 metadata = MetaData()
 

@@ -14,7 +14,7 @@ from trypact.replays import derived_id
 from trypact_shop.contracts import topics
 from trypact_shop.contracts.dispatch import SHIP, DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.participants.dispatch.tables import outbox
-from trypact_shop.runtime.database import BATCH_DELAY_S
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
 
 NAME = "dispatch"
 

@@ -22,10 +22,10 @@ from trypact_shop.contracts.warehouse import (
 from trypact_shop.flows.flow import IDS_IN_LABEL_MAX
 from trypact_shop.participants.dispatch.splitting import Destination, split
 from trypact_shop.participants.dispatch.tables import dispatch_item, dispatch_order, split_order
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.grouping import Grouped
-from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.runtime.messaging.topic_publisher import TopicPublisher
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.persistence.grouping import Grouped
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
 
 _TIMEOUT_S = 5.0

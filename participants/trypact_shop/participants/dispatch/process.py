@@ -12,9 +12,9 @@ from trypact.outbox import Outbox, Relay, RelayConfig
 
 from trypact_shop.participants.dispatch import actions, tables
 from trypact_shop.participants.dispatch.jobs import DispatchPublisher
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.service import Service, Servicers
 
 _REQUEST_TIMEOUT_S = 5.0
 # After a crash, claimed messages are published again after twice the timeout.

@@ -29,7 +29,7 @@ from trypact_shop.participants.inventory.tables import (
     stock_work_detail,
     stock_work_order,
 )
-from trypact_shop.runtime.database import BATCH_DELAY_S, BUSY_RETRY_S, must_change
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, BUSY_RETRY_S, must_change
 
 NAME = "inventory"
 

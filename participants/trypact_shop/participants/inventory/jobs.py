@@ -15,8 +15,8 @@ from sqlalchemy import Engine, select
 from trypact.clock import now_us
 
 from trypact_shop.participants.inventory.tables import stock_work_detail
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.jobs import logging_errors
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.process.jobs import logging_errors
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)

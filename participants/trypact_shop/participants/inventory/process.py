@@ -12,10 +12,10 @@ from sqlalchemy import Engine
 
 from trypact_shop.participants.inventory import actions, queries, tables
 from trypact_shop.participants.inventory.jobs import CHECK_STOCK_AFTER_S, check_stock, release_by
-from trypact_shop.runtime.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
+from trypact_shop.runtime.process.service import Service, Servicers
 
 
 @asynccontextmanager

@@ -15,11 +15,11 @@ from trypact_shop.participants.inventory.tables import (
     stock,
     stock_work_detail,
 )
-from trypact_shop.runtime import callers
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import SqlServicer, save
-from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import from_row, threaded, to_row
+from trypact_shop.runtime.calls import callers
+from trypact_shop.runtime.calls.rpc import from_row, threaded, to_row
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import SqlServicer, save
+from trypact_shop.runtime.persistence.idempotency import claim_request
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 # The shop's columns are empty for a shop that is not saved.

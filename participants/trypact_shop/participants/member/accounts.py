@@ -12,9 +12,9 @@ from sqlalchemy.exc import IntegrityError
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Conflict, Invalid, SignInFailed
 from trypact_shop.participants.member.tables import user_shop, users
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.callers import Role
-from trypact_shop.runtime.database import insert_numbered
+from trypact_shop.runtime.calls.callers import Role
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import insert_numbered
 
 NAME_CHARACTERS_MAX = 64
 PASSWORD_CHARACTERS_MIN = 8

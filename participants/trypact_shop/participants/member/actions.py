@@ -12,8 +12,8 @@ from trypact_shop.contracts import topics
 from trypact_shop.contracts.member import EXTEND, SHORTEN, AddPointsRequest, TakePointsRequest
 from trypact_shop.participants.member.membership import Extend, Shorten
 from trypact_shop.participants.member.tables import member, points_log
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import BATCH_DELAY_S
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
 
 NAME = "member"
 # Delay in seconds before points are taken back that are not added yet.

@@ -7,7 +7,7 @@ from sqlalchemy import Connection, delete, func, select, update
 from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.contracts.order import Recipient
 from trypact_shop.participants.member.tables import address, users
-from trypact_shop.runtime.database import insert_numbered
+from trypact_shop.runtime.persistence.database import insert_numbered
 from trypact_shop.v1 import member_pb2, order_pb2
 
 ADDRESSES_MAX = 20

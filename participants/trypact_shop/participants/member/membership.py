@@ -10,7 +10,7 @@ from trypact.clock import now_us
 
 from trypact_shop.contracts.business import GoodsRequest
 from trypact_shop.participants.member.tables import MembershipState, membership, membership_order
-from trypact_shop.runtime.database import BUSY_RETRY_S
+from trypact_shop.runtime.persistence.database import BUSY_RETRY_S
 
 MONTH_S = 30 * 86_400
 # The longest time that one order can add, in months.

@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager
 from sqlalchemy import Engine
 
 from trypact_shop.participants.member import actions, queries, spending, tables
-from trypact_shop.runtime.brokers import consuming
-from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.messaging.brokers import consuming
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import EVENTS_VARIABLE
+from trypact_shop.runtime.process.service import Service, Servicers
 
 
 @asynccontextmanager

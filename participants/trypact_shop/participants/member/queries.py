@@ -6,9 +6,9 @@ from trypact_shop.access import OPERATOR
 from trypact_shop.contracts.errors import Conflict, Forbidden, NotFound
 from trypact_shop.participants.member import accounts, addresses, spending
 from trypact_shop.participants.member.tables import member, points_log, users
-from trypact_shop.runtime.callers import Role, current
-from trypact_shop.runtime.database import SqlServicer
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.calls.callers import Role, current
+from trypact_shop.runtime.calls.rpc import threaded
+from trypact_shop.runtime.persistence.database import SqlServicer
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 _ROLES = {

@@ -10,7 +10,7 @@ from trypact.outbox import Message
 from trypact_shop.contracts import topics
 from trypact_shop.contracts.events import Event
 from trypact_shop.participants.member.tables import spending
-from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.v1 import member_pb2
 
 

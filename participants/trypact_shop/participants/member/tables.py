@@ -19,8 +19,8 @@ from sqlalchemy import (
 from trypact.inbox import Inbox, inbox_table
 
 from trypact_shop.contracts.order import ADDRESS_PARTS
-from trypact_shop.runtime.callers import Role
-from trypact_shop.runtime.database import COUNTED, time_column
+from trypact_shop.runtime.calls.callers import Role
+from trypact_shop.runtime.persistence.database import COUNTED, time_column
 
 metadata = MetaData()
 # The events of orders that are added to `spending`.

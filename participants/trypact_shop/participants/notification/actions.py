@@ -11,8 +11,8 @@ from trypact.outbox import Message
 
 from trypact_shop.contracts.notification import SEND, SEND_REFUND, SendRequest
 from trypact_shop.participants.notification.tables import outbox, sent_log
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import BATCH_DELAY_S
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
 
 NAME = "notification"
 

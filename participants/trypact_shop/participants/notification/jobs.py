@@ -2,8 +2,8 @@
 
 import grpc.aio
 
-from trypact_shop.runtime.providers import TIMEOUT_S, Provider, SentMessage, TextMessage
-from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.runtime.messaging.topic_publisher import TopicPublisher
+from trypact_shop.runtime.web.providers import TIMEOUT_S, Provider, SentMessage, TextMessage
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 

@@ -13,11 +13,11 @@ from trypact.outbox import Relay, RelayConfig
 
 from trypact_shop.participants.notification import actions, queries, tables
 from trypact_shop.participants.notification.jobs import SmsPublisher
-from trypact_shop.runtime.endpoints import SMS_VARIABLE
-from trypact_shop.runtime.providers import open_provider
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import SMS_VARIABLE
+from trypact_shop.runtime.process.service import Service, Servicers
+from trypact_shop.runtime.web.providers import open_provider
 
 _RELAY = RelayConfig(publish_timeout=15.0, retry_max=30.0, failures_max=3)
 

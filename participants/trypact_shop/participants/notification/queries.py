@@ -3,8 +3,8 @@
 from sqlalchemy import func, select
 
 from trypact_shop.participants.notification.tables import sent_log
-from trypact_shop.runtime.database import SqlServicer
-from trypact_shop.runtime.rpc import threaded
+from trypact_shop.runtime.calls.rpc import threaded
+from trypact_shop.runtime.persistence.database import SqlServicer
 from trypact_shop.v1 import notification_pb2, notification_pb2_grpc
 
 

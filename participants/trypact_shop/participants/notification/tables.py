@@ -3,7 +3,7 @@
 from sqlalchemy import BigInteger, Column, MetaData, String, Table
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.runtime.database import COUNTED, time_column
+from trypact_shop.runtime.persistence.database import COUNTED, time_column
 
 metadata = MetaData()
 outbox = Outbox(table=outbox_table(metadata))

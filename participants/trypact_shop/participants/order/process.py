@@ -18,16 +18,19 @@ from sqlalchemy import Engine
 from trypact.outbox import Outbox, Relay
 
 from trypact_shop.flows.flow import TIMEOUT_S
-from trypact_shop.participants.order import actions, tables
-from trypact_shop.participants.order.changes import Terms
-from trypact_shop.participants.order.jobs import delete_old_logs, end_pending_orders
-from trypact_shop.participants.order.price_lookup import Prices
-from trypact_shop.participants.order.rating_service import RatingService
-from trypact_shop.participants.order.relay import FlowPublisher
-from trypact_shop.participants.order.return_service import ReturnService
-from trypact_shop.participants.order.service import OrderService
-from trypact_shop.runtime.brokers import publishing
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.participants.order import actions
+from trypact_shop.participants.order.api.changes import Terms
+from trypact_shop.participants.order.api.price_lookup import Prices
+from trypact_shop.participants.order.api.rating_service import RatingService
+from trypact_shop.participants.order.api.return_service import ReturnService
+from trypact_shop.participants.order.api.service import OrderService
+from trypact_shop.participants.order.jobs.periodic import delete_old_logs, end_pending_orders
+from trypact_shop.participants.order.jobs.relay import FlowPublisher
+from trypact_shop.participants.order.storage import tables
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.messaging.brokers import publishing
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     EVENTS_VARIABLE,
     PAY_WITHIN_VARIABLE,
@@ -37,9 +40,7 @@ from trypact_shop.runtime.endpoints import (
     RETURN_WITHIN_VARIABLE,
     seconds_of,
 )
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.process.service import Service, Servicers
 
 # Time limit of a request in seconds; longer than a transaction may stay undecided.
 REQUEST_TIMEOUT_S = TIMEOUT_S + 5.0

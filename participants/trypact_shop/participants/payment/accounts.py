@@ -1,6 +1,6 @@
 """The merchant's accounts at the gateways, from environment variables.
 
-    TRYPACT_SHOP_KEYS                the folder with the keys; see `runtime/gateway_keys.py`
+    TRYPACT_SHOP_KEYS                the folder with the keys; see `runtime/web/gateway_keys.py`
     TRYPACT_SHOP_NOTIFY_URL          the public URL of /payed/notify
     TRYPACT_SHOP_STOREFRONT          the address of the web pages, to which buyers return
     TRYPACT_SHOP_GATEWAY             the URL of Alipay's API
@@ -21,8 +21,7 @@ import httpx
 from trypact_shop.participants.payment.cashier import now_s
 from trypact_shop.participants.payment.gateways import Gateways, alipay, wechat
 from trypact_shop.participants.payment.links import PaymentLinks
-from trypact_shop.runtime import gateway_keys as keys
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.process.endpoints import (
     GATEWAY_URL,
     GATEWAY_VARIABLE,
     KEYS,
@@ -34,6 +33,7 @@ from trypact_shop.runtime.endpoints import (
     WECHAT_VARIABLE,
     public_address,
 )
+from trypact_shop.runtime.web import gateway_keys as keys
 
 # The merchant at the sandbox.
 _MERCHANT = "trypact-shop"

@@ -11,7 +11,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.gateways import Gateways, Page, choose
-from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.persistence.database import in_thread
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 _TIMEOUT_S = 5.0

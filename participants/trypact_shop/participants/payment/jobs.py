@@ -17,9 +17,9 @@ from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.gateways import Gateways, RefundRefused
 from trypact_shop.participants.payment.reconciliation import reconcile
 from trypact_shop.participants.payment.tables import Status, pay_order, refund
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.jobs import logging_errors
-from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.runtime.messaging.topic_publisher import TopicPublisher
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.process.jobs import logging_errors
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)

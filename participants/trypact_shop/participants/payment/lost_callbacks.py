@@ -11,8 +11,8 @@ from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.gateways import EXPIRES_AFTER_S, Gateways
 from trypact_shop.participants.payment.tables import Status, pay_order
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.jobs import logging_errors
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.process.jobs import logging_errors
 
 logger = logging.getLogger(__name__)
 

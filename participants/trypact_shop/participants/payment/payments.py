@@ -13,7 +13,7 @@ from trypact.outbox import Message
 from trypact_shop.contracts.errors import PreconditionFailed
 from trypact_shop.participants.payment.gateways import EXPIRES_AFTER_S, Receipt
 from trypact_shop.participants.payment.tables import Status, outbox, pay_flow, pay_order, refund
-from trypact_shop.runtime.database import BUSY_RETRY_S, insert_numbered
+from trypact_shop.runtime.persistence.database import BUSY_RETRY_S, insert_numbered
 from trypact_shop.v1.order_pb2 import Order
 
 

@@ -25,18 +25,18 @@ from trypact_shop.participants.payment.links import PaymentLinks
 from trypact_shop.participants.payment.lost_callbacks import TradeQueries
 from trypact_shop.participants.payment.queries import PaymentService
 from trypact_shop.participants.payment.web import application
-from trypact_shop.runtime.endpoints import (
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import (
     NOTIFY_VARIABLE,
     PAYMENT_HTTP,
     PAYMENT_HTTP_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
     seconds_of,
 )
-from trypact_shop.runtime.http_client import http_client
-from trypact_shop.runtime.http_server import address_of, bind, serve_http
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.process.service import Service, Servicers
+from trypact_shop.runtime.web.http_client import http_client
+from trypact_shop.runtime.web.http_server import address_of, bind, serve_http
 
 QUERY_INTERVAL_S = 60
 _REQUEST_TIMEOUT_S = 15.0

@@ -12,8 +12,8 @@ from trypact_shop.participants.payment.links import PaymentLinks
 from trypact_shop.participants.payment.lost_callbacks import TradeQueries
 from trypact_shop.participants.payment.reconciliation import reconcile
 from trypact_shop.participants.payment.tables import Party, Status, ledger, pay_flow, pay_order
-from trypact_shop.runtime.database import SqlServicer, time_s
-from trypact_shop.runtime.rpc import from_row, threaded
+from trypact_shop.runtime.calls.rpc import from_row, threaded
+from trypact_shop.runtime.persistence.database import SqlServicer, time_s
 from trypact_shop.v1 import payment_pb2, payment_pb2_grpc
 
 _NEWEST_MAX = 1_000

@@ -10,7 +10,7 @@ from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.gateways import BillRow, Gateway, Gateways, Receipt
 from trypact_shop.participants.payment.tables import pay_flow, pay_order
-from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.persistence.database import in_thread
 
 # A movement: the trade's number, and the refund's number or an empty text.
 Key = tuple[str, str]

@@ -17,7 +17,7 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.runtime.database import COUNTED, time_column
+from trypact_shop.runtime.persistence.database import COUNTED, time_column
 
 metadata = MetaData()
 # Requests the flow `order.pay` for a received payment, and `payment.refund` for a refused one.

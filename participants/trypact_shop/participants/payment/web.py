@@ -23,7 +23,7 @@ from trypact_shop.participants.payment.cashier import Cashier
 from trypact_shop.participants.payment.gateways import Gateways, choose
 from trypact_shop.participants.payment.links import PaymentLinks
 from trypact_shop.participants.payment.tables import pay_log
-from trypact_shop.runtime.http_server import SecurityHeaders, show_error
+from trypact_shop.runtime.web.http_server import SecurityHeaders, show_error
 
 logger = logging.getLogger(__name__)
 

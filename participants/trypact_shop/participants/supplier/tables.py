@@ -2,7 +2,7 @@
 
 from sqlalchemy import BigInteger, Column, MetaData, String, Table, Text
 
-from trypact_shop.runtime.database import time_column
+from trypact_shop.runtime.persistence.database import time_column
 
 metadata = MetaData()
 

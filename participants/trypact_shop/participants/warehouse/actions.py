@@ -29,8 +29,8 @@ from trypact_shop.contracts.warehouse import (
 )
 from trypact_shop.participants.warehouse import shipments
 from trypact_shop.participants.warehouse.tables import State, local_stock, shipment, shipment_item
-from trypact_shop.runtime.bulk_insert import insert_all
-from trypact_shop.runtime.database import BATCH_DELAY_S, BUSY_RETRY_S
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, BUSY_RETRY_S
 
 NAME = "warehouse"
 # The columns of a parcel that the request has.

@@ -13,9 +13,9 @@ from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.participants.warehouse import shipments
 from trypact_shop.participants.warehouse.packing import Packer
 from trypact_shop.participants.warehouse.tables import State, shipment
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.jobs import logging_errors
-from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.runtime.messaging.topic_publisher import TopicPublisher
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.process.jobs import logging_errors
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from sqlalchemy import ColumnElement, Connection, Engine, Row, select
 from trypact_shop.contracts.errors import NotAnswering, PreconditionFailed
 from trypact_shop.participants.warehouse import shipments
 from trypact_shop.participants.warehouse.tables import State, shipment
-from trypact_shop.runtime.database import in_thread
-from trypact_shop.runtime.providers import ParcelNumber, ParcelNumberRequest, Provider
+from trypact_shop.runtime.persistence.database import in_thread
+from trypact_shop.runtime.web.providers import ParcelNumber, ParcelNumberRequest, Provider
 
 logger = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from trypact_shop.participants.warehouse import actions, tables
 from trypact_shop.participants.warehouse.jobs import OrderPublisher, pack_by_time
 from trypact_shop.participants.warehouse.packing import Packer
 from trypact_shop.participants.warehouse.queries import WarehouseService
-from trypact_shop.runtime.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
-from trypact_shop.runtime.providers import open_provider
-from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, Servicers
-from trypact_shop.runtime.storage import SqlStorage
+from trypact_shop.runtime.calls.rpc import channel_to
+from trypact_shop.runtime.persistence.storage import SqlStorage
+from trypact_shop.runtime.process.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
+from trypact_shop.runtime.process.service import Service, Servicers
+from trypact_shop.runtime.web.providers import open_provider
 
 # After a crash, claimed messages are published again after twice the timeout.
 _REPORTS = RelayConfig(publish_timeout=4.0, retry_max=30.0)

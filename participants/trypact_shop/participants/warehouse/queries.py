@@ -8,8 +8,8 @@ from sqlalchemy import Connection, Engine, Row, or_, select
 from trypact_shop.contracts import validation as checks
 from trypact_shop.participants.warehouse.packing import Packer
 from trypact_shop.participants.warehouse.tables import State, local_stock, shipment, shipment_item
-from trypact_shop.runtime.database import SqlServicer, in_thread
-from trypact_shop.runtime.rpc import from_row, threaded
+from trypact_shop.runtime.calls.rpc import from_row, threaded
+from trypact_shop.runtime.persistence.database import SqlServicer, in_thread
 from trypact_shop.v1 import warehouse_pb2, warehouse_pb2_grpc
 
 PAGE_SIZE_MAX = 200

@@ -18,7 +18,7 @@ from trypact_shop.participants.warehouse.tables import (
     shipment,
     shipment_item,
 )
-from trypact_shop.runtime.database import must_change
+from trypact_shop.runtime.persistence.database import must_change
 
 # The changes of each row of the stock, by its key: a sku and a warehouse.
 StockChanges = Mapping[tuple[int, int], Mapping[Column[int], int]]

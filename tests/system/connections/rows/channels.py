@@ -25,7 +25,7 @@ from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.server.monitoring import alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.settings import Settings, http_instance
-from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.calls.rpc import channel_to
 
 from tests.support.console import execute_until_stuck
 from tests.support.harness import run_harness

@@ -10,8 +10,8 @@ from pathlib import Path
 from threading import Thread
 
 from trypact.outbox import Delivered, Relay
-from trypact_shop.runtime.providers import SentMessage, TextMessage, open_provider
-from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.runtime.messaging.topic_publisher import TopicPublisher
+from trypact_shop.runtime.web.providers import SentMessage, TextMessage, open_provider
 
 from tests.system.connections.failover import HOST, Installation, failover
 from tests.system.connections.rows.brokers import POOL_SIZE, TOPIC, Published

@@ -5,13 +5,13 @@ from trypact import Call, Refuse
 from trypact.replays import forbid_replay
 
 from trypact_shop.contracts.order import CreateRequest
-from trypact_shop.participants.order import deliveries, snapshots
-from trypact_shop.participants.order.deliveries import RULES
-from trypact_shop.participants.order.levels import item_rows, order_rows
-from trypact_shop.participants.order.marks import ONLY_THIS, THIS, settle, settling
-from trypact_shop.participants.order.queries import as_placed
-from trypact_shop.participants.order.shards import with_shard
-from trypact_shop.participants.order.tables import (
+from trypact_shop.participants.order.storage import deliveries, snapshots
+from trypact_shop.participants.order.storage.deliveries import RULES
+from trypact_shop.participants.order.storage.levels import item_rows, order_rows
+from trypact_shop.participants.order.storage.marks import ONLY_THIS, THIS, settle, settling
+from trypact_shop.participants.order.storage.queries import as_placed
+from trypact_shop.participants.order.storage.shards import with_shard
+from trypact_shop.participants.order.storage.tables import (
     Status,
     StatusEx,
     Visible,

@@ -9,10 +9,10 @@ from trypact import Call, Refuse
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import EndRequest, PayRequest
 from trypact_shop.flows.submit import xid_of
-from trypact_shop.participants.order import deliveries, timers
-from trypact_shop.participants.order.marks import illegal, lock, mark, settle, settling
-from trypact_shop.participants.order.shards import by_order
-from trypact_shop.participants.order.tables import Status, StatusEx, orders
+from trypact_shop.participants.order.storage import deliveries, timers
+from trypact_shop.participants.order.storage.marks import illegal, lock, mark, settle, settling
+from trypact_shop.participants.order.storage.shards import by_order
+from trypact_shop.participants.order.storage.tables import Status, StatusEx, orders
 
 
 class _Move(ABC):

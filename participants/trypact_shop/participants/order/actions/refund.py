@@ -11,8 +11,8 @@ from trypact import Call
 
 from trypact_shop.contracts.order import RefundRequest
 from trypact_shop.flows.settle_timer import SettleTimer
-from trypact_shop.participants.order import returns, timers
-from trypact_shop.participants.order.marks import (
+from trypact_shop.participants.order.storage import returns, timers
+from trypact_shop.participants.order.storage.marks import (
     ONLY_THIS,
     check_version,
     lock,
@@ -22,9 +22,9 @@ from trypact_shop.participants.order.marks import (
     settling,
     with_version,
 )
-from trypact_shop.participants.order.shards import by_order
-from trypact_shop.participants.order.tables import Status, StatusEx, order_refund, orders
-from trypact_shop.runtime.database import must_change
+from trypact_shop.participants.order.storage.shards import by_order
+from trypact_shop.participants.order.storage.tables import Status, StatusEx, order_refund, orders
+from trypact_shop.runtime.persistence.database import must_change
 
 _MARKED = {"status_ex": StatusEx.REFUNDING}
 _RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, ONLY_THIS)

@@ -7,8 +7,8 @@ from sqlalchemy import Connection, bindparam, update
 from trypact import Call
 
 from trypact_shop.contracts.order import OrderPrice, RepriceRequest
-from trypact_shop.participants.order import queries, snapshots
-from trypact_shop.participants.order.marks import (
+from trypact_shop.participants.order.storage import queries, snapshots
+from trypact_shop.participants.order.storage.marks import (
     ONLY_THIS,
     check_version,
     illegal,
@@ -19,9 +19,9 @@ from trypact_shop.participants.order.marks import (
     settling,
     with_version,
 )
-from trypact_shop.participants.order.shards import by_order
-from trypact_shop.participants.order.tables import Status, StatusEx, orders
-from trypact_shop.runtime.database import must_change
+from trypact_shop.participants.order.storage.shards import by_order
+from trypact_shop.participants.order.storage.tables import Status, StatusEx, orders
+from trypact_shop.runtime.persistence.database import must_change
 from trypact_shop.v1.order_pb2 import Order
 
 _MARKED = {"status_ex": StatusEx.REPRICING}

@@ -7,8 +7,8 @@ from sqlalchemy import ColumnElement, Connection, Row, and_, func, insert, or_, 
 from trypact import Call, Refuse
 
 from trypact_shop.contracts.order import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
-from trypact_shop.participants.order import deliveries, timers
-from trypact_shop.participants.order.marks import (
+from trypact_shop.participants.order.storage import deliveries, timers
+from trypact_shop.participants.order.storage.marks import (
     ONLY_THIS,
     THIS,
     check_version,
@@ -19,9 +19,15 @@ from trypact_shop.participants.order.marks import (
     settle,
     settling,
 )
-from trypact_shop.participants.order.shards import by_order, with_shard
-from trypact_shop.participants.order.tables import Reverse, Status, StatusEx, order_ship, orders
-from trypact_shop.runtime.database import time_s
+from trypact_shop.participants.order.storage.shards import by_order, with_shard
+from trypact_shop.participants.order.storage.tables import (
+    Reverse,
+    Status,
+    StatusEx,
+    order_ship,
+    orders,
+)
+from trypact_shop.runtime.persistence.database import time_s
 
 _LOWEST = select(func.min(orders.c.status)).where(
     by_order(orders.c.payment_order_id, THIS), orders.c.level == 2, orders.c.status != Status.CLOSED

@@ -5,11 +5,11 @@ from trypact import Call
 from trypact.outbox import Message
 
 from trypact_shop.contracts.order import ExpireRequest, ReceiveRequest, ReturnDueRequest
-from trypact_shop.participants.order import returns
 from trypact_shop.participants.order.actions.shop_order import shop_order_of
-from trypact_shop.participants.order.marks import lock
-from trypact_shop.participants.order.shards import by_order
-from trypact_shop.participants.order.tables import Reverse, Status, orders, outbox
+from trypact_shop.participants.order.storage import returns
+from trypact_shop.participants.order.storage.marks import lock
+from trypact_shop.participants.order.storage.shards import by_order
+from trypact_shop.participants.order.storage.tables import Reverse, Status, orders, outbox
 
 
 def expire(call: Call[ExpireRequest], connection: Connection) -> None:

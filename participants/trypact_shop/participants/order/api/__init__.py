@@ -1,0 +1,1 @@
+"""The gRPC services, and the global transactions that they start."""

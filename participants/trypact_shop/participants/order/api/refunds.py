@@ -1,0 +1,222 @@
+"""Calculates refunds and settlements from an order. Pure functions.
+
+The result is valid for one version of the order, which the Try compares.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import business_of
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import ORDER_CHANGED, ItemRefund, RefundRequest, SettleRequest
+from trypact_shop.contracts.payment import RecordSettlementRequest
+from trypact_shop.contracts.prices import Refundable, RefundableLine, SoldLine, settle
+from trypact_shop.flows.flow import Refused
+from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
+from trypact_shop.flows.settle import Settle
+from trypact_shop.participants.order.storage.deliveries import RULES
+from trypact_shop.participants.order.storage.tables import Status
+from trypact_shop.v1 import order_pb2
+
+_RETURNABLE = (Status.SHIPPED, Status.RECEIVED)
+_SHIPPED = (order_pb2.ORDER_STATUS_SHIPPED, order_pb2.ORDER_STATUS_RECEIVED)
+
+
+def refund(
+    order: order_pb2.Order,
+    pieces: Mapping[int, int],
+    reason: str,
+    goods: GoodsAfterRefund = GoodsAfterRefund.RETURNED,
+    return_id: int = 0,
+    return_version: int = 0,
+) -> RefundOrder | Refused:
+    """Return the flow that refunds pieces, or why they cannot be refunded.
+
+    Args:
+        order: the payment order.
+        pieces: by the order of the sku (level 3); empty for all pieces that are left.
+        reason: the reason for the refund.
+        goods: the new state of the pieces in the stock.
+        return_id: the return; 0 for a refund before the shipment.
+        return_version: the version of the return.
+
+    Raises Invalid for unknown items and too many pieces.
+    """
+    checks.text("reason", reason)
+    pieces = pieces or pieces_left(order)
+    chosen = _find_items(order, pieces)
+    refused = _refusal(order, [shop for shop, _ in chosen.values()], is_return=return_id > 0)
+    if refused is not None:
+        return refused
+
+    left = _refundable(order)
+    items, paid_by = [], Counter[str]()
+    for order_id, (shop, _) in sorted(chosen.items()):
+        item, parts = _refund_item(left, shop, order_id, pieces[order_id], is_return=return_id > 0)
+        items.append(item)
+        paid_by.update(parts)
+    coupons = {} if return_id else _unused_coupons(order, left)
+    request = RefundRequest(
+        order_id=order.order_id,
+        version=order.version,
+        reason=reason,
+        items=items,
+        coins=paid_by["coins"],
+        money_cents=paid_by["balance"],
+        pay_amount_cents=paid_by["gateway"],
+        taken_back=0 if goods is GoodsAfterRefund.KEPT else sum(pieces.values()),
+        coupon_order_ids=list(coupons),
+        return_id=return_id,
+    )
+    refunded_goods = sum(item.refunded_cents for shop in order.shops for item in shop.items)
+    kept_cents = order.price_cents - refunded_goods
+    return RefundOrder(
+        order_id=order.order_id,
+        buyer_user_id=order.buyer_user_id,
+        request=request,
+        lines=[Line(chosen[item.order_id][1].sku_id, item.quantity) for item in items],
+        goods=goods,
+        coupon_ids=list(coupons.values()),
+        kept_cents=(kept_cents, kept_cents - sum(item.cents for item in items)),
+        return_version=return_version,
+        take_back=business_of(order).take_back,
+        settlements=_kept_shipping(order, left) if return_id else [],
+    )
+
+
+def _find_items(
+    order: order_pb2.Order, order_ids: Collection[int]
+) -> dict[int, tuple[order_pb2.ShopOrder, order_pb2.OrderItem]]:
+    """Return items with their shops, by the order of the sku. Raises Invalid for an unknown one."""
+    found = {
+        item.order_id: (shop, item)
+        for shop in order.shops
+        for item in shop.items
+        if item.order_id in order_ids
+    }
+    for order_id in order_ids:
+        if order_id not in found:
+            raise Invalid("items.order_id", f"{order_id}", f"an item of order {order.order_id}")
+    return found
+
+
+def pieces_left(order: order_pb2.Order) -> dict[int, int]:
+    """Return the pieces that are not refunded, by the order of the sku."""
+    items = (item for shop in order.shops for item in shop.items)
+    left = {item.order_id: item.quantity - item.refunded_quantity for item in items}
+    return {order_id: quantity for order_id, quantity in left.items() if quantity}
+
+
+def _refusal(
+    order: order_pb2.Order, shops: Sequence[order_pb2.ShopOrder], *, is_return: bool
+) -> Refused | None:
+    """Return why goods of these shops cannot be refunded; None if they can."""
+    business = business_of(order)
+    if not business.is_refundable:
+        text = f"orders of the type {business.name} are not refunded"
+        return Refused("order", "illegal_refund", text)
+    statuses = _RETURNABLE if is_return else RULES[business.delivery].refundable
+    allowed = {status.name for status in statuses}
+    # Without shops, no pieces are left.
+    for each in shops or (order,):
+        status = order_pb2.OrderStatus.Name(each.status).removeprefix("ORDER_STATUS_")
+        if status not in allowed:
+            return Refused("order", "illegal_refund", f"order {each.order_id} is {status}")
+    if not shops:
+        # A refund was confirmed between the reads of the order and of its items.
+        return Refused("order", ORDER_CHANGED, f"order {order.order_id} has no pieces left")
+    return None
+
+
+def _refund_item(
+    left: Refundable, shop: order_pb2.ShopOrder, order_id: int, quantity: int, *, is_return: bool
+) -> tuple[ItemRefund, Mapping[str, int]]:
+    """Refund pieces of one sku; return the refund, and its amount for each means of payment."""
+    line = left.lines[order_id]
+    checks.whole(f"items.quantity of {order_id}", quantity, 1, line.quantity)
+    parts = left.refund(order_id, quantity, with_shipping=not is_return)
+    cents = line.cents - left.lines[order_id].cents
+    shipping = sum(parts.values()) - cents
+    return ItemRefund(order_id, shop.order_id, quantity, cents, shipping), parts
+
+
+def _refundable(order: order_pb2.Order) -> Refundable:
+    """Return what is left of an order; the id of a line is its order."""
+    lines = {
+        item.order_id: RefundableLine(
+            shop.shop_id,
+            item.quantity - item.refunded_quantity,
+            item.cost_cents - item.refunded_cents,
+        )
+        for shop in order.shops
+        for item in shop.items
+    }
+    by_gateway = order.refunded_cents - order.refunded_money_cents - order.refunded_coins
+    paid_by = {
+        "gateway": order.pay_amount_cents - by_gateway,
+        "balance": order.money_paid_cents - order.refunded_money_cents,
+        "coins": order.coins_paid - order.refunded_coins,
+    }
+    return Refundable(lines, {s.shop_id: s.ship_expense_cents for s in order.shops}, paid_by)
+
+
+def _kept_shipping(order: order_pb2.Order, left: Refundable) -> list[RecordSettlementRequest]:
+    """Return the settlements of the shipping fees after a return of all goods of a shop.
+
+    The order of the shop is closed then, so `order.settle` does not divide its money.
+    """
+    return [
+        RecordSettlementRequest(
+            order.order_id,
+            shop.order_id,
+            order.buyer_user_id,
+            shop.shop_id,
+            buyer_cents=-shop.ship_expense_cents,
+            seller_cents=shop.ship_expense_cents,
+            platform_cents=0,
+        )
+        for shop in order.shops
+        if shop.status in _SHIPPED and shop.ship_expense_cents and not left.pieces_of(shop.shop_id)
+    ]
+
+
+def _unused_coupons(order: order_pb2.Order, left: Refundable) -> dict[int, int]:
+    """Return the coupons without goods after the refund, by the order that has used them.
+
+    A coupon does not go back if a part of its goods was shipped.
+    """
+    unused = {
+        shop.order_id: shop.coupon_id
+        for shop in order.shops
+        if shop.coupon_id and _can_give_back_coupon(shop) and not left.pieces_of(shop.shop_id)
+    }
+    was_shipped = any(shop.HasField("parcel") for shop in order.shops)
+    has_pieces = any(line.quantity for line in left.lines.values())
+    if order.coupon_id and not was_shipped and not has_pieces:
+        unused[order.order_id] = order.coupon_id
+    return unused
+
+
+def _can_give_back_coupon(shop: order_pb2.ShopOrder) -> bool:
+    """Whether the shop has shipped no parcel, and no earlier refund has given its coupon back."""
+    return not shop.HasField("parcel") and shop.status != order_pb2.ORDER_STATUS_CLOSED
+
+
+def settlement(order: order_pb2.Order, shop_order_id: int, commission_bp: int) -> Settle:
+    """Return the flow that settles a shop's order; `commission_bp` is in basis points."""
+    shop = next(shop for shop in order.shops if shop.order_id == shop_order_id)
+    lines = [
+        SoldLine(
+            item.quantity,
+            item.price_cents,
+            item.cost_cents,
+            item.refunded_quantity,
+            item.refunded_cents,
+        )
+        for item in shop.items
+    ]
+    amounts = settle(shop.price_cents, lines, shop.ship_expense_cents, commission_bp)
+    request = SettleRequest(order.order_id, shop_order_id, order.version)
+    return Settle(order.order_id, order.buyer_user_id, request, shop.shop_id, amounts)

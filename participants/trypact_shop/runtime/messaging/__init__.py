@@ -1,0 +1,1 @@
+"""The publishers and consumers of messages."""

@@ -1,0 +1,1 @@
+"""A service's own database, in SQL or in Redis."""

@@ -1,0 +1,225 @@
+"""Opens a participant's own database: SQLite by default; PostgreSQL, MySQL or MariaDB by its URL.
+
+MySQL evaluates the assignments of an UPDATE from left to right, with the new values of earlier
+columns. So no assignment in this package reads a column that its statement has assigned before.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    Connection,
+    CursorResult,
+    DateTime,
+    Engine,
+    Executable,
+    Integer,
+    LargeBinary,
+    MetaData,
+    Row,
+    Table,
+    Text,
+    create_engine,
+    func,
+    insert,
+    inspect,
+    update,
+)
+from sqlalchemy.dialects import mysql
+from sqlalchemy.engine import URL, make_url
+from sqlalchemy.engine.mock import MockConnection
+from sqlalchemy.exc import ArgumentError, NoSuchModuleError, OperationalError
+from trypact import Refuse
+from trypact.fence import postgresql_engine, sqlite_engine
+from trypact.protocol.urls import hide_secrets, url_problem
+
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+
+ResultT = TypeVar("ResultT")
+
+# Delay in seconds before a call is retried that another transaction excludes.
+BUSY_RETRY_S = 0.05
+# Under load, a batch handler collects calls for at most this many seconds.
+BATCH_DELAY_S = 0.05
+
+# An auto-incremented id; SQLite increments only INTEGER keys.
+COUNTED = BigInteger().with_variant(Integer, "sqlite")
+# SQLAlchemy's names for MySQL and MariaDB. This package treats both alike.
+MYSQL = ("mysql", "mariadb")
+# MySQL's TEXT and BLOB hold only 64 KiB.
+LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
+LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), *MYSQL)
+
+_ALLOWED = (
+    "sqlite:///FILE, postgresql://USER@HOST/NAME, mysql://USER@HOST/NAME or "
+    "mariadb://USER@HOST/NAME"
+)
+
+
+def time_column(name: str) -> Column[datetime]:
+    """Return a column whose default is the time at which its row is inserted."""
+    return Column(name, DateTime(timezone=True), nullable=False, server_default=func.now())
+
+
+def open_database(url: str, tables: MetaData) -> Engine:
+    """Return an engine whose database has the given tables.
+
+    Raises Invalid for an URL of no supported database or tables of an earlier version, and
+    SQLAlchemyError when the database
+    cannot be reached or written.
+    """
+    parsed = _parsed(url)
+    try:
+        if parsed.get_backend_name() == "sqlite":
+            engine = sqlite_engine(parsed)
+        elif parsed.get_backend_name() in MYSQL:
+            engine = _mysql_engine(parsed)
+        else:
+            engine = postgresql_engine(parsed)
+    except (ValueError, NoSuchModuleError, ImportError) as error:
+        raise Invalid("database", str(error), _ALLOWED) from error
+    with engine.begin() as connection:
+        create_tables(connection, tables)
+    _require_columns(engine, tables)
+    return engine
+
+
+def _require_columns(engine: Engine, tables: MetaData) -> None:
+    """Raise Invalid if an earlier version has created the tables."""
+    for (_, name), found in inspect(engine).get_multi_columns().items():
+        if name not in tables.tables:
+            continue
+        missing = {each.name for each in tables.tables[name].columns} - {
+            each["name"] for each in found
+        }
+        if missing:
+            raise Invalid(
+                "database",
+                f"its table {name} is of an earlier version, without {', '.join(sorted(missing))}",
+                "a new database, or an empty data folder",
+            )
+
+
+def create_tables(
+    connection: Connection | MockConnection, tables: MetaData, *, checkfirst: bool = True
+) -> None:
+    """Create tables whose texts are compared alike on all databases."""
+    if (name := connection.dialect.name) in MYSQL:
+        # The default collations ignore case, and utf8mb4_bin ignores trailing spaces.
+        is_mariadb = getattr(connection.dialect, "is_mariadb", False)
+        collation = "utf8mb4_nopad_bin" if is_mariadb else "utf8mb4_0900_bin"
+        for table in tables.tables.values():
+            table.dialect_options[name].update(
+                engine="InnoDB", charset="utf8mb4", collate=collation
+            )
+    tables.create_all(connection, checkfirst=checkfirst)
+
+
+def _mysql_engine(url: URL) -> Engine:
+    """Return an engine with PostgreSQL's isolation level, which needs fewer locks."""
+    if url.drivername in MYSQL:
+        # This dialect detects MariaDB, whereas that of MariaDB rejects MySQL.
+        url = url.set(drivername="mysql+pymysql")
+    engine = create_engine(
+        url,
+        isolation_level="READ COMMITTED",
+        # DATETIME has no time zone, so NOW() must be in UTC. The default lock wait of 50 s
+        # would outlast the request.
+        connect_args={"init_command": "SET time_zone = '+00:00', innodb_lock_wait_timeout = 4"},
+        pool_size=8,
+        max_overflow=8,
+        pool_pre_ping=True,
+        hide_parameters=True,
+    )
+    dialect, set_level = engine.dialect, engine.dialect.set_isolation_level
+
+    def set_isolation_level(connection: Any, level: Any) -> None:
+        # SQLAlchemy does not wrap this error, so the services would take an outage for a bug.
+        try:
+            set_level(connection, level)
+        except dialect.loaded_dbapi.Error as error:
+            raise OperationalError(None, None, error) from error
+
+    dialect.set_isolation_level = set_isolation_level  # type: ignore[method-assign,assignment]
+    return engine
+
+
+def reading(engine: Engine) -> Engine:
+    """Return an engine for reads of the same database.
+
+    On SQLite the participant's transactions take the write lock at their start; reads do not need
+    it. On the other databases reads run in autocommit mode.
+    """
+    if engine.dialect.name != "sqlite":
+        return engine.execution_options(isolation_level="AUTOCOMMIT")
+    return create_engine(engine.url, hide_parameters=True)
+
+
+class SqlServicer:
+    """The base class of the gRPC services that have a database."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._reading = reading(engine)
+
+    def _rows(self, query: Executable) -> Sequence[Row[*tuple[Any, ...]]]:
+        with self._reading.connect() as connection:
+            return connection.execute(query).all()
+
+
+async def in_thread(
+    engine: Engine, change: Callable[..., ResultT], *arguments: Any, **more: Any
+) -> ResultT:
+    """Run a function of a connection in a local transaction, on a thread."""
+
+    def run() -> ResultT:
+        with engine.begin() as connection:
+            return change(connection, *arguments, **more)
+
+    return await asyncio.to_thread(run)
+
+
+def time_s(time: datetime) -> int:
+    """Return seconds since 1970; SQLite and MySQL return times in UTC without a time zone."""
+    return int((time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp())
+
+
+def insert_numbered(connection: Connection, table: Table, **values: Any) -> int:
+    """Insert a row and return its auto-incremented id."""
+    key = connection.execute(insert(table).values(values)).inserted_primary_key
+    return int(key[0])  # type: ignore[index]
+
+
+def save(connection: Connection, table: Table, row: dict[str, Any]) -> None:
+    """Insert a row, or update the one with its primary key. Concurrent calls do not conflict."""
+    insert_all(connection, table, [row], skip_existing=True)
+    key = (column == row[column.name] for column in table.primary_key)
+    values = {name: value for name, value in row.items() if not table.c[name].primary_key}
+    connection.execute(update(table).where(*key).values(values))
+
+
+def must_change(result: CursorResult[Any], rows: int, what: str) -> None:
+    """Raise Refuse unless a Confirm or Cancel changed what its Try had reserved.
+
+    A mismatch means that the rows were changed by hand. The branch is then stuck with this reason
+    until an operator resolves it.
+    """
+    if result.rowcount != rows:
+        raise Refuse("reservation_lost", f"{what} was changed after its Try")
+
+
+def _parsed(url: str) -> URL:
+    if problem := url_problem(url):
+        raise Invalid("database", problem, _ALLOWED)
+    try:
+        parsed = make_url(url)
+    except ArgumentError:
+        raise Invalid("database", f"{hide_secrets(url)!r} is not an URL", _ALLOWED) from None
+    if parsed.get_backend_name() not in ("sqlite", "postgres", "postgresql", *MYSQL):
+        raise Invalid("database", f"{parsed.get_backend_name()} is not supported", _ALLOWED)
+    return parsed
