@@ -26,6 +26,10 @@ REASONS = {
         "that succeed. Only a batch shares these costs; [the profile](profile.md#plain-handlers) "
         "has no single cause."
     ),
+    r"plain, `shares_commit`, 64 clients: rate": (
+        "Nearly half of the remaining CPU of a call is the handler's own statement in SQLAlchemy; "
+        "see [the profile](profile.md#functions-that-share-a-commit)."
+    ),
     r"coordinator, 75 s at three times its capacity: throughput": (
         "The capacity is that of clients in lockstep, which form [the largest batches]"
         "(profile.md#cost-per-batch). Single arrivals reach 77 % of it at a load of 1 x, so the "
