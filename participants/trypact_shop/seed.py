@@ -183,10 +183,10 @@ GOODS = (
             _TEA, sku_id, image, business.name, text, cents, cents, (0,), order_type=business.type
         )
         for sku_id, business, image, text, cents in (
-            (1012, MOBILE_DATA, "phone", "10 GB", 3_000),
-            (1013, GAME_COINS, "card", "1,000 coins", 1_000),
-            (1014, INSURANCE, "book", "A week of travel; the code is the policy", 2_500),
-            (1015, FLIGHT, "voucher", "To the tea gardens of Yunnan", 48_000),
+            (1012, MOBILE_DATA, "signal", "10 GB", 3_000),
+            (1013, GAME_COINS, "coins", "1,000 coins", 1_000),
+            (1014, INSURANCE, "umbrella", "A week of travel; the code is the policy", 2_500),
+            (1015, FLIGHT, "plane", "To the tea gardens of Yunnan", 48_000),
         )
     ),
 )
