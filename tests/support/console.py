@@ -51,7 +51,7 @@ def form_token_of(html: str) -> str:
 
 def text_of(html: str) -> str:
     """Return the text of a page's main part, on one line."""
-    main = html[html.index("<main") :]
+    main = html[html.index("<main") :].replace("<wbr>", "")
     return " ".join(unescape(re.sub(r"<[^>]*>", " ", main)).split())
 
 

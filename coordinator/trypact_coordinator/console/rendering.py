@@ -33,6 +33,11 @@ def _with_code(text: str) -> Markup:
     return Markup(_CODE.sub(r"<code>\1</code>", str(escape(text))))  # noqa: S704
 
 
+def _breakable(name: str) -> Markup:
+    """Escape a name, and let a narrow column break it after its dots instead of within a word."""
+    return Markup(".<wbr>").join(name.split("."))
+
+
 class Renderer:
     """Compiles all templates, and renders pages.
 
@@ -60,6 +65,7 @@ class Renderer:
             time_of_day=times.time_of_day,
             date_and_time=times.date_and_time,
             with_code=_with_code,
+            breakable=_breakable,
             as_example=as_example,
             kind=kind_name,
             fence=fence_name,

@@ -39,6 +39,22 @@ OVERLAPPING = """labels => {
         .filter((_, n) => boxes.slice(0, n).some(earlier => overlap(earlier, boxes[n])))
         .map(label => label.textContent);
 }"""
+# Returns the words that are on more than one line, apart from those too long for a phone.
+BROKEN_WORDS = r"""main => {
+    const texts = document.createTreeWalker(main, NodeFilter.SHOW_TEXT);
+    const broken = [];
+    while (texts.nextNode()) {
+        if (texts.currentNode.parentElement.closest(".hidden")) continue;
+        for (const word of texts.currentNode.data.matchAll(/\b\w{2,20}\b/g)) {
+            const range = new Range();
+            range.setStart(texts.currentNode, word.index);
+            range.setEnd(texts.currentNode, word.index + word[0].length);
+            const lines = new Set([...range.getClientRects()].map(box => box.top));
+            if (lines.size > 1) broken.push(texts.currentNode.data.trim());
+        }
+    }
+    return broken;
+}"""
 Open = Callable[..., Awaitable[Page]]
 
 
@@ -228,6 +244,24 @@ async def test_long_branch_name_stays_in_its_column(
 
     overflows = "cell => cell.scrollWidth > cell.clientWidth"
     assert not await page.locator(".row .branch").evaluate(overflows)
+
+
+@pytest.mark.parametrize("view", VIEWS)
+async def test_dotted_name_is_not_broken_within_a_word(
+    coordinator: Harness, open_page: Open, view: str
+) -> None:
+    name = "order.return_timer.sent_back"
+    xid = f"order.return-2612310000001001-sent_back-{view}"
+    await coordinator.execute(branch(), xid=xid, name=name, labels={"return": view})
+    page = await open_page("/", **VIEWS[view])
+
+    broken = {}
+    history = f"/history?label=return&value={view}"
+    for path in ("/", "/transactions", f"/transaction?xid={xid}", history):
+        await page.goto(path)
+        broken[path] = await page.locator("main").evaluate(BROKEN_WORDS)
+
+    assert {path: words for path, words in broken.items() if words} == {}
 
 
 @pytest.mark.parametrize("view", VIEWS)

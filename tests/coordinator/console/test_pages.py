@@ -29,7 +29,7 @@ async def test_overview_shows_causes_of_stuck_transactions_first(
 ) -> None:
     page = await browser.open("/")
 
-    assert page.startswith("1 transaction is stuck and needs an operator")
+    assert page.startswith("1 transaction is stuck")
     assert "inventory refuses Confirm : card 4711 has expired for" in page
     assert stuck in page
     assert "Open 1 Confirmed 0" in page
@@ -129,7 +129,7 @@ async def test_history_shows_a_label_oldest_first_and_names_what_is_missing(
 
     monkeypatch.setattr(history, "PAGE_SIZE", 1)
     page = await browser.open(address)
-    assert "first is stuck and needs an operator. This page has only 1 transaction." in page
+    assert "first is stuck. This page has only 1 transaction." in page
     assert "Show the older ones (1 more)" in page
 
 

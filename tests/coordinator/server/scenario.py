@@ -6,6 +6,7 @@ from trypact_coordinator.core.step import begin, step
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     DeliverOn,
+    Failure,
     Kind,
     Operation,
     Spec,
@@ -56,9 +57,11 @@ class Scenario:
                 self.answers(branch.spec.id, Operation.TRY, Ok(), 0.5)
         return self
 
-    def fails_until_stuck(self, branch_id: str, operation: Operation) -> "Scenario":
+    def fails_until_stuck(
+        self, branch_id: str, operation: Operation, failure: Failure = Failure.NO_ANSWER
+    ) -> "Scenario":
         for _ in range(POLICY.attempts_until_stuck):
-            self.answers(branch_id, operation, Unknown("UNAVAILABLE: refused"), 1)
+            self.answers(branch_id, operation, Unknown("UNAVAILABLE: refused", failure), 1)
             branch = self.tx.branch(branch_id)
             assert branch is not None
             if not branch.stuck:

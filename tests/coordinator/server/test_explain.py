@@ -169,6 +169,17 @@ def test_explain_describes_confirms_in_flight() -> None:
     """)
 
 
+@pytest.mark.parametrize("failure", [Failure.NO_INSTANCE, Failure.UNREACHABLE])
+def test_explain_demands_no_operator_when_the_participant_is_down(failure: Failure) -> None:
+    scenario = Scenario(STOCK).confirmed_tries()
+    scenario.fails_until_stuck("stock", Operation.CONFIRM, failure)
+
+    text = scenario.explain_after(2)
+
+    assert "It continues automatically when inventory is back. Next attempt: in" in text
+    assert "operator is needed" not in text
+
+
 def test_explain_advises_retry_and_skip_for_stuck_confirm() -> None:
     scenario = Scenario(STOCK).confirmed_tries().fails_until_stuck("stock", Operation.CONFIRM)
 

@@ -272,14 +272,22 @@ def _blocking_branch(tx: Transaction, branch: Branch, now: int) -> str:
             f"{participant} refused {call} {since}: {_quoted(branch.reason)}. This operation must "
             f"not be refused, so an operator is needed. {_next_attempt(tx, branch, now)}"
         )
-    operator = " An operator is needed." if branch.stuck else ""
     blocked = "A delivery" if tx.settled else "It"
     return (
         f"{blocked} is blocked by {participant}: {call} first failed {since}. "
         f"{plural(failed, 'attempt has', 'attempts have')} failed, the last with "
-        f"{_quoted(branch.reason)}.{operator} "
+        f"{_quoted(branch.reason)}.{_outlook(tx, branch)} "
         f"{_next_attempt(tx, branch, now)}{_retry_limit(tx, branch, now)}"
     )
+
+
+def _outlook(tx: Transaction, branch: Branch) -> str:
+    """State what a stuck branch needs. A participant that is down only has to return."""
+    if not branch.stuck:
+        return ""
+    if branch.failure in (Failure.NO_INSTANCE, Failure.UNREACHABLE) and not tx.paused:
+        return f" It continues automatically when {branch.spec.participant} is back."
+    return " An operator is needed."
 
 
 def _retry_limit(tx: Transaction, branch: Branch, now: int) -> str:
