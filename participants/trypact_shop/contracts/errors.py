@@ -19,6 +19,8 @@ from typing import ClassVar, Self
 import grpc
 from trypact.protocol.text import shorten
 
+# The wording for users of each failure that is not caused by their request.
+TRY_AGAIN = "A part of the shop is not available at the moment. Try again in a minute"
 # The wording shares the 8 KiB of gRPC's metadata with the message and the other details.
 _FOR_USER_BYTES_MAX = 512
 # The fields that have another name on the web pages.
@@ -112,3 +114,7 @@ class NotAnswering(ShopError):
 
     status = grpc.StatusCode.UNAVAILABLE
     reason = "NOT_ANSWERING"
+
+    def __init__(self, message: str) -> None:
+        # The message is for logs and commands, and can name addresses and settings.
+        super().__init__(message, for_user=TRY_AGAIN)

@@ -10,14 +10,20 @@ from sqlalchemy import Engine, insert
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
 
 from trypact_shop.contracts.alipay_signing import printable, received_text
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.errors import Invalid, PreconditionFailed, ShopError
+from trypact_shop.contracts.errors import (
+    TRY_AGAIN,
+    Invalid,
+    NotAnswering,
+    PreconditionFailed,
+    ShopError,
+)
 from trypact_shop.participants.payment import payments
 from trypact_shop.participants.payment.cashier import Cashier
 from trypact_shop.participants.payment.gateways import Gateways, choose
@@ -80,8 +86,14 @@ def application(
             Mount("/static", StaticFiles(directory=Path(__file__).with_name("static"))),
         ],
         middleware=[Middleware(SecurityHeaders, _POLICY)],
-        exception_handlers={ShopError: show_error},
+        exception_handlers={ShopError: show_error, NotAnswering: _show_outage},
     )
+
+
+def _show_outage(request: Request, error: Exception) -> Response:
+    """Log the cause, which can name addresses and settings, and hide it from the buyer."""
+    logger.warning("the payment page is not available: %s", error)
+    return PlainTextResponse(f"{TRY_AGAIN}.\n", 503)
 
 
 def _qr_code(text: str) -> str:
