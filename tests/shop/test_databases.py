@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, create_engine, event, true, update
+from sqlalchemy import Column, Integer, MetaData, String, Table, create_engine, event, true, update
 from sqlalchemy.exc import SQLAlchemyError
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.participants.inventory.tables import stock
@@ -81,6 +81,22 @@ def test_concurrent_inserts_skip_existing_rows_only(harness_of: HarnessOf) -> No
 
     rows = harness.rows("order_submission")["order_submission"]
     assert {row["request_id"] for row in rows} == {f"r{n:04}" for batch in batches for n in batch}
+
+
+def test_tables_of_an_earlier_version_get_new_text_columns(harness_of: HarnessOf) -> None:
+    engine = harness_of(harnesses.MEMBER).engine
+    earlier = Table("extended", MetaData(), Column("id", Integer))
+    note = Column("note", String(8), nullable=False, server_default="")
+    newer = Table("extended", MetaData(), Column("id", Integer), note)
+    with engine.begin() as connection:
+        earlier.create(connection)
+        connection.execute(earlier.insert().values(id=7))
+    try:
+        open_database(engine.url.render_as_string(hide_password=False), newer.metadata).dispose()
+        with engine.connect() as connection:
+            assert [tuple(row) for row in connection.execute(newer.select())] == [(7, "")]
+    finally:
+        earlier.drop(engine)
 
 
 def test_tables_of_an_earlier_version_are_rejected(harness_of: HarnessOf) -> None:

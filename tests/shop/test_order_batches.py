@@ -66,6 +66,19 @@ def test_batch_runs_individually_when_a_row_was_changed_by_hand(harness_of: Harn
     assert "sku 2 in warehouse 1" in harness.refusal_of("confirm", "reserve", orders["b"], "b")
 
 
+def test_batch_spends_the_balance_of_one_user_once(harness_of: HarnessOf) -> None:
+    harness = harness_of(harnesses.BALANCE)
+    account = harness.rows("account")["account"][0]
+    most = {"user_id": account["user_id"], "amount": account["money_available_cents"] - 1}
+    orders = {"a": most | {"order_id": 1}, "b": most | {"order_id": 2}}
+
+    answers = harness.call_batch("try", "freeze", orders)
+
+    assert answers == dict.fromkeys(orders, RUN_INDIVIDUALLY)
+    assert harness.call("try", "freeze", orders["a"], "a") == Ok()
+    assert "balance_short" in harness.refusal_of("try", "freeze", orders["b"], "b")
+
+
 def test_batch_adds_points_of_each_order_once(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.MEMBER)
 

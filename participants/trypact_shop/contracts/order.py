@@ -18,6 +18,7 @@ from trypact_shop.contracts.validation import (
     Checked,
     Count,
     Id,
+    OptionalText,
     PositiveCents,
     Quantity,
     Text,
@@ -48,6 +49,10 @@ class Item(Checked):
     quantity: Quantity
     price_cents: Cents
     now_price_cents: int
+    # The order keeps these texts, so that its page needs no other service.
+    attributes: OptionalText = ""
+    image: OptionalText = ""
+    shop_name: OptionalText = ""
 
     def _check(self) -> None:
         checks.cents("now_price_cents", self.now_price_cents, 0, self.price_cents)
@@ -264,6 +269,8 @@ class RepriceRequest(Checked):
     version: int
     # Of the orders of all levels.
     prices: list[OrderPrice]
+    # For the log of orders; see `actors.py`.
+    actor: str = ""
 
     def _check(self) -> None:
         checks.distinct("prices.order_id", [price.order_id for price in self.prices])
@@ -282,6 +289,8 @@ class EndRequest(Checked):
 
     order_id: Id
     reason: Text
+    # For the log of orders; see `actors.py`.
+    actor: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,6 +323,8 @@ class RefundRequest(Checked):
     # Whether the coupons of the payment order and of the shops' orders go back.
     coupon_order_ids: list[int] = field(default_factory=list)
     return_id: int = 0
+    # For the log of orders; see `actors.py`.
+    actor: str = ""
 
     def _check(self) -> None:
         checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
@@ -357,6 +368,8 @@ class ShipRequest(Checked):
     pieces: int = 0
     # The time in seconds after which the parcel counts as received; 0 without a parcel.
     expires_after_s: float = 0
+    # For the log of orders; see `actors.py`.
+    actor: str = ""
 
     def _check(self) -> None:
         least = 1 if self.has_parcel else 0
@@ -374,6 +387,8 @@ class ReceiveRequest(Checked):
     code: str = ""
     # The time in seconds after which the received order is settled.
     expires_after_s: float = 0
+    # For the log of orders; see `actors.py`.
+    actor: str = ""
 
 
 @dataclass(frozen=True, slots=True)

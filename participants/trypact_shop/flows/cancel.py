@@ -26,6 +26,7 @@ class Cancel(Flow):
     coupon_ids: list[int]
     money_paid_cents: int
     coins_paid: int
+    actor: str = ""
 
     @property
     def key(self) -> str:
@@ -34,8 +35,9 @@ class Cancel(Flow):
     def branches(self) -> list[Branch]:
         order_id, first = self.order_id, ["payment"]
         money_cents, coins = self.money_paid_cents, self.coins_paid
+        end = order.EndRequest(order_id, self.reason, self.actor)
         branches = [
-            tcc(order.CANCEL, order.EndRequest(order_id, self.reason), id="order"),
+            tcc(order.CANCEL, end, id="order"),
             saga(payment.CLOSE, payment.CloseRequest(order_id), id="payment", after=["order"]),
             *self.sale.release(after=first),
             *give_back(order_id, self.coupon_ids, money_cents, coins, after=first),

@@ -7,10 +7,10 @@ order has failed, and no further attempt is started.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from trypact import Branch, Client, Kind, message, notice, tcc
+from trypact import Branch, Client, message, notice, tcc
 
 from trypact_shop.contracts import balance, checkout, coupon, dispatch, notification, order, topics
-from trypact_shop.contracts.business import STOCK, GoodsRequest, Sale
+from trypact_shop.contracts.business import GOODS, STOCK, GoodsRequest, Sale
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.flows.flow import IDS_IN_LABEL_MAX, TIMEOUT_S, labels
 from trypact_shop.flows.pay import points
@@ -94,23 +94,40 @@ class Submit:
             client: of the coordinator.
             with_coupons: returns the order with other discounts.
         """
-        xid = xid_of(self.create.order_id)
+        order_id, buyer = self.create.order_id, self.create.buyer_user_id
         async with client.transaction(
-            NAME, xid=xid, timeout=TIMEOUT_S, labels=self._labels()
+            NAME, xid=xid_of(order_id), timeout=TIMEOUT_S, labels=self._labels()
         ) as tx:
             cents = {}
             for use in self._coupon_uses():
                 used = await tx.try_(coupon.USE, use, id=f"coupon-{use.coupon_id}")
                 cents[use.coupon_id] = used.coupon_price_cents
             coupons = [replace(c, discount_cents=cents[c.coupon_id]) for c in self.create.coupons]
-            for each in replace(self, create=with_coupons(coupons)).branches():
-                action, payload, delay = each.action, each.payload, each.delay_ms / 1000
-                if each.kind is Kind.MESSAGE:
-                    await tx.message(action, payload, topic=each.topic, id=each.id, delay=delay)
-                elif each.kind is Kind.NOTICE:
-                    await tx.notice(action, payload, id=each.id, on=each.on)
-                elif action != coupon.USE.name:
-                    await tx.try_(action, payload, id=each.id)
+            create = with_coupons(coupons)
+
+            await tx.try_(order.CREATE, create, id="order")
+            if create.money_paid_cents:
+                money = balance.FreezeRequest(order_id, buyer, create.money_paid_cents)
+                await tx.try_(balance.FREEZE, money, id="money")
+            if create.coins_paid:
+                coins = balance.FreezeRequest(order_id, buyer, create.coins_paid)
+                await tx.try_(balance.FREEZE_COINS, coins, id="coins")
+            goods = GoodsRequest(order_id, buyer, self.lines, create.extra, paid=create.is_paid)
+            await tx.try_(STOCK.reserve, goods, id=GOODS)
+
+            if create.is_paid:
+                earned = points(order_id, buyer, create.price_cents)
+                await tx.message(topic=topics.ORDER_PAID, payload=earned, id="paid")
+            else:
+                lock = dispatch.DispatchRequest(order_id)
+                await tx.message(topic=topics.ORDER_CREATED, payload=lock, id="created")
+                expire = order.ExpireRequest(order_id)
+                await tx.message(order.EXPIRE, expire, id="timer", delay=create.pay_within_s)
+            if self.from_cart:
+                clear = checkout.ClearCartRequest(order_id, buyer, self.lines)
+                await tx.message(checkout.CLEAR_CART, clear, id="cart")
+            text = notification.SendRequest(order_id, buyer, NAME)
+            await tx.notice(notification.SEND, text, id="sms", on="any")
 
     def _coupon_uses(self) -> list[coupon.UseRequest]:
         create = self.create

@@ -115,6 +115,7 @@ class Orders(Pages):
             visit,
             "order.html",
             order=order,
+            shop_names={shop.shop_id: shop.shop_name for shop in order.shops if shop.shop_name},
             history=_history(changes.events, returned.returns),
             payments=paid.payments,
             movements=movements,

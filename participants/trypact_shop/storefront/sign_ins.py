@@ -25,7 +25,7 @@ class User:
     @property
     def caller(self) -> Caller:
         """The user for the services, in the pages of sellers and of the platform."""
-        return Caller(Role(self.role), frozenset(self.shop_ids))
+        return Caller(Role(self.role), frozenset(self.shop_ids), user_id=self.user_id)
 
 
 class SignIns:

@@ -1,6 +1,7 @@
 """The parts that all pages share: users, forms, notices and templates."""
 
 import hmac
+import logging
 import re
 import secrets
 from collections.abc import Awaitable, Callable
@@ -20,6 +21,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
+from trypact_shop.contracts.errors import TRY_AGAIN
 from trypact_shop.runtime.calls.callers import UNRESTRICTED, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.control import Control
@@ -28,6 +30,8 @@ from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
 from trypact_shop.storefront.sign_ins import SignIns, User
 from trypact_shop.v1 import order_pb2, return_pb2
+
+logger = logging.getLogger(__name__)
 
 FOLDER = Path(__file__).parent
 # The field of each form, and its name in the session and in templates.
@@ -192,9 +196,11 @@ class Site:
 
         Pages also work without these services.
         """
-        context |= {"path": visit.request.url.path, "pieces": 0, "shop_names": {}, "open_work": {}}
+        context |= {"path": visit.request.url.path, "pieces": 0, "open_work": {}}
+        # The page of an order passes the names that the shops had at the purchase.
+        kept_names = context.setdefault("shop_names", {})
         with suppress(AioRpcError):
-            context["shop_names"] = await self.services.shop_names()
+            context["shop_names"] = await self.services.shop_names() | kept_names
         if visit.user.user_id:
             # Sellers have a cart as buyers.
             with suppress(AioRpcError), acting_for(UNRESTRICTED):
@@ -213,8 +219,10 @@ class Site:
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:
         """Return a page that explains the error of a service."""
         assert isinstance(error, AioRpcError)  # noqa: S101 (the handler's type)
-        details = _for_user(error)
-        return await self.show_error(request, _STATUSES.get(error.code(), 500), details)
+        status_code = _STATUSES.get(error.code(), 500)
+        if status_code >= 500:
+            logger.warning("%r failed: %s", request.url.path, error.details())
+        return await self.show_error(request, status_code, _for_user(error))
 
     def sign_in(self, request: Request, user: User) -> None:
         """Replace the session of a browser with one of the user."""
@@ -265,12 +273,15 @@ def problem_of(error: AioRpcError) -> str:
 
 
 def _for_user(error: AioRpcError) -> str:
-    """Return the wording for users that a service has sent with its error, or else the message."""
+    """Return the wording for users that a service has sent with its error, or a general one.
+
+    The error's own message is never shown, because it can name addresses and settings.
+    """
     trailer: Any = error.trailing_metadata() or {}
     wording = error_details_pb2.LocalizedMessage()
     for detail in status_pb2.Status.FromString(trailer.get("grpc-status-details-bin", b"")).details:
         detail.Unpack(wording)
-    return wording.message or error.details() or error.code().name
+    return wording.message or TRY_AGAIN
 
 
 def local_path(path: str) -> str:

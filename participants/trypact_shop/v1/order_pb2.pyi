@@ -198,6 +198,8 @@ class OrderItem(_message.Message):
     REFUNDED_QUANTITY_FIELD_NUMBER: _builtins.int
     REFUNDED_CENTS_FIELD_NUMBER: _builtins.int
     RATE_STATUS_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     sku_id: _builtins.int
     title: _builtins.str
@@ -213,6 +215,9 @@ class OrderItem(_message.Message):
     refunded_quantity: _builtins.int
     refunded_cents: _builtins.int
     rate_status: Global___RateStatus.ValueType
+    attributes: _builtins.str
+    """The description of the goods and the name of their picture when the order was placed."""
+    image: _builtins.str
     def __init__(
         self,
         *,
@@ -227,10 +232,12 @@ class OrderItem(_message.Message):
         refunded_quantity: _builtins.int = ...,
         refunded_cents: _builtins.int = ...,
         rate_status: Global___RateStatus.ValueType = ...,
+        attributes: _builtins.str = ...,
+        image: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_cents", b"cost_cents", "list_price_cents", b"list_price_cents", "order_id", b"order_id", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "quantity", b"quantity", "rate_status", b"rate_status", "refunded_cents", b"refunded_cents", "refunded_quantity", b"refunded_quantity", "sku_id", b"sku_id", "title", b"title"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cost_cents", b"cost_cents", "image", b"image", "list_price_cents", b"list_price_cents", "order_id", b"order_id", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "quantity", b"quantity", "rate_status", b"rate_status", "refunded_cents", b"refunded_cents", "refunded_quantity", b"refunded_quantity", "sku_id", b"sku_id", "title", b"title"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -323,6 +330,7 @@ class ShopOrder(_message.Message):
     SELLER_NOTES_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_S_FIELD_NUMBER: _builtins.int
     SETTLE_TIME_S_FIELD_NUMBER: _builtins.int
+    SHOP_NAME_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     shop_id: _builtins.int
     status: Global___OrderStatus.ValueType
@@ -345,6 +353,8 @@ class ShopOrder(_message.Message):
     """
     settle_time_s: _builtins.int
     """When it became COMPLETED, in seconds since 1970; 0 before that."""
+    shop_name: _builtins.str
+    """The name of the shop when the order was placed; empty if it had none."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___OrderItem]: ...
     @_builtins.property
@@ -373,10 +383,11 @@ class ShopOrder(_message.Message):
         seller_notes: Global___SellerNotes | None = ...,
         expire_time_s: _builtins.int = ...,
         settle_time_s: _builtins.int = ...,
+        shop_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel", "seller_notes", b"seller_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "coupon_id", b"coupon_id", "expire_time_s", b"expire_time_s", "has_open_return", b"has_open_return", "items", b"items", "order_id", b"order_id", "parcel", b"parcel", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "refunded_cents", b"refunded_cents", "seller_notes", b"seller_notes", "settle_time_s", b"settle_time_s", "ship_expense_cents", b"ship_expense_cents", "shop_id", b"shop_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "coupon_id", b"coupon_id", "expire_time_s", b"expire_time_s", "has_open_return", b"has_open_return", "items", b"items", "order_id", b"order_id", "parcel", b"parcel", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "refunded_cents", b"refunded_cents", "seller_notes", b"seller_notes", "settle_time_s", b"settle_time_s", "ship_expense_cents", b"ship_expense_cents", "shop_id", b"shop_id", "shop_name", b"shop_name", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1554,6 +1565,7 @@ class OrderEvent(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     XID_FIELD_NUMBER: _builtins.int
     TIME_S_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     """The payment order, or the order of one shop."""
     action: _builtins.str
@@ -1564,6 +1576,10 @@ class OrderEvent(_message.Message):
     """The id of the transaction."""
     time_s: _builtins.int
     """In seconds since 1970."""
+    actor: _builtins.str
+    """The user or the service that caused the change: "buyer 3", "seller 21", "warehouse", or
+    "system" for a timer. Empty for a change by 0.3.0 or earlier.
+    """
     def __init__(
         self,
         *,
@@ -1572,10 +1588,11 @@ class OrderEvent(_message.Message):
         status: Global___OrderStatus.ValueType = ...,
         xid: _builtins.str = ...,
         time_s: _builtins.int = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "order_id", b"order_id", "status", b"status", "time_s", b"time_s", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "actor", b"actor", "order_id", b"order_id", "status", b"status", "time_s", b"time_s", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

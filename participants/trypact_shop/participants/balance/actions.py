@@ -1,10 +1,16 @@
-"""The balance participant's actions: charge and refund, in money and in coins."""
+"""The balance participant's actions: charge and refund, in money and in coins.
 
+Most orders run the Try and the Confirm of `Freeze`, so both are batch handlers: each statement
+receives the values of many orders. If a batch handler raises Refuse, its writes are rolled back
+and it runs again for each call alone, so that only the order at fault is refused.
+"""
+
+from collections.abc import Sequence
 from dataclasses import asdict
 from functools import cache
 
-from sqlalchemy import Column, Connection, Update, bindparam, insert, select, text, update
-from trypact import Call, Participant, Refuse, statement
+from sqlalchemy import Column, Connection, Update, bindparam, select, text, update
+from trypact import Call, Participant, Refuse, batch_handler, statement
 from trypact.fence import Fence
 
 from trypact_shop.contracts.balance import (
@@ -16,17 +22,26 @@ from trypact_shop.contracts.balance import (
     RefundRequest,
 )
 from trypact_shop.participants.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.runtime.persistence.database import must_change
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, listed, must_change
 
 NAME = "balance"
 
 # Built once, since building a statement costs more CPU than executing it.
-_LOCK_ACCOUNT = select(account).where(account.c.user_id == bindparam("user_id")).with_for_update()
-_PAYER = text("SELECT user_id FROM charge WHERE order_id = :order_id AND asset = :asset")
-_END_CHARGE = text(
-    "UPDATE charge SET state = :state, update_time = CURRENT_TIMESTAMP"
-    " WHERE order_id = :order_id AND asset = :asset"
+_LOCK_ACCOUNTS = (
+    select(account)
+    .where(account.c.user_id.in_(bindparam("user_ids")))
+    .order_by(account.c.user_id)
+    .with_for_update()
 )
+_CHARGED = select(charge.c.order_id).where(
+    charge.c.order_id.in_(bindparam("order_ids")), charge.c.asset == bindparam("asset")
+)
+_PAYER = text("SELECT user_id FROM charge WHERE order_id = :order_id AND asset = :asset")
+_END_CHARGES = text(
+    "UPDATE charge SET state = :state, update_time = CURRENT_TIMESTAMP"
+    " WHERE order_id IN :order_ids AND asset = :asset"
+).bindparams(bindparam("order_ids", expanding=True))
 _END_REFUND = text(
     "UPDATE charge SET refunding = refunding - :amount, refunded = refunded + :amount,"
     " update_time = CURRENT_TIMESTAMP WHERE order_id = :order_id AND asset = :asset"
@@ -35,7 +50,7 @@ _END_REFUND = text(
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    balance = Participant(NAME, fence=fence)
+    balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
     balance.tcc(FREEZE, handler=Freeze(MONEY))
     balance.tcc(FREEZE_COINS, handler=Freeze(COINS))
     balance.tcc(REFUND, handler=Refund)
@@ -49,40 +64,55 @@ class Freeze:
     def __init__(self, wallet: Wallet) -> None:
         self.wallet = wallet
 
-    def try_(self, call: Call[FreezeRequest], connection: Connection) -> None:
-        """Freeze the amount, or refuse if the account is missing or its balance too low."""
-        request, wallet = call.request, self.wallet
-        values = asdict(request) | {"asset": wallet.asset}
-        row = connection.execute(_LOCK_ACCOUNT, values).mappings().first()
-        if row is None:
-            raise Refuse("no_account", f"user {request.user_id} has no account")
-        if row[wallet.available] < request.amount:
-            raise Refuse(
-                "balance_short",
-                f"user {request.user_id} has {wallet.text(row[wallet.available])} available,"
-                f" {wallet.text(request.amount)} were requested",
-            )
-        if connection.scalar(_PAYER, values) is not None:
-            raise Refuse(
-                "already_charged", f"order {request.order_id} was charged in {wallet.asset}"
-            )
-        _move(connection, request, wallet.available, wallet.frozen)
-        connection.execute(insert(charge), values | {"state": "frozen"})
+    @batch_handler
+    def try_(self, calls: Sequence[Call[FreezeRequest]], connection: Connection) -> None:
+        """Freeze the amounts, and record a charge for each order."""
+        requests = [call.request for call in calls]
+        self._check(connection, requests)
+        _move(connection, requests, self.wallet.available, self.wallet.frozen)
+        frozen = {"asset": self.wallet.asset, "state": "frozen"}
+        insert_all(connection, charge, (asdict(request) | frozen for request in requests))
 
-    def confirm(self, call: Call[FreezeRequest], connection: Connection) -> None:
-        """Spend the frozen amount."""
-        _move(connection, call.request, self.wallet.frozen, self.wallet.spent)
-        self._end_charge(connection, call.request.order_id, "spent")
-        _log(connection, self.wallet, LogType.ORDER_PAID, call.request)
+    @batch_handler
+    def confirm(self, calls: Sequence[Call[FreezeRequest]], connection: Connection) -> None:
+        """Spend the frozen amounts."""
+        requests = [call.request for call in calls]
+        _move(connection, requests, self.wallet.frozen, self.wallet.spent)
+        self._end_charges(connection, requests, "spent")
+        _log(connection, self.wallet, LogType.ORDER_PAID, requests)
 
     def cancel(self, call: Call[FreezeRequest], connection: Connection) -> None:
         """Make the frozen amount available again."""
-        _move(connection, call.request, self.wallet.frozen, self.wallet.available)
-        self._end_charge(connection, call.request.order_id, "unfrozen")
+        _move(connection, [call.request], self.wallet.frozen, self.wallet.available)
+        self._end_charges(connection, [call.request], "unfrozen")
 
-    def _end_charge(self, connection: Connection, order_id: int, state: str) -> None:
-        values = {"order_id": order_id, "asset": self.wallet.asset, "state": state}
-        must_change(connection.execute(_END_CHARGE, values), 1, f"the charge of order {order_id}")
+    def _check(self, connection: Connection, requests: list[FreezeRequest]) -> None:
+        """Lock the accounts. Raises Refuse for a missing or short one, or for a second charge."""
+        wallet = self.wallet
+        rows = connection.execute(_LOCK_ACCOUNTS, {"user_ids": [r.user_id for r in requests]})
+        available = {row["user_id"]: row[wallet.available] for row in rows.mappings()}
+        for request in requests:
+            user_id = request.user_id
+            if user_id not in available:
+                raise Refuse("no_account", f"user {user_id} has no account")
+            if available[user_id] < request.amount:
+                raise Refuse(
+                    "balance_short",
+                    f"user {user_id} has {wallet.text(available[user_id])} available,"
+                    f" {wallet.text(request.amount)} were requested",
+                )
+            available[user_id] -= request.amount
+        these = {"order_ids": [request.order_id for request in requests], "asset": wallet.asset}
+        if order_id := connection.scalar(_CHARGED, these):
+            raise Refuse("already_charged", f"order {order_id} was charged in {wallet.asset}")
+
+    def _end_charges(
+        self, connection: Connection, requests: list[FreezeRequest], state: str
+    ) -> None:
+        order_ids = [request.order_id for request in requests]
+        values = {"order_ids": order_ids, "asset": self.wallet.asset, "state": state}
+        ended = connection.execute(_END_CHARGES, values)
+        must_change(ended, len(requests), f"the charge of order {listed(order_ids)}")
 
 
 class Refund:
@@ -105,9 +135,9 @@ class Refund:
         if user_id is None:
             raise Refuse("reservation_lost", f"order {request.order_id} has no charge")
         paid = FreezeRequest(request.order_id, user_id, request.amount)
-        _move(connection, paid, wallet.spent, wallet.available)
+        _move(connection, [paid], wallet.spent, wallet.available)
         connection.execute(_END_REFUND, values)
-        _log(connection, wallet, LogType.ORDER_REFUNDED, paid)
+        _log(connection, wallet, LogType.ORDER_REFUNDED, [paid])
 
     cancel = statement(
         "UPDATE charge SET refunding = refunding - :amount, update_time = CURRENT_TIMESTAMP"
@@ -133,12 +163,14 @@ class RefundCoins(Refund):
 
 
 def _move(
-    connection: Connection, request: FreezeRequest, source: Column[int], target: Column[int]
+    connection: Connection, requests: list[FreezeRequest], source: Column[int], target: Column[int]
 ) -> None:
-    """Move the amount from one column of the user's account to another."""
-    values = {"user": request.user_id, "amount": request.amount}
+    """Move each amount from one column of its user's account to another."""
+    # All transactions lock accounts in the same order, so that they cannot deadlock.
+    by_user = sorted(requests, key=lambda request: request.user_id)
+    values = [{"user": request.user_id, "amount": request.amount} for request in by_user]
     changed = connection.execute(_moving(source, target), values)
-    must_change(changed, 1, f"account {request.user_id}")
+    must_change(changed, len(requests), f"account {listed(each.user_id for each in requests)}")
 
 
 @cache
@@ -151,11 +183,16 @@ def _moving(source: Column[int], target: Column[int]) -> Update:
     )
 
 
-def _log(connection: Connection, wallet: Wallet, log_type: LogType, request: FreezeRequest) -> None:
-    row = {
-        "user_id": request.user_id,
-        "order_id": request.order_id,
-        "money_log_type": int(log_type),
-        wallet.used.name: request.amount,
-    }
-    connection.execute(insert(wallet.log), row)
+def _log(
+    connection: Connection, wallet: Wallet, log_type: LogType, requests: list[FreezeRequest]
+) -> None:
+    rows = (
+        {
+            "user_id": request.user_id,
+            "order_id": request.order_id,
+            "money_log_type": int(log_type),
+            wallet.used.name: request.amount,
+        }
+        for request in requests
+    )
+    insert_all(connection, wallet.log, rows)

@@ -15,11 +15,14 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from trypact_shop.access import RIGHTS, methods_of
+from trypact_shop.access import RIGHTS, STOREFRONT, methods_of
+from trypact_shop.contracts import actors
 from trypact_shop.contracts.errors import Forbidden
+from trypact_shop.contracts.validation import ID_MAX
 
 _ROLE_KEY = "trypact-shop-role"
 _SHOPS_KEY = "trypact-shop-shops"
+_USER_KEY = "trypact-shop-user"
 
 
 class Role(StrEnum):
@@ -76,6 +79,16 @@ class Caller:
     shop_ids: frozenset[int] = frozenset()
     # The authenticated name of the call's sender in `access.py`; empty outside of a gRPC method.
     sender: str = ""
+    # The user with the role; 0 if the sender has not named one.
+    user_id: int = 0
+
+    @property
+    def actor(self) -> str:
+        """The name of this caller in the log of orders."""
+        if self.role is not None:
+            return f"{self.role} {self.user_id}" if self.user_id else str(self.role)
+        # The storefront sends no role with the calls of a buyer.
+        return actors.BUYER if self.sender == STOREFRONT else self.sender or actors.SYSTEM
 
     @property
     def is_seller(self) -> bool:
@@ -87,7 +100,8 @@ class Caller:
         """The metadata of calls for this user."""
         if self.role is None:
             return ()
-        return (_ROLE_KEY, self.role), (_SHOPS_KEY, ",".join(map(str, sorted(self.shop_ids))))
+        shops = ",".join(map(str, sorted(self.shop_ids)))
+        return (_ROLE_KEY, self.role), (_SHOPS_KEY, shops), (_USER_KEY, str(self.user_id))
 
     @classmethod
     def of(cls, sender: str, metadata: Mapping[str, str]) -> "Caller":
@@ -98,7 +112,10 @@ class Caller:
         if role not in METHODS:
             raise Forbidden(f"the role {role!r} is unknown; allowed: {', '.join(METHODS)}")
         shops = metadata.get(_SHOPS_KEY, "").split(",")
-        return cls(Role(role), frozenset(int(each) for each in shops if each.isdecimal()), sender)
+        shop_ids = frozenset(int(each) for each in shops if each.isdecimal())
+        user = metadata.get(_USER_KEY, "")
+        is_id = user.isdecimal() and len(user) <= len(str(ID_MAX))
+        return cls(Role(role), shop_ids, sender, int(user) if is_id else 0)
 
     def check_method(self, method: str) -> None:
         """Raise Forbidden unless sender and role may call a method: "OrderService.ShipOrder"."""

@@ -5,7 +5,7 @@ columns. So no assignment in this package reads a column that its statement has 
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -21,6 +21,7 @@ from sqlalchemy import (
     LargeBinary,
     MetaData,
     Row,
+    String,
     Table,
     Text,
     create_engine,
@@ -33,7 +34,8 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.engine.mock import MockConnection
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError, OperationalError
-from trypact import Refuse
+from sqlalchemy.schema import CreateColumn
+from trypact import Call, Refuse
 from trypact.fence import postgresql_engine, sqlite_engine
 from trypact.protocol.urls import hide_secrets, url_problem
 
@@ -66,12 +68,24 @@ def time_column(name: str) -> Column[datetime]:
     return Column(name, DateTime(timezone=True), nullable=False, server_default=func.now())
 
 
+def branch_columns() -> list[Column[str]]:
+    """Return the columns that name the transaction and the branch that have written a row."""
+    return [
+        Column(name, String(128), nullable=False, server_default="")
+        for name in ("xid", "branch_id")
+    ]
+
+
+def branch_of(call: Call[Any]) -> dict[str, str]:
+    """Return the values of `branch_columns` for a call."""
+    return {"xid": call.xid, "branch_id": call.branch_id}
+
+
 def open_database(url: str, tables: MetaData) -> Engine:
     """Return an engine whose database has the given tables.
 
-    Raises Invalid for an URL of no supported database or tables of an earlier version, and
-    SQLAlchemyError when the database
-    cannot be reached or written.
+    Raises Invalid for an URL of no supported database or for tables of an earlier version that
+    cannot be extended, and SQLAlchemyError when the database cannot be reached or written.
     """
     parsed = _parsed(url)
     try:
@@ -85,24 +99,35 @@ def open_database(url: str, tables: MetaData) -> Engine:
         raise Invalid("database", str(error), _ALLOWED) from error
     with engine.begin() as connection:
         create_tables(connection, tables)
-    _require_columns(engine, tables)
+    _add_new_columns(engine, tables)
     return engine
 
 
-def _require_columns(engine: Engine, tables: MetaData) -> None:
-    """Raise Invalid if an earlier version has created the tables."""
+def _add_new_columns(engine: Engine, tables: MetaData) -> None:
+    """Add the columns that the tables of an earlier version lack.
+
+    Only texts that are empty by default can be added, because earlier rows have no other value.
+    Raises Invalid if any other column is missing.
+    """
+    new: list[Column[Any]] = []
     for (_, name), found in inspect(engine).get_multi_columns().items():
         if name not in tables.tables:
             continue
-        missing = {each.name for each in tables.tables[name].columns} - {
-            each["name"] for each in found
-        }
-        if missing:
+        known = {each["name"] for each in found}
+        missing = [each for each in tables.tables[name].columns if each.name not in known]
+        if any(getattr(each.server_default, "arg", None) != "" for each in missing):
+            names = ", ".join(sorted(each.name for each in missing))
             raise Invalid(
                 "database",
-                f"its table {name} is of an earlier version, without {', '.join(sorted(missing))}",
+                f"its table {name} is of an earlier version, without {names}",
                 "a new database, or an empty data folder",
             )
+        new += missing
+    for column in new:
+        table = engine.dialect.identifier_preparer.format_table(column.table)
+        definition = CreateColumn(column).compile(engine)
+        with engine.begin() as connection:
+            connection.exec_driver_sql(f"ALTER TABLE {table} ADD COLUMN {definition}")
 
 
 def create_tables(
@@ -211,6 +236,11 @@ def must_change(result: CursorResult[Any], rows: int, what: str) -> None:
     """
     if result.rowcount != rows:
         raise Refuse("reservation_lost", f"{what} was changed after its Try")
+
+
+def listed(ids: Iterable[int]) -> str:
+    """Return the distinct ids of a batch for a message: "7", or "7, 8"."""
+    return ", ".join(map(str, sorted(set(ids))))
 
 
 def _parsed(url: str) -> URL:

@@ -37,13 +37,14 @@ from trypact_shop.participants.order.actions.timers import (
     return_due,
     settle_due,
 )
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
 
 NAME = "order"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    order = Participant(NAME, fence=fence)
+    order = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
     order.tcc(CREATE, handler=Create)
     order.tcc(PAY, handler=Pay)
     order.tcc(CANCEL, handler=CancelOrder)

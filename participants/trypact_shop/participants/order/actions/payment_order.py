@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 from sqlalchemy import Connection, Row, and_, func
 from trypact import Call, Refuse
 
+from trypact_shop.contracts import actors
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import EndRequest, PayRequest
 from trypact_shop.flows.submit import xid_of
@@ -26,6 +27,10 @@ class _Move(ABC):
     @abstractmethod
     def also(self, request: Any) -> dict[str, Any]:
         """Return the new values of other columns."""
+
+    @abstractmethod
+    def actor(self, request: Any) -> str:
+        """Return the user or the service that the log names."""
 
     def check(self, request: Any, order: Row[Any]) -> None:  # noqa: B027 - most changes need none
         """Raise Refuse if the request does not fit the order."""
@@ -57,7 +62,8 @@ class _Move(ABC):
 
     def _settle(self, call: Call[Any], connection: Connection, after: dict[str, Any]) -> None:
         statement = settling({"status": self.source, "status_ex": self.during}, after)
-        settle(connection, self.operation, call.request.order_id, call.xid, statement)
+        actor = self.actor(call.request)
+        settle(connection, self.operation, call.request.order_id, call.xid, actor, statement)
 
 
 class Pay(_Move):
@@ -79,6 +85,10 @@ class Pay(_Move):
                 "repriced", f"the payment is for an earlier price of order {order.order_id}"
             )
 
+    def actor(self, request: PayRequest) -> str:
+        """Return the buyer, whose payment the payment service has reported."""
+        return actors.BUYER
+
     def also(self, request: PayRequest) -> dict[str, Any]:
         """Return the status and the payment's columns."""
         status = deliveries.RULES[request.delivery].paid
@@ -95,6 +105,10 @@ class CancelOrder(_Move):
 
     operation, during = "cancel", StatusEx.CANCELLING
     source, target = Status.CREATED, Status.CANCELLED
+
+    def actor(self, request: EndRequest) -> str:
+        """Return the caller that has requested the cancellation."""
+        return request.actor
 
     def also(self, request: EndRequest) -> dict[str, Any]:
         """Return the columns for the reason and the time."""

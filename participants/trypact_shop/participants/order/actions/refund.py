@@ -51,7 +51,7 @@ class Refund:
         query = select(orders).where(by_order(orders.c.payment_order_id, request.order_id))
         rows = connection.execute(query.with_for_update()).all()
         changed = refunded_orders(rows, request)
-        with logged(connection, "refund", request.order_id, call.xid):
+        with logged(connection, "refund", request.order_id, call.xid, request.actor):
             must_change(
                 connection.execute(_RECORD, changed),
                 len(changed),
@@ -76,7 +76,8 @@ class Refund:
 
     def cancel(self, call: Call[RefundRequest], connection: Connection) -> None:
         """Remove the mark."""
-        settle(connection, "refund", call.request.order_id, call.xid, _RELEASE, expected=1)
+        order_id, actor = call.request.order_id, call.request.actor
+        settle(connection, "refund", order_id, call.xid, actor, _RELEASE, expected=1)
 
 
 def _cancel_timer(connection: Connection, shop_order: Row[Any]) -> None:

@@ -51,16 +51,17 @@ class Reprice:
     def confirm(self, call: Call[RepriceRequest], connection: Connection) -> None:
         """Write the prices."""
         order_id, prices = call.request.order_id, call.request.prices
-        with logged(connection, "reprice", order_id, call.xid):
+        with logged(connection, "reprice", order_id, call.xid, call.request.actor):
             changed = connection.execute(_RECORD, [_row(order_id, price) for price in prices])
             must_change(changed, len(prices), f"order {order_id}")
         (repriced,) = queries.get_orders(connection, [order_id])
         if isinstance(repriced, Order):
-            snapshots.write(connection, repriced)
+            snapshots.write(connection, [repriced])
 
     def cancel(self, call: Call[RepriceRequest], connection: Connection) -> None:
         """Remove the mark."""
-        settle(connection, "reprice", call.request.order_id, call.xid, _RELEASE, expected=1)
+        order_id, actor = call.request.order_id, call.request.actor
+        settle(connection, "reprice", order_id, call.xid, actor, _RELEASE, expected=1)
 
 
 def _row(payment_order_id: int, price: OrderPrice) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Connection, Row, and_, func, insert, or_, select, update
 from trypact import Call, Refuse
 
+from trypact_shop.contracts import actors
 from trypact_shop.contracts.order import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
 from trypact_shop.participants.order.storage import deliveries, timers
 from trypact_shop.participants.order.storage.marks import (
@@ -47,6 +48,10 @@ class _ShopMove:
 
     def record(self, request: Any, connection: Connection) -> None:
         """Write what the change adds to other tables."""
+
+    def actor(self, request: Any) -> str:
+        """Return the user or the service that the log names."""
+        return str(request.actor)
 
     def times(self, request: Any) -> dict[str, Any]:
         """Return the new times of the shop's order."""
@@ -90,7 +95,7 @@ class _ShopMove:
     ) -> None:
         request, before = call.request, {"status_ex": self.during}
         after = {"status": status, "status_ex": StatusEx.NONE}
-        these = self._these(request)
+        actor, these = self.actor(request), self._these(request)
         count = connection.execute(select(func.count()).where(these)).scalar_one()
         statement = settling(before, after | times, these)
         settle(
@@ -98,12 +103,13 @@ class _ShopMove:
             self.operation,
             request.shop_order_id,
             call.xid,
+            actor,
             statement,
             expected=max(count, 1),
         )
         after["status"] = connection.execute(_LOWEST, {"this": request.order_id}).scalar_one()
         statement = settling(before, after, ONLY_THIS)
-        settle(connection, self.operation, request.order_id, call.xid, statement, expected=1)
+        settle(connection, self.operation, request.order_id, call.xid, actor, statement, expected=1)
 
 
 class Ship(_ShopMove):
@@ -174,6 +180,10 @@ class Settle(_ShopMove):
         if shop_order.reverse_status in (Reverse.OPEN, Reverse.REFUNDING):
             raise Refuse("return_open", f"a return of order {shop_order.order_id} has not ended")
         check_version(order, request.version)
+
+    def actor(self, request: SettleRequest) -> str:
+        """Return the system, because only a timer settles an order."""
+        return actors.SYSTEM
 
     def times(self, request: SettleRequest) -> dict[str, Any]:
         """Return the time of the settlement; no timer follows it."""

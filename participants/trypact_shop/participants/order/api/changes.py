@@ -29,9 +29,8 @@ from trypact_shop.flows.release import Release
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S, ReturnTimer
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
-from trypact_shop.participants.order.api import refunds
+from trypact_shop.participants.order.api import refunds, submit
 from trypact_shop.participants.order.api.repricing import reprice
-from trypact_shop.participants.order.api.submit import PAY_WITHIN_S, end_pending
 from trypact_shop.participants.order.storage import deliveries, queries, returns
 from trypact_shop.participants.order.storage.deliveries import order_of
 from trypact_shop.participants.order.storage.tables import ReturnReason, ReturnState
@@ -56,7 +55,7 @@ class Terms:
     """The shop's time limits in seconds."""
 
     # An unpaid order is cancelled.
-    pay_within_s: float = PAY_WITHIN_S
+    pay_within_s: float = submit.PAY_WITHIN_S
     # A shipped order counts as received.
     received_after_s: float = RECEIVED_AFTER_S
     # A received order is settled, and cannot be returned any more.
@@ -123,7 +122,7 @@ class OrderChanges:
         order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_PENDING:
             # A pending order can lack the coupons and amounts that the flow gives back.
-            await end_pending(self._client, self._engine, order_id)
+            await submit.end_pending(self._client, self._engine, order_id)
             order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_CANCELLED:
             return order, None
@@ -136,6 +135,7 @@ class OrderChanges:
             _coupon_ids(order),
             order.money_paid_cents,
             order.coins_paid,
+            callers.current().actor,
         )
         order, refused = await self._run(flow)
         # A concurrent cancellation may have been first.
@@ -161,7 +161,7 @@ class OrderChanges:
                 raise _outdated(order, version)
             shop_id = queries.shop_order_of(order, shop_order_id).shop_id
             coupon_cents = await in_thread(
-                self._engine, queries.coupon_cents, order.order_id, shop_id
+                self._engine, submit.coupon_cents, order.order_id, shop_id
             )
             flow = reprice(
                 order, shop_order_id, shop_discount_cents, ship_expense_cents, coupon_cents
@@ -265,6 +265,7 @@ class OrderChanges:
             has_parcel,
             pieces if from_warehouse else 0,
             self._terms.received_after_s if has_parcel else 0,
+            callers.current().actor,
         )
         flow = Ship(order.order_id, order.buyer_user_id, request, order.version, from_warehouse)
         return await self._change_shop_order(
@@ -296,7 +297,8 @@ class OrderChanges:
         self, order: order_pb2.Order, shop_order_id: int, code: str = "", redemption: str = ""
     ) -> Receive:
         """Return the flow that records the receipt of a shop's order."""
-        request = ReceiveRequest(order.order_id, shop_order_id, code, self._terms.return_within_s)
+        within_s, actor = self._terms.return_within_s, callers.current().actor
+        request = ReceiveRequest(order.order_id, shop_order_id, code, within_s, actor)
         return Receive(order.order_id, order.buyer_user_id, request, order.version, redemption)
 
     async def settle(self, shop_order_id: int) -> Changed:

@@ -73,6 +73,7 @@ class Prices:
         """
         found = await self._goods(frozenset(line.sku_id for line in lines))
         by_sku = {goods.sku_id: goods for goods in found.goods}
+        shop_names = {shop.shop_id: shop.shop_name for shop in found.shops}
         items = [
             Item(
                 shop_id=goods.shop_id,
@@ -81,6 +82,9 @@ class Prices:
                 quantity=line.quantity,
                 price_cents=goods.list_price_cents,
                 now_price_cents=goods.price_cents,
+                attributes=goods.goods_desc,
+                image=goods.image,
+                shop_name=shop_names.get(goods.shop_id, ""),
             )
             for line, goods in ((line, by_sku[line.sku_id]) for line in lines)
         ]

@@ -6,6 +6,7 @@ The result is valid for one version of the order, which the Try compares.
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
+from trypact_shop.contracts import actors
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import business_of
 from trypact_shop.contracts.errors import Invalid
@@ -18,6 +19,7 @@ from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.settle import Settle
 from trypact_shop.participants.order.storage.deliveries import RULES
 from trypact_shop.participants.order.storage.tables import Status
+from trypact_shop.runtime.calls import callers
 from trypact_shop.v1 import order_pb2
 
 _RETURNABLE = (Status.SHIPPED, Status.RECEIVED)
@@ -69,6 +71,8 @@ def refund(
         taken_back=0 if goods is GoodsAfterRefund.KEPT else sum(pieces.values()),
         coupon_order_ids=list(coupons),
         return_id=return_id,
+        # A job starts the refund of a return; `order_return_log` has the steps that led to it.
+        actor=actors.SYSTEM if return_id else callers.current().actor,
     )
     refunded_goods = sum(item.refunded_cents for shop in order.shops for item in shop.items)
     kept_cents = order.price_cents - refunded_goods

@@ -14,6 +14,7 @@ from trypact_shop.contracts.prices import Cart, Line, Shop
 from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.reprice import Reprice
 from trypact_shop.participants.order.storage.levels import amounts
+from trypact_shop.runtime.calls import callers
 from trypact_shop.v1 import order_pb2
 
 
@@ -61,7 +62,7 @@ def reprice(
         OrderPrice(order_id, **level)
         for order_id, level in zip(_order_ids(order), amounts(cart), strict=True)
     ]
-    request = RepriceRequest(order.order_id, order.version, prices)
+    request = RepriceRequest(order.order_id, order.version, prices, callers.current().actor)
     return Reprice(order.order_id, order.buyer_user_id, request, shop_order_id)
 
 

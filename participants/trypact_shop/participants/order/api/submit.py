@@ -254,6 +254,14 @@ def _submission(row: Row[Any], request: OrderRequest) -> Submission | Conflict:
     return Submission(row.order_id, request, priced, is_repeated=True)
 
 
+def coupon_cents(connection: Connection, order_id: int, shop_id: int) -> int:
+    """Return the discount of the coupon that a payment order uses for a shop's goods."""
+    query = select(order_submission.c.priced).where(order_submission.c.order_id == order_id)
+    priced = payload.decode(connection.execute(query).scalar_one().encode(), PricedOrder)
+    applied = apply_coupons(priced.items, priced.coupons)
+    return sum(coupon.discount_cents for coupon, _ in applied if coupon.shop_id == shop_id)
+
+
 def record_refusal(engine: Engine, order_id: int, refused: Refused) -> None:
     """Record why the order was refused, and write the event; nothing if it is recorded already."""
     submitted = order_submission.c.order_id == order_id

@@ -12,6 +12,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 from trypact.outbox import Message
+from trypact.replays import derived_id
 
 from trypact_shop.contracts import events
 from trypact_shop.contracts.events import Event
@@ -33,9 +34,9 @@ _UNPAID = (None, Status.CREATED)
 _PAID = (Status.PAID, Status.SHIPPED, Status.RECEIVED)
 
 
-def message(topic: str, event: Event) -> Message:
+def message(topic: str, event: Event, message_id: str = "") -> Message:
     """Return the message to publish."""
-    return Message(topic, event, key=str(event.order_id), group="order")
+    return Message(topic, event, key=str(event.order_id), group="order", id=message_id)
 
 
 def write(connection: Connection, messages: Sequence[Message]) -> None:
@@ -47,10 +48,13 @@ def write(connection: Connection, messages: Sequence[Message]) -> None:
             logger.info("%s %s", each.topic, each.payload.decode())
 
 
-def of_change(old: Any, new: Any) -> Iterator[Message]:
+def of_change(old: Any, new: Any, xid: str) -> Iterator[Message]:
     """Return the events for a change of an order, given by its rows before and after."""
     if topic := _topic(old, new):
-        yield message(topic, _event(new, sum(_amounts(new))))
+        # Orders are created in batches, where the outbox cannot derive an id from a single call.
+        is_new = _status(old) is None
+        message_id = derived_id("created", xid, str(new.order_id)) if is_new else ""
+        yield message(topic, _event(new, sum(_amounts(new))), message_id)
     refunded_cents = new.refunded_cents - old.refunded_cents
     if new.level == 1 and refunded_cents:
         yield message(events.REFUNDED, _event(new, refunded_cents))

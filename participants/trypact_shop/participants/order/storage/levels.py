@@ -144,13 +144,16 @@ def _json(value: Any) -> str | None:
 def item_rows(request: CreateRequest, orders: Rows) -> Rows:
     """Return the rows of `item_order_ex` for the orders of level 3."""
     items = {item.sku_id: item for item in request.items}
+    goods = ((order["order_id"], items[order["sku_id"]]) for order in orders if order["level"] == 3)
     return [
         {
-            "order_id": order["order_id"],
-            "title": items[order["sku_id"]].title,
-            "price_cents": items[order["sku_id"]].price_cents,
-            "now_price_cents": items[order["sku_id"]].now_price_cents,
+            "order_id": order_id,
+            "title": item.title,
+            "attributes": item.attributes,
+            "image": item.image,
+            "shop_name": item.shop_name,
+            "price_cents": item.price_cents,
+            "now_price_cents": item.now_price_cents,
         }
-        for order in orders
-        if order["level"] == 3
+        for order_id, item in goods
     ]

@@ -1,7 +1,7 @@
 """Marks orders for a transaction, and applies its decision to the marked orders."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,16 +12,20 @@ from sqlalchemy import (
     Update,
     bindparam,
     func,
-    insert,
     select,
     update,
 )
 from trypact import Refuse, RetryLater
 from trypact.clock import now_us
 
+from trypact_shop.contracts import actors
 from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.participants.order.storage import events
-from trypact_shop.participants.order.storage.shards import by_order
+from trypact_shop.participants.order.storage.shards import (
+    batch_parameters,
+    by_order,
+    in_shard_of_batch,
+)
 from trypact_shop.participants.order.storage.tables import (
     Status,
     StatusEx,
@@ -29,7 +33,8 @@ from trypact_shop.participants.order.storage.tables import (
     order_operate_log,
     orders,
 )
-from trypact_shop.runtime.persistence.database import BUSY_RETRY_S, must_change
+from trypact_shop.runtime.persistence.bulk_insert import insert_all
+from trypact_shop.runtime.persistence.database import BUSY_RETRY_S, listed, must_change
 
 # The columns with the notes of a seller.
 _NOTES = ("seller_comment", "tags", "external_id")
@@ -73,12 +78,12 @@ THIS: Any = bindparam("this", type_=orders.c.order_id.type)
 ONLY_THIS = by_order(orders.c.order_id, THIS)
 _ALL_LEVELS = by_order(orders.c.payment_order_id, THIS)
 # The columns that the log and the events need.
-_STATE = select(
+_STATES = select(
     *orders.c["order_id", "payment_order_id", "buyer_user_id", "level", "suborder_count"],
     *orders.c["status", "status_ex", "reverse_status", "visible", "version"],
     *orders.c["price_cents", "cost_cents", "ship_expense_cents", "refunded_cents"],
     *orders.c[_NOTES],
-).where(ONLY_THIS)
+).where(orders.c.order_id.in_(bindparam("order_ids")), in_shard_of_batch(orders))
 
 
 def settling(
@@ -96,6 +101,7 @@ def settle(
     operation: str,
     order_id: int,
     xid: str,
+    actor: str,
     statement: Update,
     expected: int | None = None,
 ) -> None:
@@ -104,23 +110,50 @@ def settle(
     `statement` comes from `settling`. It must change `expected` orders; by default these are the
     given order and all orders below it.
     """
-    with logged(connection, operation, order_id, xid) as old:
+    with logged(connection, operation, order_id, xid, actor) as old:
         changed = connection.execute(statement, {"this": order_id})
         must_change(changed, expected or 1 + old.suborder_count, f"order {order_id}")
 
 
 @contextmanager
-def logged(connection: Connection, operation: str, order_id: int, xid: str) -> Iterator[Row[Any]]:
+def logged(
+    connection: Connection, operation: str, order_id: int, xid: str, actor: str
+) -> Iterator[Row[Any]]:
     """Log an order's states before and after the block; provide the order before it."""
-    old = connection.execute(_STATE, {"this": order_id}).first()
-    if old is None:
-        raise Refuse("reservation_lost", f"order {order_id} was deleted after its Try")
+    with logged_all(connection, operation, {order_id: xid}, actor) as old:
+        yield old[order_id]
+
+
+@contextmanager
+def logged_all(
+    connection: Connection, operation: str, xids: Mapping[int, str], actor: str
+) -> Iterator[Mapping[int, Row[Any]]]:
+    """Log the states of orders before and after the block, and write the events of their changes.
+
+    `xids` has the transaction of each order. Provides the orders before the block.
+    """
+    these = batch_parameters(list(xids))
+    old = {row.order_id: row for row in connection.execute(_STATES, these)}
+    if lost := xids.keys() - old.keys():
+        raise Refuse("reservation_lost", f"order {listed(lost)} was deleted after its Try")
     yield old
-    new = connection.execute(_STATE, {"this": order_id}).one()
-    entry = {"order_id": order_id, "operate_type": operation, "xid": xid}
-    states = {"before": _state(old), "after": _state(new)}
-    connection.execute(insert(order_operate_log), entry | states)
-    events.write(connection, list(events.of_change(old, new)))
+    new = {row.order_id: row for row in connection.execute(_STATES, these)}
+    entries, messages = [], []
+    for order_id, xid in xids.items():
+        before, after = old[order_id], new[order_id]
+        entries.append(
+            {
+                "order_id": order_id,
+                "operate_type": operation,
+                "actor": f"{actor} {after.buyer_user_id}" if actor == actors.BUYER else actor,
+                "xid": xid,
+                "before": _state(before),
+                "after": _state(after),
+            }
+        )
+        messages += list(events.of_change(before, after, xid))
+    insert_all(connection, order_operate_log, entries)
+    events.write(connection, messages)
 
 
 def _state(row: Any) -> str:

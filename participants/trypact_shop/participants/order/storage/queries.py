@@ -26,10 +26,9 @@ from trypact import Refuse, payload
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import STOCK, Business
 from trypact_shop.contracts.errors import Invalid, NotFound, PreconditionFailed
-from trypact_shop.contracts.order import CreateRequest, apply_coupons
+from trypact_shop.contracts.order import CreateRequest
 from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.submit import xid_of
-from trypact_shop.participants.order.api.submit import PricedOrder
 from trypact_shop.participants.order.storage.levels import Rows, order_rows
 from trypact_shop.participants.order.storage.seller_notes import notes_of
 from trypact_shop.participants.order.storage.shards import (
@@ -90,7 +89,7 @@ _suborders: Select[Any] = (
         *orders.c["price_cents", "promotion_amount_cents", "cost_cents", "ship_expense_cents"],
         *orders.c["refunded_cents", "refunded_quantity", "seller_comment", "tags", "external_id"],
         *orders.c["expire_time", "settle_time"],
-        item_order_ex.c.title,
+        *item_order_ex.c["title", "attributes", "image", "shop_name"],
         item_order_ex.c.price_cents.label("list_price_cents"),
         order_ship.c.express_company,
         order_ship.c.parcel_number,
@@ -199,14 +198,6 @@ def _return(row: Row[Any]) -> return_pb2.Return:
         stock_document=document if row.document_id else None,
         changes=None,
     )
-
-
-def coupon_cents(connection: Connection, order_id: int, shop_id: int) -> int:
-    """Return the discount of the coupon that a payment order uses for a shop's goods."""
-    query = select(order_submission.c.priced).where(order_submission.c.order_id == order_id)
-    priced = payload.decode(connection.execute(query).scalar_one().encode(), PricedOrder)
-    applied = apply_coupons(priced.items, priced.coupons)
-    return sum(coupon.discount_cents for coupon, _ in applied if coupon.shop_id == shop_id)
 
 
 def shop_order_ids(connection: Connection, order_ids: Sequence[int]) -> list[order_pb2.ShopOrderId]:
@@ -348,6 +339,7 @@ def list_events(connection: Connection, order_id: int) -> list[order_pb2.OrderEv
                 action=row.operate_type,
                 status=_STATUSES[Status[after["status"]]],
                 xid=row.xid,
+                actor=row.actor,
                 time_s=time_s(row.create_time),
             )
     return list(events.values())
@@ -404,6 +396,8 @@ def as_placed(create: CreateRequest, rows: Rows) -> order_pb2.Order:
         else:
             item = items[row["sku_id"]]
             goods = {"title": item.title, "list_price_cents": item.price_cents}
+            goods |= {"attributes": item.attributes, "image": item.image}
+            order.shops[-1].shop_name = item.shop_name
             order.shops[-1].items.append(_from_columns(order_pb2.OrderItem, row, **goods))
     return order
 
@@ -520,6 +514,7 @@ def _orders(connection: Connection, rows: Sequence[Row[Any]]) -> list[order_pb2.
             # The wire has the numbers of the table's enum.
             item = from_row(order_pb2.OrderItem, suborder, rate_status=rate_status(suborder))
             of_order[-1].items.append(item)
+            of_order[-1].shop_name = suborder.shop_name
     return [_order(row, shops[row.number]) for row in rows]
 
 

@@ -43,7 +43,7 @@ def save(connection: Connection, request: order_pb2.SetSellerNotesRequest, calle
         "external_id": notes.external_id,
     }
     # No global transaction changes the notes.
-    with logged(connection, "note", order_id, xid=""):
+    with logged(connection, "note", order_id, xid="", actor=caller.actor):
         connection.execute(update(orders).where(this).values(values))
 
 

@@ -6,6 +6,7 @@ change later, so a dispute needs them. Each snapshot is a compressed `Order` mes
 
 import hashlib
 import zlib
+from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Connection, insert, select
@@ -16,12 +17,14 @@ from trypact_shop.runtime.persistence.database import time_s
 from trypact_shop.v1 import order_pb2
 
 
-def write(connection: Connection, order: order_pb2.Order) -> None:
-    """Write a snapshot of the current version of a payment order."""
-    content = order.SerializeToString()
-    key = {"order_id": order.order_id, "version": order.version}
-    row = key | {"detail": zlib.compress(content), "md5": _md5(content)}
-    connection.execute(insert(order_snapshot), row)
+def write(connection: Connection, orders: Sequence[order_pb2.Order]) -> None:
+    """Write a snapshot of the current version of each payment order."""
+    rows = []
+    for order in orders:
+        content = order.SerializeToString()
+        key = {"order_id": order.order_id, "version": order.version}
+        rows.append(key | {"detail": zlib.compress(content), "md5": _md5(content)})
+    connection.execute(insert(order_snapshot), rows)
 
 
 def read(connection: Connection, order_id: int) -> list[order_pb2.OrderSnapshot]:

@@ -222,6 +222,10 @@ item_order_ex = Table(
     Column("order_id", BigInteger, primary_key=True, autoincrement=False),
     shard_column(),
     Column("title", String(255), nullable=False),
+    # The description of the goods, and the names of their picture and their shop, at the purchase.
+    Column("attributes", String(255), nullable=False, server_default=""),
+    Column("image", String(255), nullable=False, server_default=""),
+    Column("shop_name", String(255), nullable=False, server_default=""),
     # The list price and the purchase price of one piece.
     Column("price_cents", BigInteger, nullable=False),
     Column("now_price_cents", BigInteger, nullable=False),
@@ -340,13 +344,15 @@ order_snapshot = Table(
     time_column("create_time"),
 )
 
-# The changes of orders; see `jobs.py` for the deletion of old rows.
+# The changes of orders; see `jobs/periodic.py` for the deletion of old rows.
 order_operate_log = Table(
     "order_operate_log",
     metadata,
     Column("id", COUNTED, primary_key=True),
     Column("order_id", BigInteger, nullable=False, index=True),
     Column("operate_type", String(128), nullable=False),
+    # The user or the service that caused the change; see `contracts/actors.py`.
+    Column("actor", String(64), nullable=False, server_default=""),
     # The global transaction.
     Column("xid", String(128), nullable=False),
     # The states of the order (JSON).
