@@ -28,7 +28,7 @@ from tests.bench.peers.case import peers
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery
-from tests.bench.release import release
+from tests.bench.release import order, release
 from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.soak import soak
@@ -50,6 +50,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "recovery": recovery,
     "peers": peers,
     "shop": shop,
+    "order": order,
     "soak": soak,
 }
 # The cases of the published page -> their fields of the results.

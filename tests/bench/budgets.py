@@ -10,10 +10,14 @@ from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
 from tests.bench.transfer.loads import HANDLERS, USUAL, describe, title
+from tests.system.upgrade.last_release import Release
 
 # Against the last release.
 CPU_RATIO_MAX = 1.1
 COUNT_RATIO_MAX = 1.05
+# An order of the shop. 0.3.0 needed four times the CPU of 0.2.0, so 0.2.0 stays the baseline.
+ORDER_BASELINE = Release("0.2.0", "15a0b4016c364dd5388b7e05350dc780869a4715")
+ORDER_CPU_RATIO_MAX = 1.3
 # A count that a release has raised above its budget keeps the value of the release before, so
 # that the next baseline does not hide the miss. Load and figure -> the release and its count.
 EARLIER_COUNTS = {
@@ -93,7 +97,9 @@ def budgets(results: BenchmarkResults) -> list[Budget]:
 def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.comparisons:
         limit = COUNT_RATIO_MAX if one.is_count else CPU_RATIO_MAX
-        baselines = {results.last_release: one.released}
+        if one.version == ORDER_BASELINE.version:
+            limit = ORDER_CPU_RATIO_MAX
+        baselines = {one.version or results.last_release: one.released}
         if earlier := EARLIER_COUNTS.get((one.load, one.figure)):
             baselines.setdefault(*earlier)
         for version, value in baselines.items():

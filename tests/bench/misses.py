@@ -17,9 +17,8 @@ REASONS = {
         "scheduler 70. The CPU is within its budget."
     ),
     r"order of the shop": (
-        "`order.create` and `balance.freeze` [are now plain handlers]"
-        "(../decisions/0025-one-path-for-a-call.md#consequences), so that they can be read. They "
-        "share no commits, and the batches of the other services become smaller too."
+        "The figure is older than the batch handlers of `order.create` and `balance.freeze`; "
+        "[measure it again](../how-to/benchmark.md#last-release)."
     ),
     r"plain, 64 clients / its reference": (
         "The reference has no deadlines, scheduler or checks of the handler, and serves only calls "
