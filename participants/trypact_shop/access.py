@@ -87,7 +87,7 @@ RIGHTS: Mapping[str, Rights] = {
     ),
     WAREHOUSE: Rights(
         scopes="participant:warehouse",
-        calls={"OrderService": "ShipOrder"},
+        calls={"OrderService": "GetShopOrders ShipOrder"},
         reads={"OrderService.ShipOrder": "refusal"},
     ),
     "checkout": Rights(
@@ -114,7 +114,10 @@ RIGHTS: Mapping[str, Rights] = {
             "CheckoutService": "ChangeCartItem GetCart Preview Submit",
             "CouponService": "ListCoupons",
             "InventoryService": "AddStock GetGoods GetShops GetStock",
-            "MemberService": "DeleteAddress GetSpending ListAddresses Register SaveAddress SignIn",
+            "MemberService": """
+                DeleteAddress GetSpending ListAddresses ListPoints Register SaveAddress SignIn
+            """,
+            "NotificationService": "ListTexts",
             "OrderService": """
                 CancelOrder DeleteOrder GetOrder ListOrderEvents ListOrderSnapshots ListOrders
                 ReceiveOrder RedeemCode RefundOrder RepriceOrder SetSellerNotes ShipOrder
@@ -124,11 +127,12 @@ RIGHTS: Mapping[str, Rights] = {
             """,
             "RatingService": "AnswerRating ListRatings RateGoods",
             "ReturnService": "ApplyForReturn ChangeReturn ListReturns",
+            "WarehouseService": "ListShipments PackShipment",
         },
     ),
     # The person who runs the commands `trypact shop` and `trypact tx`, and the demo.
     OPERATOR: Rights(
-        scopes="operator",
+        scopes="operator payloads",
         calls={
             "BalanceService": "Deposit GetBalanceTotals ListAccounts",
             "CheckoutService": "SetCartItem",

@@ -6,9 +6,17 @@ from typing import Any
 import grpc
 import pytest
 from trypact_shop.access import server_of
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.runtime.calls.callers import METHODS, Caller, Role
-from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
+from trypact_shop.v1 import (
+    inventory_pb2,
+    member_pb2,
+    notification_pb2,
+    notification_pb2_grpc,
+    order_pb2,
+    return_pb2,
+    warehouse_pb2,
+)
 
 from tests.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
 from tests.support.shop.buyer import TIMEOUT, Buyer
@@ -113,6 +121,40 @@ def test_services_show_sellers_only_their_own_shops(cluster: ShopCluster, goods:
     assert (second.sku_id in skus, goods.sku_id in skus) == (True, False)
     query = order_pb2.GetOrderRequest(order_id=foreign.order_id)
     assert "no goods of the seller's shops" in refusal_of(cluster.order.GetOrder, query, SELLER)
+
+
+def test_warehouse_lets_sellers_list_and_pack_only_their_own_parcels(
+    cluster: ShopCluster, goods: Buyer
+) -> None:
+    second = Buyer(cluster, shop_id=12)
+    request = goods.request(coupon_ids=[])
+    request.lines.add(sku_id=second.sku_id, quantity=1)
+    query = warehouse_pb2.ListShipmentsRequest(order_ids=[goods.submit(request).order_id])
+    goods.wait_for_local_stock((0, 2, 0))
+    foreign, own = cluster.warehouse.ListShipments(query, timeout=TIMEOUT).shipments
+
+    assert list(call(cluster.warehouse.ListShipments, query, SELLER).shipments) == [own]
+    pack = warehouse_pb2.PackShipmentRequest(shipment_id=foreign.shipment_id, parcel_number="SF1")
+    reason = refusal_of(cluster.warehouse.PackShipment, pack, SELLER)
+    assert reason == f"parcel {foreign.shipment_id} belongs to shop 11; the seller's shops: 12"
+
+
+def test_services_list_points_and_texts_only_for_the_buyer_of_the_order(
+    cluster: ShopCluster, goods: Buyer
+) -> None:
+    order_id = goods.submit(goods.request()).order_id
+    notification = notification_pb2_grpc.NotificationServiceStub(cluster.channels["notification"])
+
+    def counts(user_id: int) -> tuple[int, int]:
+        points = member_pb2.ListPointsRequest(user_id=user_id, order_id=order_id)
+        texts = notification_pb2.ListTextsRequest(user_id=user_id, order_id=order_id)
+        return (
+            len(cluster.member.ListPoints(points, timeout=TIMEOUT).changes),
+            len(notification.ListTexts(texts, timeout=TIMEOUT).texts),
+        )
+
+    wait_for("the points and the text arrive", lambda: counts(goods.user_id) == (1, 1), TIMEOUT)
+    assert [counts(user_id) for user_id in (0, goods.user_id + 1)] == [(0, 0), (0, 0)]
 
 
 def test_platform_decides_appeals(

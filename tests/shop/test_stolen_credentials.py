@@ -66,13 +66,13 @@ CALLS = {
     "payment": "GetOrder PayOrder",
     "inventory": "ReleaseStock",
     "dispatch": "GetOrderStock GetShopOrders",
-    "warehouse": "ShipOrder",
+    "warehouse": "GetShopOrders ShipOrder",
     "checkout": "GetGoods ListAddresses PriceOrder SubmitOrder",
     "notification": "ListAddresses",
 }
 NOT_FOR_THE_STOREFRONT = """
     Deposit IssueCoupon SaveShop RegisterOrderBusiness BlockBuyer SubmitOrder PriceOrder OpenPayment
-    PackShipment ListShipments GetLocalStock GetOrderStock GetShopOrders GetUser GetCoupon
+    GetLocalStock GetOrderStock GetShopOrders GetUser GetCoupon
     PayOrder ReleaseStock
 """
 NOTE = "leave it with the neighbour"
@@ -247,7 +247,9 @@ def test_coordinator_denies_a_token_everything_beyond_its_duties(
     assert {what: status for what, status in statuses.items() if status is not DENIED} == {}
 
 
-def test_coordinator_shows_viewers_no_payload(cluster: ShopCluster, victim: Victim) -> None:
+def test_coordinator_shows_payloads_only_to_the_operator(
+    cluster: ShopCluster, victim: Victim
+) -> None:
     request = admin_pb2.ShowTransactionRequest(xid=victim.order.xid)
     with grpc.insecure_channel(cluster.server) as channel:
         show = admin_pb2_grpc.AdminServiceStub(channel).ShowTransaction
@@ -255,6 +257,11 @@ def test_coordinator_shows_viewers_no_payload(cluster: ShopCluster, victim: Vict
         for name in VIEWERS:
             shown = str(show(request, TIMEOUT, bearer(token_of(cluster, name))))
             assert ("order.create" in shown, NOTE in shown) == (True, False)
+
+        request.include_payloads = True
+        assert NOTE in str(show(request, TIMEOUT, bearer(token_of(cluster, "operator"))))
+        for name in ("console", "prometheus"):
+            assert status_of(show, request, bearer(token_of(cluster, name))) is DENIED
 
 
 @pytest.fixture(scope="module")

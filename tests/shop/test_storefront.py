@@ -510,6 +510,24 @@ def test_storefront_office_ships_paid_orders(
     assert shop.status == order_pb2.ORDER_STATUS_SHIPPED
 
 
+def test_storefront_ships_an_order_while_member_notification_and_warehouse_do_not_answer(
+    cluster: ShopCluster, buyer: StorefrontUser, seller: StorefrontUser, goods: Buyer
+) -> None:
+    order = goods.submit(goods.request(buyer_user_id=buyer.pay_in(cluster), coupon_ids=[]))
+    number = str(order.shops[0].order_id)
+
+    # The three services share this process.
+    with cluster.participants["warehouse"].suspended():
+        seller.post("/office/ship", shop_order_id=number, express_company="SF", parcel_number="SF2")
+        page = buyer.open(f"/orders/{order.order_id}")
+
+    assert f"Shop order {number} is shipped" in seller.page
+    assert (buyer.status, "Parcel SF2" in page, "It has arrived" in page) == (200, True, True)
+    assert "Your points cannot be shown" in page
+    assert "Your text messages cannot be shown" in page
+    assert "The warehouse cannot list your parcels" in page
+
+
 def shop_order_of(cluster: ShopCluster, user: StorefrontUser) -> str:
     """Return the number of the only shop's order on the user's page."""
     request = order_pb2.GetOrderRequest(order_id=int(user.path.rpartition("/")[2]))

@@ -1,18 +1,20 @@
 """The storefront in Chromium: purchases, faults of the payment gateway, and accessibility."""
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
 
 import httpx
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, Locator, Page, expect, sync_playwright
 from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
 from trypact_shop.sandbox import buyer as gateway
-from trypact_shop.v1 import payment_pb2
+from trypact_shop.v1 import inventory_pb2, payment_pb2
 
 from tests.shop.delivery import deliver
 from tests.shop.storefront_user import (
@@ -80,9 +82,9 @@ def sign_in(page: Page, name: str = "") -> None:
     expect(page.get_by_role("button", name="Sign out")).to_be_visible()
 
 
-def open_order(open_shop: Open, user: StorefrontUser, goods: Buyer) -> Page:
-    """Order a piece without the browser, and open the page of the order."""
-    user.place_order(goods, pieces=1)
+def open_order(open_shop: Open, user: StorefrontUser, goods: Buyer, pieces: int = 1) -> Page:
+    """Order goods without the browser, and open the page of the order."""
+    user.place_order(goods, pieces)
     page = open_shop("about:blank")
     open_session(page, user)
     page.goto(user.path)
@@ -191,10 +193,64 @@ def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     expect(office.get_by_role("status")).to_contain_text("is shipped, parcel SF1")
 
     expect_status(page, "Shipped")
+    expect(page.locator(".parcels")).to_contain_text("Parcel SF1 from warehouse 1")
     page.get_by_role("button", name="It has arrived").click()
     expect_status(page, "Received")
     return_piece(page, office, register_platform(cluster))
+    expect(page.locator("#points")).to_contain_text("after a refund: 8 points and 8 growth")
     goods.wait_for_stock((9, 0, 0))
+
+
+def linked_branch(cluster: ShopCluster, entry: Locator) -> tuple[str, str]:
+    """Return the action and the kind that the coordinator has for the branch of an entry."""
+    link = urlsplit(entry.get_by_role("link").get_attribute("href") or "")
+    (xid,) = parse_qs(link.query)["xid"]
+    shown = json.loads(cluster.command("tx", "show", xid, "-o", "json"))
+    (branch,) = (
+        each for each in shown["branches"] if f"branch-{each['id']}" == unquote(link.fragment)
+    )
+    return branch["action"], branch["kind"]
+
+
+def test_browser_shows_the_points_the_text_and_each_parcel_of_a_split_order(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser
+) -> None:
+    goods = Buyer(cluster, pieces=1)
+    query = inventory_pb2.GetGoodsRequest(sku_ids=[goods.sku_id])
+    (tea,) = cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods
+    more = inventory_pb2.AddStockRequest(goods=tea, warehouse_id=2, quantity=1)
+    cluster.inventory.AddStock(more, timeout=TIMEOUT)
+    user.register()
+    page, office = open_order(open_shop, user, goods, pieces=2), open_shop(**NARROW)
+    points, text = page.locator("#points li"), page.locator("#texts li", has_text="received")
+    parcels = page.locator(".parcels li")
+
+    pay(page)
+
+    expect(points).to_contain_text("Earned: 16 points and 16 growth")
+    expect(text).to_contain_text("We have received the payment of your order")
+    expect(page.locator("#texts .hint")).to_have_count(0)
+    expect(parcels).to_contain_text(["1 of 2 from warehouse 1", "2 of 2 from warehouse 2"])
+    assert linked_branch(cluster, points) == ("member.add_points", "MESSAGE")
+    assert linked_branch(cluster, text) == ("notification.send", "NOTICE")
+    goods.wait_for_local_stock((0, 2, 0))
+    page.reload()
+    assert linked_branch(cluster, parcels.last) == ("warehouse.deduct", "MESSAGE")
+
+    sign_in(office, register_seller(cluster))
+    office.goto("/office/ship")
+    jobs = office.locator("form.job", has_text=f"Order {page.url.rpartition('/')[2]}")
+    jobs.last.get_by_label("Parcel number").fill("SF2")
+    jobs.last.get_by_role("button").click()
+    expect(jobs.last).to_contain_text("Packed: YTO Express, parcel SF2")
+    check(office)
+    expect(parcels).to_contain_text(["Not packed yet", "Parcel SF2 from warehouse 2"])
+    expect_status(page, "Paid")
+    jobs.first.get_by_label("Parcel number").fill("SF1")
+    jobs.first.get_by_role("button").click()
+    expect_status(page, "Shipped")
+    expect(parcels).to_contain_text(["SF1 from warehouse 1", "SF2 from warehouse 2"])
+    goods.wait_for_local_stock((0, 0, 2))
 
 
 def test_browser_leads_from_a_closed_payment_back_to_the_order(
@@ -288,6 +344,26 @@ def test_browser_shows_the_payment_when_the_callback_is_faulty(
 
     expect_status(page, "Paid")
     goods.wait_for_stock((9, 0, 0))
+
+
+def test_browser_shows_a_refunded_wrong_amount_and_an_unused_payment(
+    open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    page = open_order(open_shop, user, goods)
+    payments = page.locator("section", has_text="Payments")
+
+    pay(page, "amount")
+    expect(page.locator(".notice")).to_contain_text("was refunded")
+    expect_status(page, "Waiting for payment")
+
+    page.get_by_role("link", name="Pay with WeChat").click()
+    page.goto(user.path)
+    expect(payments).to_contain_text("Not paid yet")
+    pay(page)
+    expect_status(page, "Paid")
+    expect(payments).to_contain_text("Not used")
+    expect(payments).not_to_contain_text("Not paid yet")
 
 
 def test_browser_shows_the_refund_of_a_payment_after_the_cancellation(

@@ -119,7 +119,7 @@ def test_warehouse_does_not_deadlock_when_known_and_new_parcels_share_their_stoc
             with warehouse.engine.begin() as connection:
                 # Without the fence, which could repeat the call after a deadlock.
                 request = payload.decode(payload.encode({"parcels": [known, new]}), ParcelsRequest)
-                call: Any = SimpleNamespace(request=request)
+                call: Any = SimpleNamespace(request=request, xid="dispatch-1", branch_id="deduct")
                 actions.deduct([call], connection)
 
     with ThreadPoolExecutor() as threads:
@@ -162,7 +162,9 @@ def test_warehouse_handles_concurrent_messages_of_the_same_parcels(
         for place, parcel in enumerate(parcels):
             parcel["shipment_id"] = 10 * order_id + place
         request = SimpleNamespace(
-            request=payload.decode(payload.encode({"parcels": parcels}), ParcelsRequest)
+            xid="dispatch-1",
+            branch_id=verb,
+            request=payload.decode(payload.encode({"parcels": parcels}), ParcelsRequest),
         )
         while True:
             try:

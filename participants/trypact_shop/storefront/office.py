@@ -10,7 +10,7 @@ from trypact_shop.storefront import work
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import Rejected, check_accepted
 from trypact_shop.storefront.site import Access, Pages, Visit, number
-from trypact_shop.v1 import inventory_pb2, order_pb2, rating_pb2
+from trypact_shop.v1 import inventory_pb2, order_pb2, rating_pb2, warehouse_pb2
 
 
 class Office(Pages):
@@ -33,9 +33,13 @@ class Office(Pages):
     async def _show_ship(self, visit: Visit) -> Response:
         """List the paid orders of the shops, oldest first: to ship, or to accept."""
         jobs = await work.to_ship(self._services)
-        return await self._site.render(visit, "office_ship.html", jobs=jobs)
+        parcels = await self._services.parcels({order.order_id for order, _ in jobs})
+        return await self._site.render(visit, "office_ship.html", jobs=jobs, parcels=parcels)
 
     async def _ship(self, visit: Visit) -> Response:
+        """Ship one parcel of a split order, or all goods of a shop's order; or accept a booking."""
+        if "shipment_id" in visit.form:
+            return await self._ship_parcel(visit)
         shop_order_id, parcel = visit.number("shop_order_id"), visit.text("parcel_number")
         request = order_pb2.ShipOrderRequest(
             shop_order_id=shop_order_id,
@@ -47,6 +51,24 @@ class Office(Pages):
         visit.link_to_buyer(shipped.order)
         done = f"shipped, parcel {parcel}" if parcel else "accepted"
         return visit.redirect("/office/ship", f"Shop order {shop_order_id} is {done}.")
+
+    async def _ship_parcel(self, visit: Visit) -> Response:
+        """Pack a parcel. The warehouse ships the shop's order when all its parcels are packed."""
+        request = warehouse_pb2.PackShipmentRequest(
+            shipment_id=visit.number("shipment_id"),
+            express_company=visit.text("express_company"),
+            parcel_number=visit.text("parcel_number"),
+        )
+        if not request.parcel_number:
+            raise Rejected("Enter the parcel number.")
+        parcel = (await self._services.warehouse.PackShipment(request)).shipment
+        if order := await self._services.find_order(parcel.order_id):
+            visit.link_to_buyer(order)
+        notice = (
+            f"Parcel {parcel.parcel_number} is packed in warehouse {parcel.warehouse_id}. "
+            f"Shop order {parcel.shop_order_id} is shipped when all its parcels are packed."
+        )
+        return visit.redirect("/office/ship", notice)
 
     async def _show_orders(self, visit: Visit) -> Response:
         """List the newest orders of the shops, or the one with a number."""

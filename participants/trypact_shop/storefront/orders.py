@@ -109,6 +109,9 @@ class Orders(Pages):
             if_available(services.goods()),
             services.payment.GetPaymentLink(payment_pb2.GetPaymentLinkRequest(order_id=order_id)),
         )
+        points, texts, parcels = await asyncio.gather(
+            services.points(order), services.texts(order), services.parcels([order_id])
+        )
         _show_payment_as_pending(order, paid.payments)
         await services.query_trades([order])
         return await self._site.render(
@@ -119,6 +122,9 @@ class Orders(Pages):
             history=_history(changes.events, returned.returns),
             payments=paid.payments,
             movements=movements,
+            points=points,
+            texts=texts,
+            parcels=parcels,
             returns=returned.returns,
             next_steps=next_steps(order, returned.returns),
             goods=goods or {},

@@ -1,7 +1,7 @@
 """The services that the storefront calls, and the data of its pages."""
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
@@ -24,19 +24,35 @@ from trypact_shop.v1 import (
     inventory_pb2_grpc,
     member_pb2,
     member_pb2_grpc,
+    notification_pb2,
+    notification_pb2_grpc,
     order_pb2,
     order_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
     rating_pb2_grpc,
     return_pb2_grpc,
+    warehouse_pb2,
+    warehouse_pb2_grpc,
 )
 
-_SERVICES = ("balance", "checkout", "coupon", "inventory", "member", "order", "payment")
+_SERVICES = (
+    "balance",
+    "checkout",
+    "coupon",
+    "inventory",
+    "member",
+    "notification",
+    "order",
+    "payment",
+    "warehouse",
+)
 # Longer than a transaction may take.
 _TIMEOUT_S = 25.0
 # For calls without which a page is still complete.
 _OPTIONAL_TIMEOUT_S = 1.0
+# Longer, because the warehouse calls the order service before it lists the parcels of a seller.
+_PARCELS_TIMEOUT_S = 2.0
 
 # The number of orders and payments that a page lists.
 LISTED_MAX = 100
@@ -46,6 +62,8 @@ LISTED_MAX = 100
 _UNLIMITED = 1_000
 
 ResultT = TypeVar("ResultT")
+# The parcels that are not put back, by the number of their shop's order.
+Parcels = dict[int, list[warehouse_pb2.Shipment]]
 
 
 class Rejected(Exception):
@@ -106,10 +124,12 @@ class Services:
         self.coupon = coupon_pb2_grpc.CouponServiceStub(channels["coupon"])
         self.inventory = inventory_pb2_grpc.InventoryServiceStub(channels["inventory"])
         self.member = member_pb2_grpc.MemberServiceStub(channels["member"])
+        self.notification = notification_pb2_grpc.NotificationServiceStub(channels["notification"])
         self.order = order_pb2_grpc.OrderServiceStub(channels["order"])
         self.returns = return_pb2_grpc.ReturnServiceStub(channels["order"])
         self.rating = rating_pb2_grpc.RatingServiceStub(channels["order"])
         self.payment = payment_pb2_grpc.PaymentServiceStub(channels["payment"])
+        self.warehouse = warehouse_pb2_grpc.WarehouseServiceStub(channels["warehouse"])
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -132,6 +152,39 @@ class Services:
             return await self.member.GetSpending(request, timeout=_OPTIONAL_TIMEOUT_S)
         except AioRpcError:
             return None
+
+    async def points(self, order: order_pb2.Order) -> Sequence[member_pb2.PointsChange] | None:
+        """Return the points of an order; None if the member service does not answer."""
+        request = member_pb2.ListPointsRequest(user_id=order.buyer_user_id, order_id=order.order_id)
+        try:
+            return (await self.member.ListPoints(request, timeout=_OPTIONAL_TIMEOUT_S)).changes
+        except AioRpcError:
+            return None
+
+    async def texts(self, order: order_pb2.Order) -> Sequence[notification_pb2.SentText] | None:
+        """Return the texts about an order; None if the notification service does not answer."""
+        request = notification_pb2.ListTextsRequest(
+            user_id=order.buyer_user_id, order_id=order.order_id
+        )
+        try:
+            return (await self.notification.ListTexts(request, timeout=_OPTIONAL_TIMEOUT_S)).texts
+        except AioRpcError:
+            return None
+
+    async def parcels(self, order_ids: Collection[int]) -> Parcels | None:
+        """Return the parcels of payment orders; None if the warehouse service does not answer."""
+        if not order_ids:
+            return {}
+        request = warehouse_pb2.ListShipmentsRequest(order_ids=order_ids)
+        try:
+            listed = await self.warehouse.ListShipments(request, timeout=_PARCELS_TIMEOUT_S)
+        except AioRpcError:
+            return None
+        parcels: Parcels = {}
+        for parcel in listed.shipments:
+            if parcel.state != warehouse_pb2.SHIPMENT_STATE_PUT_BACK:
+                parcels.setdefault(parcel.shop_order_id, []).append(parcel)
+        return parcels
 
     async def goods(self) -> dict[int, Goods]:
         """Return all goods by their sku."""

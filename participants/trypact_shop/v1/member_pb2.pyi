@@ -382,6 +382,79 @@ class GetSpendingResponse(_message.Message):
 Global___GetSpendingResponse: _TypeAlias = GetSpendingResponse  # noqa: Y015
 
 @_typing.final
+class ListPointsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_ID_FIELD_NUMBER: _builtins.int
+    ORDER_ID_FIELD_NUMBER: _builtins.int
+    user_id: _builtins.int
+    order_id: _builtins.int
+    """A payment order. The list is empty if it belongs to another user."""
+    def __init__(
+        self,
+        *,
+        user_id: _builtins.int = ...,
+        order_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["order_id", b"order_id", "user_id", b"user_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPointsRequest: _TypeAlias = ListPointsRequest  # noqa: Y015
+
+@_typing.final
+class ListPointsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PointsChange]: ...
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___PointsChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPointsResponse: _TypeAlias = ListPointsResponse  # noqa: Y015
+
+@_typing.final
+class PointsChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POINTS_FIELD_NUMBER: _builtins.int
+    GROWTH_FIELD_NUMBER: _builtins.int
+    XID_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    points: _builtins.int
+    """Both are negative for a refund."""
+    growth: _builtins.int
+    xid: _builtins.str
+    """The transaction and the branch of the message that delivered the change."""
+    branch_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        points: _builtins.int = ...,
+        growth: _builtins.int = ...,
+        xid: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "growth", b"growth", "points", b"points", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PointsChange: _TypeAlias = PointsChange  # noqa: Y015
+
+@_typing.final
 class GetPointsTotalsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

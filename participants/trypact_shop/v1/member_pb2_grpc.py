@@ -69,6 +69,11 @@ class MemberServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.FromString,
                 _registered_method=True)
+        self.ListPoints = channel.unary_unary(
+                '/trypact_shop.v1.MemberService/ListPoints',
+                request_serializer=trypact__shop_dot_v1_dot_member__pb2.ListPointsRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_member__pb2.ListPointsResponse.FromString,
+                _registered_method=True)
         self.GetPointsTotals = channel.unary_unary(
                 '/trypact_shop.v1.MemberService/GetPointsTotals',
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.GetPointsTotalsRequest.SerializeToString,
@@ -130,6 +135,13 @@ class MemberServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListPoints(self, request, context):
+        """The points that an order has earned, and those that its refunds took back; oldest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetPointsTotals(self, request, context):
         """Sums of earned points, for checks of consistency.
         """
@@ -174,6 +186,11 @@ def add_MemberServiceServicer_to_server(servicer, server):
                     servicer.GetSpending,
                     request_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.SerializeToString,
+            ),
+            'ListPoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPoints,
+                    request_deserializer=trypact__shop_dot_v1_dot_member__pb2.ListPointsRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_member__pb2.ListPointsResponse.SerializeToString,
             ),
             'GetPointsTotals': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPointsTotals,
@@ -370,6 +387,33 @@ class MemberService(object):
             '/trypact_shop.v1.MemberService/GetSpending',
             trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.SerializeToString,
             trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.MemberService/ListPoints',
+            trypact__shop_dot_v1_dot_member__pb2.ListPointsRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_member__pb2.ListPointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

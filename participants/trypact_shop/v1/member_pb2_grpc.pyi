@@ -49,6 +49,8 @@ class MemberServiceStub:
     """The default address first."""
     GetSpending: _grpc.UnaryUnaryMultiCallable[_member_pb2.GetSpendingRequest, _member_pb2.GetSpendingResponse]
     """The paid orders according to the events that the service has consumed from the message broker."""
+    ListPoints: _grpc.UnaryUnaryMultiCallable[_member_pb2.ListPointsRequest, _member_pb2.ListPointsResponse]
+    """The points that an order has earned, and those that its refunds took back; oldest first."""
     GetPointsTotals: _grpc.UnaryUnaryMultiCallable[_member_pb2.GetPointsTotalsRequest, _member_pb2.GetPointsTotalsResponse]
     """Sums of earned points, for checks of consistency."""
 
@@ -73,6 +75,8 @@ class MemberServiceAsyncStub(MemberServiceStub):
     """The default address first."""
     GetSpending: _aio.UnaryUnaryMultiCallable[_member_pb2.GetSpendingRequest, _member_pb2.GetSpendingResponse]  # type: ignore[assignment]
     """The paid orders according to the events that the service has consumed from the message broker."""
+    ListPoints: _aio.UnaryUnaryMultiCallable[_member_pb2.ListPointsRequest, _member_pb2.ListPointsResponse]  # type: ignore[assignment]
+    """The points that an order has earned, and those that its refunds took back; oldest first."""
     GetPointsTotals: _aio.UnaryUnaryMultiCallable[_member_pb2.GetPointsTotalsRequest, _member_pb2.GetPointsTotalsResponse]  # type: ignore[assignment]
     """Sums of earned points, for checks of consistency."""
 
@@ -136,6 +140,14 @@ class MemberServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_member_pb2.GetSpendingResponse, _abc.Awaitable[_member_pb2.GetSpendingResponse]]:
         """The paid orders according to the events that the service has consumed from the message broker."""
+
+    @_abc_1.abstractmethod
+    def ListPoints(
+        self,
+        request: _member_pb2.ListPointsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_member_pb2.ListPointsResponse, _abc.Awaitable[_member_pb2.ListPointsResponse]]:
+        """The points that an order has earned, and those that its refunds took back; oldest first."""
 
     @_abc_1.abstractmethod
     def GetPointsTotals(

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"trypact_shop/v1/notification.proto\x12\x0ftrypact_shop.v1\"\x16\n\x14GetSentTotalsRequest\"%\n\x15GetSentTotalsResponse\x12\x0c\n\x04sent\x18\x01 \x01(\x03\x32u\n\x13NotificationService\x12^\n\rGetSentTotals\x12%.trypact_shop.v1.GetSentTotalsRequest\x1a&.trypact_shop.v1.GetSentTotalsResponseB[\n\x0ftrypact_shop.v1B\x11NotificationProtoP\x01Z3trypact.example/proto/trypact_shop/v1;trypactshopv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"trypact_shop/v1/notification.proto\x12\x0ftrypact_shop.v1\"5\n\x10ListTextsRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\"=\n\x11ListTextsResponse\x12(\n\x05texts\x18\x01 \x03(\x0b\x32\x19.trypact_shop.v1.SentText\"H\n\x08SentText\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x0e\n\x06time_s\x18\x02 \x01(\x03\x12\x0b\n\x03xid\x18\x03 \x01(\t\x12\x11\n\tbranch_id\x18\x04 \x01(\t\"\x16\n\x14GetSentTotalsRequest\"%\n\x15GetSentTotalsResponse\x12\x0c\n\x04sent\x18\x01 \x01(\x03\x32\xc9\x01\n\x13NotificationService\x12R\n\tListTexts\x12!.trypact_shop.v1.ListTextsRequest\x1a\".trypact_shop.v1.ListTextsResponse\x12^\n\rGetSentTotals\x12%.trypact_shop.v1.GetSentTotalsRequest\x1a&.trypact_shop.v1.GetSentTotalsResponseB[\n\x0ftrypact_shop.v1B\x11NotificationProtoP\x01Z3trypact.example/proto/trypact_shop/v1;trypactshopv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,10 +32,16 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact_shop.v1.notificatio
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017trypact_shop.v1B\021NotificationProtoP\001Z3trypact.example/proto/trypact_shop/v1;trypactshopv1'
-  _globals['_GETSENTTOTALSREQUEST']._serialized_start=55
-  _globals['_GETSENTTOTALSREQUEST']._serialized_end=77
-  _globals['_GETSENTTOTALSRESPONSE']._serialized_start=79
-  _globals['_GETSENTTOTALSRESPONSE']._serialized_end=116
-  _globals['_NOTIFICATIONSERVICE']._serialized_start=118
-  _globals['_NOTIFICATIONSERVICE']._serialized_end=235
+  _globals['_LISTTEXTSREQUEST']._serialized_start=55
+  _globals['_LISTTEXTSREQUEST']._serialized_end=108
+  _globals['_LISTTEXTSRESPONSE']._serialized_start=110
+  _globals['_LISTTEXTSRESPONSE']._serialized_end=171
+  _globals['_SENTTEXT']._serialized_start=173
+  _globals['_SENTTEXT']._serialized_end=245
+  _globals['_GETSENTTOTALSREQUEST']._serialized_start=247
+  _globals['_GETSENTTOTALSREQUEST']._serialized_end=269
+  _globals['_GETSENTTOTALSRESPONSE']._serialized_start=271
+  _globals['_GETSENTTOTALSRESPONSE']._serialized_end=308
+  _globals['_NOTIFICATIONSERVICE']._serialized_start=311
+  _globals['_NOTIFICATIONSERVICE']._serialized_end=512
 # @@protoc_insertion_point(module_scope)

@@ -34,6 +34,11 @@ class NotificationServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.ListTexts = channel.unary_unary(
+                '/trypact_shop.v1.NotificationService/ListTexts',
+                request_serializer=trypact__shop_dot_v1_dot_notification__pb2.ListTextsRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_notification__pb2.ListTextsResponse.FromString,
+                _registered_method=True)
         self.GetSentTotals = channel.unary_unary(
                 '/trypact_shop.v1.NotificationService/GetSentTotals',
                 request_serializer=trypact__shop_dot_v1_dot_notification__pb2.GetSentTotalsRequest.SerializeToString,
@@ -44,6 +49,13 @@ class NotificationServiceStub(object):
 class NotificationServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
+    def ListTexts(self, request, context):
+        """The text messages about an order, oldest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetSentTotals(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -53,6 +65,11 @@ class NotificationServiceServicer(object):
 
 def add_NotificationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'ListTexts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTexts,
+                    request_deserializer=trypact__shop_dot_v1_dot_notification__pb2.ListTextsRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_notification__pb2.ListTextsResponse.SerializeToString,
+            ),
             'GetSentTotals': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSentTotals,
                     request_deserializer=trypact__shop_dot_v1_dot_notification__pb2.GetSentTotalsRequest.FromString,
@@ -68,6 +85,33 @@ def add_NotificationServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class NotificationService(object):
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def ListTexts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.NotificationService/ListTexts',
+            trypact__shop_dot_v1_dot_notification__pb2.ListTextsRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_notification__pb2.ListTextsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def GetSentTotals(request,

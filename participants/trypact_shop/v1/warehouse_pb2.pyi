@@ -65,6 +65,8 @@ class Shipment(_message.Message):
     PARCEL_NUMBER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     ITEMS_FIELD_NUMBER: _builtins.int
+    XID_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
     shipment_id: _builtins.int
     order_id: _builtins.int
     shop_order_id: _builtins.int
@@ -75,6 +77,9 @@ class Shipment(_message.Message):
     parcel_number: _builtins.str
     """Empty until it is packed."""
     state: Global___ShipmentState.ValueType
+    xid: _builtins.str
+    """The transaction and the branch that last locked, deducted or shipped its pieces."""
+    branch_id: _builtins.str
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShipmentItem]: ...
     def __init__(
@@ -89,10 +94,12 @@ class Shipment(_message.Message):
         parcel_number: _builtins.str = ...,
         state: Global___ShipmentState.ValueType = ...,
         items: _abc.Iterable[Global___ShipmentItem] | None = ...,
+        xid: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["express_company", b"express_company", "items", b"items", "order_id", b"order_id", "packing", b"packing", "parcel_number", b"parcel_number", "shipment_id", b"shipment_id", "shop_order_id", b"shop_order_id", "state", b"state", "warehouse_id", b"warehouse_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "express_company", b"express_company", "items", b"items", "order_id", b"order_id", "packing", b"packing", "parcel_number", b"parcel_number", "shipment_id", b"shipment_id", "shop_order_id", b"shop_order_id", "state", b"state", "warehouse_id", b"warehouse_id", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -131,22 +138,28 @@ class ListShipmentsRequest(_message.Message):
     ORDER_ID_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    ORDER_IDS_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     """A payment order or a shop's order; 0 for all."""
     state: Global___ShipmentState.ValueType
     """UNSPECIFIED for all."""
     page_size: _builtins.int
     """At most 200; 0 means 50."""
+    @_builtins.property
+    def order_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 200 payment orders. All their parcels are returned, whatever `page_size` is."""
+
     def __init__(
         self,
         *,
         order_id: _builtins.int = ...,
         state: Global___ShipmentState.ValueType = ...,
         page_size: _builtins.int = ...,
+        order_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["order_id", b"order_id", "page_size", b"page_size", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["order_id", b"order_id", "order_ids", b"order_ids", "page_size", b"page_size", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

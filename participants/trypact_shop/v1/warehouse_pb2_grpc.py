@@ -55,7 +55,7 @@ class WarehouseServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def ListShipments(self, request, context):
-        """Oldest first.
+        """Oldest first. A seller receives only the parcels of its own shops.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -64,6 +64,7 @@ class WarehouseServiceServicer(object):
     def PackShipment(self, request, context):
         """Packs a parcel. When all parcels of a shop's order are packed, the order is shipped. Idempotent
         for the same parcel number. FAILED_PRECONDITION if the parcel is locked or was put back.
+        PERMISSION_DENIED for a seller of other shops.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

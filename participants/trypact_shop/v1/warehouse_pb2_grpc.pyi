@@ -32,10 +32,11 @@ class WarehouseServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WarehouseServiceAsyncStub: ...
     ListShipments: _grpc.UnaryUnaryMultiCallable[_warehouse_pb2.ListShipmentsRequest, _warehouse_pb2.ListShipmentsResponse]
-    """Oldest first."""
+    """Oldest first. A seller receives only the parcels of its own shops."""
     PackShipment: _grpc.UnaryUnaryMultiCallable[_warehouse_pb2.PackShipmentRequest, _warehouse_pb2.PackShipmentResponse]
     """Packs a parcel. When all parcels of a shop's order are packed, the order is shipped. Idempotent
     for the same parcel number. FAILED_PRECONDITION if the parcel is locked or was put back.
+    PERMISSION_DENIED for a seller of other shops.
     """
     GetLocalStock: _grpc.UnaryUnaryMultiCallable[_warehouse_pb2.GetLocalStockRequest, _warehouse_pb2.GetLocalStockResponse]
     """The pieces of orders by sku and warehouse."""
@@ -44,10 +45,11 @@ class WarehouseServiceStub:
 class WarehouseServiceAsyncStub(WarehouseServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListShipments: _aio.UnaryUnaryMultiCallable[_warehouse_pb2.ListShipmentsRequest, _warehouse_pb2.ListShipmentsResponse]  # type: ignore[assignment]
-    """Oldest first."""
+    """Oldest first. A seller receives only the parcels of its own shops."""
     PackShipment: _aio.UnaryUnaryMultiCallable[_warehouse_pb2.PackShipmentRequest, _warehouse_pb2.PackShipmentResponse]  # type: ignore[assignment]
     """Packs a parcel. When all parcels of a shop's order are packed, the order is shipped. Idempotent
     for the same parcel number. FAILED_PRECONDITION if the parcel is locked or was put back.
+    PERMISSION_DENIED for a seller of other shops.
     """
     GetLocalStock: _aio.UnaryUnaryMultiCallable[_warehouse_pb2.GetLocalStockRequest, _warehouse_pb2.GetLocalStockResponse]  # type: ignore[assignment]
     """The pieces of orders by sku and warehouse."""
@@ -59,7 +61,7 @@ class WarehouseServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _warehouse_pb2.ListShipmentsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_warehouse_pb2.ListShipmentsResponse, _abc.Awaitable[_warehouse_pb2.ListShipmentsResponse]]:
-        """Oldest first."""
+        """Oldest first. A seller receives only the parcels of its own shops."""
 
     @_abc_1.abstractmethod
     def PackShipment(
@@ -69,6 +71,7 @@ class WarehouseServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_warehouse_pb2.PackShipmentResponse, _abc.Awaitable[_warehouse_pb2.PackShipmentResponse]]:
         """Packs a parcel. When all parcels of a shop's order are packed, the order is shipped. Idempotent
         for the same parcel number. FAILED_PRECONDITION if the parcel is locked or was put back.
+        PERMISSION_DENIED for a seller of other shops.
         """
 
     @_abc_1.abstractmethod

@@ -13,7 +13,7 @@ from trypact_shop.contracts.member import EXTEND, SHORTEN, AddPointsRequest, Tak
 from trypact_shop.participants.member.membership import Extend, Shorten
 from trypact_shop.participants.member.tables import member, points_log
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
-from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, branch_of
 
 NAME = "member"
 # Delay in seconds before points are taken back that are not added yet.
@@ -47,7 +47,7 @@ def add_points(
     """Add the points of orders; the first points create the member."""
     orders = [call.request.order_id for call in calls]
     earned = set(connection.scalars(_EARNED, {"order_ids": orders}))
-    added: list[AddPointsRequest] = []
+    added: list[Call[AddPointsRequest]] = []
     results: list[Refuse | None] = []
     for call in calls:
         order_id = call.request.order_id
@@ -55,11 +55,13 @@ def add_points(
             results.append(Refuse("already_earned", f"order {order_id} has earned its points"))
         else:
             earned.add(order_id)
-            added.append(call.request)
+            added.append(call)
             results.append(None)
     if added:
-        _credit(connection, added)
-        insert_all(connection, points_log, map(asdict, added))
+        _credit(connection, [call.request for call in added])
+        insert_all(
+            connection, points_log, (asdict(each.request) | branch_of(each) for each in added)
+        )
     return results
 
 
@@ -78,7 +80,7 @@ def take_points(call: Call[TakePointsRequest], connection: Connection) -> None:
             UNKNOWN_RETRY_S, f"the points of order {request.order_id} are not added yet"
         )
     less = -request.points
-    taken = {"points": less, "growth": less}
+    taken = {"points": less, "growth": less} | branch_of(call)
     connection.execute(_CREDIT, {"user": user_id, "more_points": less, "more_growth": less})
     connection.execute(
         insert(points_log).values(

@@ -7,7 +7,7 @@ from trypact_shop.contracts.errors import Conflict, Forbidden, NotFound
 from trypact_shop.participants.member import accounts, addresses, spending
 from trypact_shop.participants.member.tables import member, points_log, users
 from trypact_shop.runtime.calls.callers import Role, current
-from trypact_shop.runtime.calls.rpc import threaded
+from trypact_shop.runtime.calls.rpc import from_row, threaded
 from trypact_shop.runtime.persistence.database import SqlServicer
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
@@ -82,6 +82,16 @@ class MemberService(SqlServicer, member_pb2_grpc.MemberServiceServicer):
         """Return the number and the amount of paid orders."""
         with self._reading.connect() as connection:
             return spending.of_user(connection, request.user_id)
+
+    @threaded
+    def ListPoints(self, request: member_pb2.ListPointsRequest) -> member_pb2.ListPointsResponse:
+        """Return the points that an order of a user has earned and lost."""
+        query = select(points_log).where(
+            points_log.c.order_id == request.order_id, points_log.c.user_id == request.user_id
+        )
+        rows = self._rows(query.order_by(points_log.c.refunded_version))
+        changes = [from_row(member_pb2.PointsChange, row) for row in rows]
+        return member_pb2.ListPointsResponse(changes=changes)
 
     @threaded
     def GetPointsTotals(

@@ -20,7 +20,7 @@ from trypact.inbox import Inbox, inbox_table
 
 from trypact_shop.contracts.order import ADDRESS_PARTS
 from trypact_shop.runtime.calls.callers import Role
-from trypact_shop.runtime.persistence.database import COUNTED, time_column
+from trypact_shop.runtime.persistence.database import COUNTED, branch_columns, time_column
 
 metadata = MetaData()
 # The events of orders that are added to `spending`.
@@ -116,5 +116,6 @@ points_log = Table(
     # 0 for the points that an order earned. The points of a refund are negative, and have the
     # version of the order that was refunded.
     Column("refunded_version", Integer, nullable=False, server_default="0"),
+    *branch_columns(),
     UniqueConstraint("order_id", "refunded_version", name="points_log_once"),
 )

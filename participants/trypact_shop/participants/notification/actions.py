@@ -12,7 +12,7 @@ from trypact.outbox import Message
 from trypact_shop.contracts.notification import SEND, SEND_REFUND, SendRequest
 from trypact_shop.participants.notification.tables import outbox, sent_log
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
-from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, branch_of
 
 NAME = "notification"
 
@@ -43,23 +43,22 @@ def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
 @batch_handler
 def log(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     """Log the text for each flow and its decision."""
-    insert_all(connection, sent_log, _texts(calls))
+    insert_all(connection, sent_log, (_text(call) | branch_of(call) for call in calls))
 
 
 @batch_handler
 def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     """Log the texts, and add them to the outbox for the SMS provider."""
-    texts = _texts(calls)
-    insert_all(connection, sent_log, texts)
+    log(calls, connection)
     # Both ids may have slashes. Without escaping, an initiator could use the reference of a text of
     # another transaction, which the provider would then drop as a repetition.
     messages = [
         Message(
             "sms",
-            text | {"reference": f"{quote(call.xid, safe='')}/{call.branch_id}"},
+            _text(call) | {"reference": f"{quote(call.xid, safe='')}/{call.branch_id}"},
             id=call.derived_id("sms"),
         )
-        for call, text in zip(calls, texts, strict=True)
+        for call in calls
     ]
     outbox.add_many(connection, messages)
 
@@ -68,12 +67,7 @@ def _flow(call: Call[SendRequest]) -> str:
     return "payment.refund" if call.action == SEND_REFUND.name else call.request.flow
 
 
-def _texts(calls: Sequence[Call[SendRequest]]) -> list[dict[str, Any]]:
-    return [
-        {
-            "user_id": call.request.user_id,
-            "order_id": call.request.order_id,
-            "text": _TEXTS[_flow(call), str(call.decision)].format(order_id=call.request.order_id),
-        }
-        for call in calls
-    ]
+def _text(call: Call[SendRequest]) -> dict[str, Any]:
+    order_id = call.request.order_id
+    text = _TEXTS[_flow(call), str(call.decision)].format(order_id=order_id)
+    return {"user_id": call.request.user_id, "order_id": order_id, "text": text}

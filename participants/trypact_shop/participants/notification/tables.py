@@ -3,7 +3,7 @@
 from sqlalchemy import BigInteger, Column, MetaData, String, Table
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.runtime.persistence.database import COUNTED, time_column
+from trypact_shop.runtime.persistence.database import COUNTED, branch_columns, time_column
 
 metadata = MetaData()
 outbox = Outbox(table=outbox_table(metadata))
@@ -16,4 +16,5 @@ sent_log = Table(
     Column("order_id", BigInteger, nullable=False, index=True),
     Column("text", String(255), nullable=False),
     time_column("create_time"),
+    *branch_columns(),
 )

@@ -30,13 +30,15 @@ from trypact_shop.contracts.warehouse import (
 from trypact_shop.participants.warehouse import shipments
 from trypact_shop.participants.warehouse.tables import State, local_stock, shipment, shipment_item
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
-from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, BUSY_RETRY_S
+from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, BUSY_RETRY_S, branch_of
 
 NAME = "warehouse"
 # The columns of a parcel that the request has.
 _COLUMNS = [each.name for each in fields(Parcel) if each.name != "lines"]
 # Delay in seconds before a call is retried whose parcels are not recorded yet.
 UNKNOWN_RETRY_S = 0.5
+
+_ParcelCalls = Sequence[Call[ParcelsRequest] | Call[ShipParcelsRequest]]
 
 
 def participant(fence: Fence) -> Participant:
@@ -54,33 +56,33 @@ def participant(fence: Fence) -> Participant:
 @batch_handler
 def lock(calls: Sequence[Call[ParcelsRequest]], connection: Connection) -> None:
     """Lock the pieces of unpaid orders."""
-    _record(connection, _parcels_of(calls), State.LOCKED)
+    _record(connection, calls, State.LOCKED)
 
 
 @batch_handler
 def deduct(calls: Sequence[Call[ParcelsRequest]], connection: Connection) -> None:
     """Deduct the pieces of paid orders, locked or not. Their parcels can be packed then."""
-    known = _record(connection, _parcels_of(calls), State.OPEN)
-    shipments.deduct(connection, known)
+    known = _record(connection, calls, State.OPEN)
+    shipments.deduct(connection, known, _by_parcel(calls))
 
 
 def unlock(call: Call[ParcelsRequest], connection: Connection) -> None:
     """Unlock the pieces of cancelled orders."""
-    known = _record(connection, call.request.parcels, State.PUT_BACK)
+    known = _record(connection, [call], State.PUT_BACK)
     shipments.put_back(connection, known)
 
 
 def ship(call: Call[ShipParcelsRequest], connection: Connection) -> None:
     """Record that a seller has shipped the pieces of parcels, deducted or not."""
-    known = _record(connection, call.request.parcels, State.OPEN)
-    shipments.deduct(connection, known)
+    known = _record(connection, [call], State.OPEN)
+    shipments.deduct(connection, known, _by_parcel([call]))
     parcels = shipments.lock(connection, shipment.c.shop_order_id == call.request.shop_order_id)
     _require_decided(parcels)
     present = [parcel for parcel in parcels if parcel.state in (State.OPEN, State.PACKED)]
-    shipments.ship(connection, present)
+    shipments.ship(connection, present, call)
 
 
-def _parcels_of(calls: Sequence[Call[ParcelsRequest]]) -> list[Parcel]:
+def _parcels_of(calls: _ParcelCalls) -> list[Parcel]:
     """Return each parcel once, because several messages can name the same order."""
     parcels: dict[int, Parcel] = {}
     for call in calls:
@@ -89,18 +91,30 @@ def _parcels_of(calls: Sequence[Call[ParcelsRequest]]) -> list[Parcel]:
     return list(parcels.values())
 
 
-def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> list[Row[Any]]:
+def _by_parcel(calls: _ParcelCalls) -> dict[int, Call[Any]]:
+    """Return the first message that names each parcel, by its `shipment_id`."""
+    return {parcel.shipment_id: call for call in reversed(calls) for parcel in call.request.parcels}
+
+
+def _record(connection: Connection, calls: _ParcelCalls, state: State) -> list[Row[Any]]:
     """Insert the parcels that are not known in this state, and return the known locked ones.
 
     So a late or repeated message has no effect: a parcel is locked once, and never again after it
     was deducted or unlocked.
     """
+    parcels = _parcels_of(calls)
     numbers = [parcel.shipment_id for parcel in parcels]
     known = shipments.lock(connection, shipment.c.shipment_id.in_(numbers))
     known_numbers = {parcel.shipment_id for parcel in known}
     new = [parcel for parcel in parcels if parcel.shipment_id not in known_numbers]
     values = {"state": state, "deduct_time": now_us() // 1_000_000 if state == State.OPEN else 0}
-    rows = [{name: getattr(parcel, name) for name in _COLUMNS} | values for parcel in new]
+    messages = _by_parcel(calls)
+    rows = [
+        {name: getattr(parcel, name) for name in _COLUMNS}
+        | values
+        | branch_of(messages[parcel.shipment_id])
+        for parcel in new
+    ]
     insert_all(connection, shipment, rows)
     lines = [(parcel, line) for parcel in new for line in parcel.lines]
     is_put_back = state == State.PUT_BACK
@@ -175,7 +189,7 @@ class Outbound:
 
     def confirm(self, call: Call[OutboundRequest], connection: Connection) -> None:
         """Ship the parcels; their pieces leave the stock."""
-        shipments.ship(connection, self._marked(call, connection))
+        shipments.ship(connection, self._marked(call, connection), call)
 
     def cancel(self, call: Call[OutboundRequest], connection: Connection) -> None:
         """Remove the mark."""

@@ -39,7 +39,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[Servicers]
         packing = None
         if os.environ.get(SHIP_AFTER_VARIABLE):
             packing = asyncio.create_task(pack_by_time(packer, seconds_of(SHIP_AFTER_VARIABLE, 1)))
-        yield [WarehouseService(engine, packer)]
+        yield [WarehouseService(engine, packer, orders)]
         if packing is not None:
             packing.cancel()
 

@@ -5,7 +5,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import Column, ColumnElement, Connection, Row, select, update
+from sqlalchemy import Column, ColumnElement, Connection, Row, bindparam, select, update
+from trypact import Call
 from trypact.clock import now_us
 from trypact.outbox import Message
 
@@ -18,7 +19,7 @@ from trypact_shop.participants.warehouse.tables import (
     shipment,
     shipment_item,
 )
-from trypact_shop.runtime.persistence.database import must_change
+from trypact_shop.runtime.persistence.database import branch_of, must_change
 
 # The changes of each row of the stock, by its key: a sku and a warehouse.
 StockChanges = Mapping[tuple[int, int], Mapping[Column[int], int]]
@@ -60,17 +61,28 @@ def set_state(
     connection.execute(update(shipment).where(these).values(state=state, **values))
 
 
-def deduct(connection: Connection, parcels: Sequence[Row[Any]]) -> None:
-    """Deduct the pieces of locked parcels that were paid. They can be packed then."""
+def deduct(
+    connection: Connection, parcels: Sequence[Row[Any]], calls: Mapping[int, Call[Any]]
+) -> None:
+    """Deduct the pieces of locked parcels that were paid. They can be packed then.
+
+    `calls` has the message of each parcel, by its `shipment_id`.
+    """
     if not parcels:
         return
-    set_state(connection, parcels, State.OPEN, deduct_time=now_us() // 1_000_000)
+    statement = update(shipment).where(shipment.c.shipment_id == bindparam("parcel"))
+    deducted = {"state": State.OPEN, "deduct_time": now_us() // 1_000_000}
+    rows = [
+        {"parcel": parcel.shipment_id} | deducted | branch_of(calls[parcel.shipment_id])
+        for parcel in parcels
+    ]
+    connection.execute(statement, rows)
     _move_pieces(connection, parcels, local_stock.c.locked, local_stock.c.deducted)
 
 
-def ship(connection: Connection, parcels: Sequence[Row[Any]]) -> None:
+def ship(connection: Connection, parcels: Sequence[Row[Any]], call: Call[Any]) -> None:
     """Record that locked parcels have left."""
-    set_state(connection, parcels, State.SHIPPED)
+    set_state(connection, parcels, State.SHIPPED, **branch_of(call))
     _move_pieces(connection, parcels, local_stock.c.deducted, local_stock.c.shipped)
 
 

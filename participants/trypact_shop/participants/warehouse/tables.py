@@ -19,6 +19,8 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
+from trypact_shop.runtime.persistence.database import branch_columns
+
 metadata = MetaData()
 # Its messages report packed orders; see `jobs.py`.
 outbox = Outbox(table=outbox_table(metadata))
@@ -51,6 +53,8 @@ shipment = Table(
     Column("state", SmallInteger, nullable=False),
     # When its pieces were deducted, in seconds since 1970.
     Column("deduct_time", BigInteger, nullable=False),
+    # The branch that last locked, deducted or shipped its pieces.
+    *branch_columns(),
     CheckConstraint("state BETWEEN 1 AND 6", name="shipment_state"),
 )
 

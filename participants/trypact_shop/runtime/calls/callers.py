@@ -54,6 +54,8 @@ METHODS: Mapping[Role, frozenset[str]] = {
             "OrderService.ShipOrder",
             "RatingService.AnswerRating",
             "RatingService.ListRatings",
+            "WarehouseService.ListShipments",
+            "WarehouseService.PackShipment",
         }
     ),
     Role.PLATFORM: frozenset(
