@@ -8,7 +8,10 @@ from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 # Importing the tables here would slow down the start of all commands.
 _FOLDER = files("trypact_shop.participants")
-_SERVICES = [name for name in ENDPOINTS if (_FOLDER / name / "tables.py").is_file()]
+# Each service with SQL tables -> their module.
+_TABLES = {"order": "storage.tables"} | {
+    name: "tables" for name in ENDPOINTS if (_FOLDER / name / "tables.py").is_file()
+}
 _DIALECTS = {
     "postgresql": "postgresql+psycopg",
     "mysql": "mysql+pymysql",
@@ -18,7 +21,7 @@ _DIALECTS = {
 
 
 @click.command()
-@click.argument("service", type=click.Choice(_SERVICES), default="order")
+@click.argument("service", type=click.Choice(list(_TABLES)), default="order")
 @click.option(
     "--database",
     type=click.Choice(list(_DIALECTS)),
@@ -51,6 +54,6 @@ def schema(service: str, database: str, shards: int | None) -> None:
         click.echo(f"{text};\n")
 
     engine = create_mock_engine(f"{_DIALECTS[database]}://", show)
-    tables = import_module(f"trypact_shop.participants.{service}.tables")
+    tables = import_module(f"trypact_shop.participants.{service}.{_TABLES[service]}")
     create_tables(engine, tables.metadata, checkfirst=False)
     fence_table(MetaData()).metadata.create_all(engine, checkfirst=False)

@@ -31,7 +31,8 @@ class Database:
         self._tables = [fence.table, *reversed(storage.tables.sorted_tables)]
         is_sqlite = engine.dialect.name == "sqlite"
         self.portability_errors = check_portability(engine, self._tables) if is_sqlite else []
-        module = import_module(f"trypact_shop.participants.{service.name}.tables")
+        tables = "storage.tables" if service.name == "order" else "tables"
+        module = import_module(f"trypact_shop.participants.{service.name}.{tables}")
         # Events are published only if there is a broker.
         self.outboxes = [
             value
