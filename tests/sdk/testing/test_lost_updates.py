@@ -16,7 +16,7 @@ from trypact.enums import Kind
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 from trypact.fence.fence import SLOW_COMMIT_S
 from trypact.testing import NotConformant, conformance
-from trypact.testing.conformance_suite import run_cases
+from trypact.testing.conformance_suite import lost_updates, run_cases
 from trypact.testing.conformance_suite.case_run import ActionUnderTest
 from trypact.testing.conformance_suite.cases import CASES
 from trypact.testing.conformance_suite.lost_updates import CALLS
@@ -91,8 +91,9 @@ async def test_conformance_fails_only_the_case_of_the_faulty_handler(
 
 @pytest.mark.parametrize("slow_calls", [CALLS, 2 * CALLS], ids=["at first", "always"])
 async def test_conformance_does_not_pass_a_handler_that_reads_after_the_slow_commit(
-    engine: Engine, slow_calls: int
+    engine: Engine, slow_calls: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(lost_updates, "CALL_MAX_S", SLOW_COMMIT_S)
     lock = threading.Lock()
     numbers = itertools.count()
 

@@ -32,6 +32,8 @@ from trypact.testing.conformance_suite.state_numbers import Position, changes
 # The concurrent calls of a round, and the rounds of a case.
 CALLS = 6
 ROUNDS = 2
+# A slower call that receives a lock may read its row only after its predecessor's slow commit.
+CALL_MAX_S = SLOW_COMMIT_S
 # The decimal places to which changes are compared, because a probe may read floats.
 _PLACES = 6
 # A call that has waited for the row of a slow commit is answered within this time after it.
@@ -159,8 +161,7 @@ def _require_slow_commit(case: CaseRun, operation: Operation) -> None:
     """Keep a case from passing if its calls could have shown a lost update only by chance."""
     if case.ignores_slow_commit:
         raise Skipped(_NO_WAIT)
-    if case.fastest_s.get(operation, 0) >= SLOW_COMMIT_S:
-        # A call that receives a lock may read the row only after its predecessor's slow commit.
+    if case.fastest_s.get(operation, 0) >= CALL_MAX_S:
         case.unchecked.append("lost-updates")
 
 
