@@ -389,7 +389,9 @@ def _parameter(field: str) -> str:
 
 def _table(declared: Declaration) -> tuple[sa.Table, dict[str, sa.Column[object]]]:
     """Return a table with quoted names, and its columns by their names."""
-    names = [*declared.key, *declared.counters, *filter(None, [declared.version])]
+    names = [*declared.key, *declared.counters]
+    if declared.version:
+        names.append(declared.version)
     # SQLAlchemy reserves the key of a column for a parameter, and no field's parameter has a space.
     columns: dict[str, sa.Column[object]] = {
         name: sa.Column(name, key=f"column {number}", quote=True)
