@@ -74,8 +74,6 @@ def refund(
         # A job starts the refund of a return; `order_return_log` has the steps that led to it.
         actor=actors.SYSTEM if return_id else callers.current().actor,
     )
-    refunded_goods = sum(item.refunded_cents for shop in order.shops for item in shop.items)
-    kept_cents = order.price_cents - refunded_goods
     return RefundOrder(
         order_id=order.order_id,
         buyer_user_id=order.buyer_user_id,
@@ -83,11 +81,18 @@ def refund(
         lines=[Line(chosen[item.order_id][1].sku_id, item.quantity) for item in items],
         goods=goods,
         coupon_ids=list(coupons.values()),
-        kept_cents=(kept_cents, kept_cents - sum(item.cents for item in items)),
+        kept_cents=_kept_cents(order, sum(item.cents for item in items)),
         return_version=return_version,
         take_back=business_of(order).take_back,
         settlements=_kept_shipping(order, left) if return_id else [],
     )
+
+
+def _kept_cents(order: order_pb2.Order, refund_cents: int) -> tuple[int, int]:
+    """Return the price of the goods that the buyer keeps, before and after a refund."""
+    refunded = sum(item.refunded_cents for shop in order.shops for item in shop.items)
+    kept = order.price_cents - refunded
+    return kept, kept - refund_cents
 
 
 def _find_items(
