@@ -34,8 +34,8 @@ def test_order_log_names_the_seller_of_a_shipment(cluster: ShopCluster, goods: B
 def test_order_page_is_complete_when_inventory_is_down(
     cluster: ShopCluster, user: StorefrontUser
 ) -> None:
-    goods = Buyer(cluster, shop_id=77)
-    shop = inventory_pb2.Shop(shop_id=77, shop_name="Hill Kilns")
+    goods = Buyer(cluster, shop_id=78)
+    shop = inventory_pb2.Shop(shop_id=78, shop_name="Hill Kilns")
     cluster.inventory.SaveShop(inventory_pb2.SaveShopRequest(shop=shop), timeout=TIMEOUT)
     query = inventory_pb2.GetGoodsRequest(sku_ids=[goods.sku_id])
     (cup,) = cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods

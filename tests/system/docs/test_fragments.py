@@ -192,6 +192,7 @@ def test_fragments_of_all_pages_are_run() -> None:
         "README.md",
         "docs/explanation/reading-the-sample-application.md",
         "docs/how-to/choose-a-handler.md",
+        "docs/how-to/counters.md",
         "docs/how-to/pay-through-a-provider.md",
         "docs/how-to/shared-commits.md",
     }
