@@ -1,7 +1,7 @@
 """SQL statements that a handler in a batch must not run."""
 
 import pytest
-from trypact._database.adapters.sql_text import find_transaction_end
+from trypact._database.adapters.sql_text import find_lasting_effect, find_transaction_end, sorted_by
 
 
 @pytest.mark.parametrize(
@@ -47,3 +47,34 @@ def test_find_transaction_end_ignores_other_statements(statement: str) -> None:
 
 def test_find_transaction_end_does_not_join_two_comments() -> None:
     assert find_transaction_end("/* app */ SELECT CASE WHEN a THEN 1 /* none */ END") is None
+
+
+@pytest.mark.parametrize(
+    ("statement", "words"),
+    [
+        ("SELECT pg_notify('orders', '')", {"pg_notify"}),
+        ("INSERT INTO audit VALUES (txid_current())", {"txid_current"}),
+        ("SELECT pg_current_xact_id()", {"pg_current_xact_id"}),
+        ("CALL debit(1)", {"CALL"}),
+        ("SELECT 1; create temporary table lines (n int)", {"CREATE"}),
+        ("UPDATE account SET note = 'set_config; SET x' -- pg_notify", set()),
+    ],
+)
+def test_lasting_effects_are_found_outside_of_strings_and_comments(
+    statement: str, words: set[str]
+) -> None:
+    assert find_lasting_effect(statement) == words
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_sorted"),
+    [
+        ('SELECT "at", balance FROM ledger ORDER BY 1 DESC', True),
+        ("SELECT at FROM ledger ORDER BY id", False),
+        ("SELECT max(id) FROM ledger WHERE at IS NULL", False),
+    ],
+)
+def test_sorting_includes_a_column_by_its_position_but_not_by_its_mention(
+    statement: str, is_sorted: bool
+) -> None:
+    assert ("at" in sorted_by(statement)) == is_sorted

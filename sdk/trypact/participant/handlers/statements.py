@@ -22,7 +22,7 @@ from typing import (
 )
 from uuid import UUID
 
-from trypact._database.adapters.sql_text import without_quoted, without_strings
+from trypact._database.adapters.sql_text import reads_clock, without_quoted, without_strings
 from trypact._database.errors import constraint_name, driver_message, is_violation
 from trypact._database.queries import Result
 from trypact._database.running_handler import running_transaction
@@ -95,10 +95,6 @@ _AROUND_OPERAND = re.compile(
 )
 _RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
 _ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
-# The words with which a statement can change no row only because a group's calls share `now()`.
-_SHARED_CLOCK = re.compile(
-    r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
-)
 _VARIABLE = re.compile(r"(?<![@\w])@(\w+)")
 _MISSING = object()
 _SAVEPOINT = "SAVEPOINT trypact_statement"
@@ -245,7 +241,7 @@ class Statement:
         self._key_read_at = -math.inf
         self._string = compiled.string
         # Whether a group can cause its refusal, so that only a run of its own can refuse it.
-        self.is_refused_alone = _SHARED_CLOCK.search(self._text) is not None
+        self.is_refused_alone = reads_clock(self._text)
         # By the name of a database, each with the time at which it was read.
         self._column_values: dict[str, tuple[ColumnValues, float]] = {}
         # By each action and database in which a plain handler has called it with fitting columns:
