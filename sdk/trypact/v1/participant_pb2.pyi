@@ -722,10 +722,7 @@ class InspectResponse(_message.Message):
 
     @_builtins.property
     def shared_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
-        """For a request with `shared_commits_of`: the operations whose handlers are functions that may
-        share a commit. The successful calls of one such commit have the same `changed_at_us`, if all
-        or none of them have a result.
-        """
+        """The operations of the action in `shared_commits_of` whose handlers have `shares_commit`."""
 
     def __init__(
         self,
