@@ -35,6 +35,19 @@ def visible_text(page: str) -> str:
     return html.unescape(re.sub(r"<[^>]*>", " ", page))
 
 
+def test_checkout_places_an_order_when_the_balance_service_hangs(
+    cluster: ShopCluster, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+
+    with cluster.participants["balance"].suspended():
+        assert "it cannot be read now" in user.open("/checkout")
+        user.post("/checkout", token=user.hidden("token"), **RECIPIENT)
+
+    assert "Pay with Alipay" in user.page
+
+
 @pytest.mark.parametrize("service", NEEDED_BY)
 # Each case restarts a process.
 @pytest.mark.soak_with(*(name for name in NEEDED_BY if name != "order"))

@@ -1,10 +1,10 @@
 """The services that the storefront calls, and the data of its pages."""
 
 import asyncio
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from grpc import StatusCode
 from grpc.aio import AioRpcError
@@ -55,6 +55,8 @@ _OPTIONAL_TIMEOUT_S = 1.0
 _PARCELS_TIMEOUT_S = 2.0
 # For the names of goods and shops, which most pages can omit only by showing their numbers.
 _NAMES_TIMEOUT_S = 3.0
+# For the balance, without which the checkout offers no coins.
+_BALANCE_TIMEOUT_S = 3.0
 
 # The number of orders and payments that a page lists.
 LISTED_MAX = 100
@@ -63,7 +65,6 @@ LISTED_MAX = 100
 # The available pieces of goods without stock, such as memberships.
 _UNLIMITED = 1_000
 
-ResultT = TypeVar("ResultT")
 # The parcels that are not put back, by the number of their shop's order.
 Parcels = dict[int, list[warehouse_pb2.Shipment]]
 
@@ -95,16 +96,6 @@ class Wallet:
     money_cents: int | None
     coins: int
     coupons: list[coupon_pb2.Coupon]
-
-
-async def if_available(call: Awaitable[ResultT]) -> ResultT | None:
-    """Return the result of a call, or None if its service is unavailable."""
-    try:
-        return await call
-    except AioRpcError as error:
-        if error.code() is not StatusCode.UNAVAILABLE:
-            raise
-        return None
 
 
 class Services:
@@ -229,16 +220,25 @@ class Services:
 
     async def wallet(self, user_id: int) -> Wallet:
         """Return the balance, the coins and the unused coupons of a user."""
-        query = balance_pb2.ListAccountsRequest(user_ids=[user_id])
-        accounts, coupons = await asyncio.gather(
-            if_available(self.balance.ListAccounts(query)),
+        account, coupons = await asyncio.gather(
+            self._account_if_available(user_id),
             self.coupon.ListCoupons(coupon_pb2.ListCouponsRequest(user_id=user_id)),
         )
         free = [each for each in coupons.coupons if each.state == coupon_pb2.COUPON_STATE_FREE]
-        if accounts is None:
+        if account is None:
             return Wallet(None, 0, free)
-        account = accounts.accounts[0] if accounts.accounts else balance_pb2.Account()
         return Wallet(account.money_available_cents, account.coins_available, free)
+
+    async def _account_if_available(self, user_id: int) -> balance_pb2.Account | None:
+        """Return the account of a user; None if the balance service does not answer."""
+        request = balance_pb2.ListAccountsRequest(user_ids=[user_id])
+        try:
+            listed = await self.balance.ListAccounts(request, timeout=_BALANCE_TIMEOUT_S)
+        except AioRpcError as error:
+            if error.code() not in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED):
+                raise
+            return None
+        return listed.accounts[0] if listed.accounts else balance_pb2.Account()
 
     async def cart(self, user_id: int) -> Sequence[checkout_pb2.CartItem]:
         """Return the items of a user's cart."""
