@@ -11,7 +11,7 @@ from trypact.call import Ok
 from trypact.fence import Status
 from trypact_coordinator.cli.output import print_prose
 from trypact_coordinator.core import events
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
+from trypact_coordinator.core.transaction import BranchSpec, Decision, FenceStatus, Kind, Operation
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.fence_statements import keep_row
 from trypact_coordinator.text import code_of
@@ -52,6 +52,13 @@ def printed_sql(
     else:
         scenario.answers("other", Operation.TRY, events.Ok())
     scenario.answers(branch.id, Operation[operation.upper()], events.Refused("no"))
+    return sql_of_explanation(scenario, xid, capsys)
+
+
+def sql_of_explanation(
+    scenario: Scenario, xid: str, capsys: pytest.CaptureFixture[str]
+) -> list[str]:
+    """Return the statements that the command line prints for the transaction of a scenario."""
     tx = replace(scenario.tx, spec=replace(scenario.tx.spec, xid=xid))
     print_prose(explain(tx, scenario.now))
     (block,) = filter(None, map(code_of, capsys.readouterr().out.split("\n\n")))
@@ -121,3 +128,19 @@ def test_printed_sql_changes_no_row_that_shows_another_effect(
             each for each in Status if changes(sql, action=STOCK.action, status=each)
         } == expected
         assert not changes(sql, action="inventory.another", status="TRIED")
+
+
+def test_printed_sql_replaces_only_the_disputed_status(
+    shop: Shop, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The journal has a Confirm, but the coordinator has read a cancelled row in the fence."""
+    scenario = Scenario(STOCK).confirmed_tries().answers(STOCK.id, Operation.CONFIRM, events.Ok())
+    scenario.apply(events.Inspected(fences=((STOCK.id, FenceStatus.CANCELLED),)))
+    for xid in "disputed", "changed-since":
+        shop.run("try", lambda connection: b"", xid=xid, branch_id=STOCK.id)
+    shop.run("cancel", lambda connection: b"", xid="disputed", branch_id=STOCK.id)
+
+    assert changed_rows(shop, sql_of_explanation(scenario, "changed-since", capsys)) == 0
+    assert changed_rows(shop, sql_of_explanation(scenario, "disputed", capsys)) == 1
+    assert shop.run("confirm", xid="disputed", branch_id=STOCK.id) == Ok()
+    assert shop.ran == []
