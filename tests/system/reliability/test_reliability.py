@@ -4,7 +4,6 @@ import pytest
 
 from tests.system.reliability.page import PAGE, current_version, load, render
 from tests.system.reliability.suites import SUITES, Extent, shop_simulation, simulation
-from tests.system.upgrade.last_release import last_release
 
 pytestmark = pytest.mark.long
 
@@ -16,10 +15,9 @@ def test_reliability_page_contains_the_stored_figures() -> None:
 def test_reliability_page_belongs_to_the_version_that_is_released() -> None:
     """The README cites this page, so a new version needs a new run of every suite."""
     version = current_version()
-    is_new_version = version != last_release().version
     outdated = [name for name in SUITES if load().versions.get(name) != version]
 
-    assert not (is_new_version and outdated), f"run `make reliability` for {version}: {outdated}"
+    assert not outdated, f"run `make reliability` for {version}: {outdated}"
 
 
 def test_simulation_suite_counts_runs() -> None:
