@@ -520,18 +520,15 @@ async def test_new_term_resumes_transactions_in_flight() -> None:
 
 
 async def test_rejected_record_is_recovered_by_next_scan() -> None:
-    shop = ScriptedCoordinator(
-        replace(SETTINGS, sweep_every_ms=1, recovery_scan_interval_ms=10_000)
-    )
+    shop = ScriptedCoordinator(replace(SETTINGS, sweep_every_ms=1, recovery_scan_interval_ms=1))
     await shop.open()
     run = shop.execute("x", STOCK)
     await turns_until(lambda: shop.transport.unanswered == 1)
     shop.journal.refuse_next = True
+    sent = shop.transport.next_send()
     await shop.answer(Ok())
     with pytest.raises(RecordRejected):
         await run
-    sent = shop.transport.next_send()
-    shop.now_us += 11 * SECOND
     async with asyncio.timeout(SECONDS_MAX):
         await sent
     await shop.answer(Ok(), calls=2)
