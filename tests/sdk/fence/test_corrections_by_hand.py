@@ -113,7 +113,6 @@ def test_printed_sql_changes_no_row_that_shows_another_effect(
     shop: Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An operator who sees one changed row applies the effect, so these rows must stay."""
-    replaced = {"confirm": {"TRIED"}, "cancel": {"TRIED", "TRY_PENDING"}}
     table = shop.fence.table
     shop.run("try", lambda connection: b"", xid="x", branch_id=STOCK.id)
 
@@ -122,11 +121,10 @@ def test_printed_sql_changes_no_row_that_shows_another_effect(
             connection.execute(table.update().where(table.c.xid == "x").values(row))
         return changed_rows(shop, statements) > 0
 
-    for operation, expected in replaced.items():
+    for operation in "confirm", "cancel":
         sql = printed_sql("x", STOCK, operation, capsys)
-        assert {
-            each for each in Status if changes(sql, action=STOCK.action, status=each)
-        } == expected
+        replaced = [each for each in Status if changes(sql, action=STOCK.action, status=each)]
+        assert replaced == ["TRIED"]
         assert not changes(sql, action="inventory.another", status="TRIED")
 
 

@@ -16,7 +16,7 @@ _NO_BYTES = "coalesce((SELECT result FROM trypact_fence WHERE xid = ''), '')"
 # status shows an effect that the operator must examine first: the opposite one, or one in progress.
 _FORMER = {
     FenceStatus.CONFIRMED: (FenceStatus.TRIED,),
-    FenceStatus.CANCELLED: (FenceStatus.TRIED, FenceStatus.TRY_PENDING),
+    FenceStatus.CANCELLED: (FenceStatus.TRIED,),
     FenceStatus.TRIED: (FenceStatus.REFUSED,),
     FenceStatus.DELIVERED: (FenceStatus.REFUSED,),
 }
