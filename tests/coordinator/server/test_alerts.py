@@ -134,6 +134,27 @@ async def test_failing_call_is_notified_after_two_minutes_and_a_refusal_at_once(
     assert notified == [["refused"], [], ["failing"]]
 
 
+async def test_notification_explains_the_transaction_that_needs_an_operator(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    stopped = errs(transaction_pb2.FAILURE_UNREACHABLE, "it has stopped")
+    harness.participant.on("gift", "Confirm", *[stopped] * 1_000)
+    for xid in "old", "young":
+        await harness.execute(branch("gift"), xid=xid, wait_until=DECIDED)
+        while not (await harness.coordinator.initiators.get(xid)).stuck:
+            await last_for(0.01)
+    while [each.transactions for each in await harness.coordinator.operators.causes()] != [2]:
+        await last_for(0.01)
+    clock.us = (await harness.coordinator.initiators.get("young")).created_at + 2 * MINUTE - 1
+
+    await new_alerts(harness, clock, receiver).check()
+
+    (sent,) = receiver.take_all()
+    assert sent.json["xids"] == ["young", "old"]
+    assert sent.json["explanation"].startswith("Transaction old ")
+    assert "An operator is needed" in sent.json["explanation"]
+
+
 async def test_restarted_coordinator_repeats_no_notification(
     harness: Harness, clock: SetClock, receiver: WebhookReceiver
 ) -> None:

@@ -26,6 +26,7 @@ from trypact_coordinator.server.explain.causes import describe_cause
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import blocking_branches
+from trypact_coordinator.server.explain.urgency import needs_operator
 from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed, WebhookRejected
 from trypact_coordinator.text import as_example, plural
 
@@ -109,7 +110,9 @@ class Alerts:
                 cause = describe_cause(count, examples, now)
                 if key not in alerts and cause.may_end_by_itself:
                     continue
-                body = self._body_of_cause(event, cause, examples[0], now)
+                # The newest transactions of a cause may still end by themselves.
+                example = next((tx for tx in examples if needs_operator(tx, now)), examples[0])
+                body = self._body_of_cause(event, cause, example, now)
                 body["other_causes"] = others = len(causes) - 1
                 if others:
                     stuck = sum(each.transactions for each in causes.values()) - count.transactions
