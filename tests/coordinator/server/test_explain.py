@@ -191,8 +191,8 @@ def test_explain_advises_retry_and_skip_for_stuck_confirm() -> None:
     advice = paragraphs("""
         What to do: repair inventory, then `trypact tx retry order-17 --reason ...` retries
         immediately. Only if you must correct its effect by hand, pause the transaction, run the SQL
-        below, and then `trypact tx skip-branch order-17 stock --reason ...`. The decision cannot be
-        changed.
+        below, and then `trypact tx skip-branch order-17 stock --reason ...`. Afterwards, resume the
+        transaction if it is still open. The decision cannot be changed.
 
         SQL for branch stock, in the database of inventory. Run it in the same local transaction as
         your correction. If the INSERT adds the row, check that the data has the effect of a Try.
@@ -268,6 +268,20 @@ def test_explain_describes_paused_transaction() -> None:
     assert "The deadline still applies." in text
     assert "The next attempt is made after it is resumed." in text
     assert text.endswith("What to do: `trypact tx resume order-17 --reason ...` resumes its calls.")
+
+
+def test_explain_has_sql_for_a_failing_branch_that_was_paused_before_it_was_stuck() -> None:
+    scenario = Scenario(STOCK, MONEY).confirmed_tries()
+    scenario.answers("stock", Operation.CONFIRM, Unknown("X: y"), 1)
+    scenario.apply(PauseCommand(actor="ann", reason="paying by hand"))
+
+    text = scenario.explain_after(1)
+
+    assert not scenario.tx.stuck
+    assert "`trypact tx skip-branch order-17 stock --reason ...`. Afterwards, resume" in text
+    assert "SQL for branch stock" in text
+    # The Confirm of this branch is in flight, and has not failed.
+    assert "SQL for branch money" not in text
 
 
 def test_explain_describes_frozen_transaction() -> None:

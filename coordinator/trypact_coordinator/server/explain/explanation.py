@@ -56,6 +56,7 @@ _PENDING_IS_NO_RETRY = (
     "Only an ExternalFence runs a handler again after PENDING; to be called again, any other "
     "handler must raise RetryLater instead."
 )
+_RESUME_AFTER_SKIP = "Afterwards, resume the transaction if it is still open."
 _OTHER_FENCES = (
     "The SQL is for PostgreSQL, MySQL, MariaDB and SQLite. If the fence's table has another name, "
     "replace trypact_fence. For Redis and MongoDB, see “Correct a branch by hand” in "
@@ -412,10 +413,10 @@ def _advice(tx: Transaction, repair: str, now: int) -> str:
             f"corrected by hand, {_skip(tx, stuck)}. If calls remain, "
             f"{_command(tx, 'resume')} resumes them."
         )
-    if tx.paused and stuck and tx.decided:
+    if tx.paused and tx.decided and (failing := _stuck_or_failing(tx)):
         return (
             f"What to do: {_command(tx, 'resume')} resumes its calls. To correct the effect by "
-            f"hand instead, {_skip(tx, stuck)}."
+            f"hand instead, {_skip(tx, failing[0])}. {_RESUME_AFTER_SKIP}"
         )
     if tx.paused:
         return f"What to do: {_command(tx, 'resume')} resumes its calls."
@@ -439,8 +440,16 @@ def _advice_stuck(tx: Transaction, stuck: Branch, repair: str, now: int) -> str:
         )
     return (
         f"repair {stuck.spec.participant}, then {retry} Only if you must correct its effect by "
-        f"hand, pause the transaction, {_skip(tx, stuck)}. The decision cannot be changed."
+        f"hand, pause the transaction, {_skip(tx, stuck)}. {_RESUME_AFTER_SKIP} "
+        "The decision cannot be changed."
     )
+
+
+def _stuck_or_failing(tx: Transaction) -> list[Branch]:
+    """Return the stuck branches, and then the other branches whose last call has failed."""
+    failing = [b for b in tx.branches if not b.stuck and not b.pending and failed_calls(tx, b)]
+    stuck = [b for b in tx.branches if b.stuck]
+    return stuck + [b for b in failing if b.state not in SETTLED and b.role is not Role.NOTICE]
 
 
 def _skip(tx: Transaction, branch: Branch) -> str:
@@ -578,11 +587,16 @@ def _correctable(tx: Transaction, now: int) -> list[tuple[Branch, Decision]]:
             for branch in tx.branches
             if not shows_end(branch.spec.kind, branch.fence, decision)
         ]
-    is_needed = needs_operator(tx, now)
-    # A pending operation is finished with its completer, which writes the row.
-    stuck = [b for b in tx.branches if b.stuck and is_needed and (tx.paused or not b.pending)]
+    if tx.paused:
+        # Without further calls, a failing branch cannot become stuck.
+        blocked = _stuck_or_failing(tx)
+    elif needs_operator(tx, now):
+        # A pending operation is finished with its completer, which writes the row.
+        blocked = [b for b in tx.branches if b.stuck and not b.pending]
+    else:
+        blocked = []
     skipped = [b for b in tx.branches if b.state is BranchState.SKIPPED and not b.stuck]
-    return [(branch, tx.decision) for branch in stuck + skipped if branch.role is not Role.NOTICE]
+    return [(branch, tx.decision) for branch in blocked + skipped if branch.role is not Role.NOTICE]
 
 
 def _correction(tx: Transaction, branch: Branch, decision: Decision, now: int) -> Iterator[str]:
