@@ -308,8 +308,7 @@ class _Rows(Generic[SessionT]):
             cursor = ""
         else:
             found, cursor = self._page(query.cursor, _PAGE_ROWS)
-        names = ("xid", "branch_id", "action", "kind", "status", "updated_at")
-        rows = [InspectedRow._make(row[name] for name in names) for row in found]
+        rows = [_inspected(row) for row in found]
         return FoundRows(rows, self._marker().get("cleaned_until", 0), cursor)
 
     def identity(self, new: str) -> str:
@@ -575,6 +574,14 @@ def _record_async_writes() -> None:
 def _is_transient(error: Exception) -> bool:
     label = "TransientTransactionError"
     return isinstance(error, errors.PyMongoError) and error.has_error_label(label)
+
+
+def _inspected(row: Mapping[str, Any]) -> InspectedRow:
+    # After a correction by hand, the time can be a double, as mongosh writes large numbers.
+    updated_at = int(row["updated_at"])
+    return InspectedRow(
+        row["xid"], row["branch_id"], row["action"], row["kind"], row["status"], updated_at
+    )
 
 
 def _id_of(key: Key) -> str:

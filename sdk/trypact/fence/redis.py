@@ -713,7 +713,9 @@ def _decode(text: _Stored) -> FenceRow | None:
     if text is None:
         return None
     found = json.loads(text)
-    return FenceRow(**{**found, "result": b64decode(found["result"])})
+    # After a correction by hand, the times can be floats, because Lua's cjson writes them so.
+    times = {name: int(found[name]) for name in ("created_at", "updated_at", "not_after")}
+    return FenceRow(**{**found, **times, "result": b64decode(found["result"])})
 
 
 def _is_expired(row: FenceRow, before_us: int) -> bool:

@@ -14,6 +14,7 @@ from trypact.fence.sql import rows as rows_module
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse
 from tests.sdk.fence.stock import ALL_FENCES, Gate, Shop, in_all_modes, refused_by
 from tests.support.cleanup import CLOSED, OPEN, clean_up
+from tests.support.databases import RedisStock
 from tests.support.waiting import SECONDS_MAX
 
 
@@ -52,6 +53,29 @@ def test_cancel_of_a_successful_try_is_refused_without_its_row(shop: Shop) -> No
 
     shop.run("try")
     assert (shop.run("cancel", tried=True), shop.status) == (Ok(), "CANCELLED")
+
+
+@on("redis", "mongodb")
+def test_fence_reports_an_integer_for_a_time_that_was_edited_as_a_float(shop: Shop) -> None:
+    store: Any = shop.store
+    shop.run("try")
+    edited_us = 1_798_710_767_943_500
+    if isinstance(store, RedisStock):
+        script = """
+            local row = cjson.decode(redis.call("GET", KEYS[1]))
+            row.updated_at = tonumber(ARGV[1])
+            redis.call("SET", KEYS[1], cjson.encode(row))
+        """
+        store.client.eval(script, 1, "trypact:fence:x b", edited_us)
+    else:
+        change = {"$set": {"updated_at": float(edited_us)}}
+        store.database.trypact_fence.update_one({"_id": "x b"}, change)
+
+    (row,) = named(shop, "x").rows
+
+    # The wire format rejects a float.
+    assert isinstance(row.changed_at_us, int)
+    assert row.changed_at_us == edited_us
 
 
 def check_named_rows(shop: Shop) -> None:
