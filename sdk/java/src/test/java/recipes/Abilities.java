@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.math.BigDecimal;
 import java.net.InetSocketAddress;
 import java.net.URI;
+import java.sql.Timestamp;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
@@ -144,8 +145,7 @@ public final class Abilities {
     }
     Object value = type.getMethod("value").invoke(field);
     Object table = type.getMethod("table").invoke(field);
-    Object parameter = value instanceof UUID ? value.toString() : value;
-    insert(call, "" + table, call.xid(), call.operation().wireName(), parameter);
+    insert(call, "" + table, call.xid(), call.operation().wireName(), asParameter(value));
     // MariaDB's driver would shift a local time that the zone of the process skips.
     boolean isLocal = value instanceof LocalDateTime;
     String column = isLocal ? "REPLACE(CONCAT(value, ''), ' ', 'T')" : "value";
@@ -158,6 +158,14 @@ public final class Abilities {
       Object read = isTyped ? rows.getObject(1, value.getClass()) : rows.getObject(1);
       return call.result(new Read(read, table));
     }
+  }
+
+  private static Object asParameter(Object value) {
+    // MySQL's driver would shift an OffsetDateTime in the hour that the process's zone repeats.
+    if (value instanceof OffsetDateTime instant) {
+      return Timestamp.from(instant.toInstant());
+    }
+    return value instanceof UUID ? value.toString() : value;
   }
 
   private static Call.Accepted storeResult(Call<ResultField> call) throws Exception {
