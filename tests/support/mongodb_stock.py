@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from pymongo import AsyncMongoClient, MongoClient
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact.fence import AsyncMongoFence, MongoFence
+from trypact.fence.mongodb import _Rows
 
 from tests.support.databases import Clock, Stock
 
@@ -87,6 +88,8 @@ class AsyncMongoStock(MongoStock):
     """Runs each call with a new event loop and a new client, so that a handler may block."""
 
     is_async = False
+    # Each call has a new store, so a test that replaces a method must replace it in the class.
+    store = _Rows
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
