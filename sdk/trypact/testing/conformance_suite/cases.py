@@ -47,6 +47,7 @@ _PAGES_MAX = 10_000
 RETRY_MUST = (
     "The coordinator repeats a call when the reply is lost, so the repetition must succeed."
 )
+CONCURRENT_TRY_MUST = f"{RETRY_MUST} If both calls were refused: {TRY_MUST}"
 EMPTY_CANCEL_MUST = "Cancel must succeed without a Try: the call of the Try may have been lost."
 # Why an operation must not succeed.
 LATE_TRY_MUST_NOT = "A Try after its Cancel must not succeed: its effects are never undone."
@@ -261,7 +262,8 @@ async def concurrent_tries(case: CaseRun) -> None:
     """Two concurrent calls of a Try have one effect and one result."""
     for _ in range(ROUNDS):
         branch, before = case.branch(), await case.business_state()
-        results = await _gather([case.expect_ok(TRY, branch, RETRY_MUST) for _ in range(2)])
+        tries = [case.expect_ok(TRY, branch, CONCURRENT_TRY_MUST) for _ in range(2)]
+        results = await _gather(tries)
         case.expect_equal(results, "Two concurrent calls of a Try returned different results.")
         await case.expect_ok(CANCEL, branch, CANCEL_MUST)
         await case.expect_state(
