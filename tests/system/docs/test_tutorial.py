@@ -36,7 +36,7 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     assert "insufficient_funds" in sandbox.run(show)
     assert "order-1" in sandbox.run(explain.text)
 
-    order, inspect, confirmed, count, counted = page["Crash and recovery"]
+    order, inspect, order_again, confirmed, count, counted = page["Crash and recovery"]
     account.kill()
     waiting = asyncio.create_task(asyncio.to_thread(sandbox.run, order.text))
     list_stuck, explain_order = inspect.text.splitlines()
@@ -47,6 +47,7 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     sandbox.terminal(start.text.splitlines()[1], REGISTERED)
 
     assert await waiting == confirmed.text
+    assert sandbox.run(order_again.text) == confirmed.text
     assert sandbox.run(count.text) == counted.text
 
     again, conformance, report = page["Test a participant"]
