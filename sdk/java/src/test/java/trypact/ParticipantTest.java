@@ -220,10 +220,6 @@ class ParticipantTest {
             call -> {
               query(call.connection(), "ROLLBACK");
               write(call);
-            },
-            call -> {
-              catchAbortingError(call.connection());
-              write(call);
             });
     for (var fault : faults) {
       assertEquals(FAILED, tryWith(fault));
@@ -231,6 +227,20 @@ class ParticipantTest {
     }
     assertEquals(OK, tryWith(call -> call.connection().close()));
     assertEquals("1 TRIED", database.state(xid));
+  }
+
+  @Test
+  void handlerThatWritesAfterAnAbortingErrorLeavesNothing() throws Exception {
+    // A deadlock is transient, so it does not count as a bug of the handler.
+    String expected = database.isPostgres() ? FAILED : "500 {'error':'participant_error'}";
+    Work<Call<Void>> fault =
+        call -> {
+          catchAbortingError(call.connection());
+          write(call);
+        };
+
+    assertEquals(expected, tryWith(fault));
+    assertEquals("0 null", database.state(xid));
   }
 
   /** On MySQL, this is a deadlock whose victim is the connection, because it has written less. */
