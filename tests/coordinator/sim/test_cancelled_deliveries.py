@@ -82,6 +82,7 @@ def run_seeds(kind: type[Cancelling], count: int) -> Counter[bool]:
         pytest.param(CancellingInCluster, 50, marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.timeout(900)
 def test_cancelled_delivery_never_takes_effect(kind: type[Cancelling], count: int) -> None:
     assert run_seeds(kind, count).keys() == {True, False}
 
