@@ -23,6 +23,7 @@ ORDER_CPU_RATIO_MAX = 1.3
 EARLIER_COUNTS = {
     ("statement, 1 client, banks on MariaDB", "banks' round trips"): ("0.1.0", 26),
     ("statement, 1 client, banks on MariaDB", "banks' Python calls"): ("0.1.0", 3484),
+    ("statement, 1 client", "banks' Python calls"): ("0.3.0", 1920),
     ("plain, 1 client", "banks' Python calls"): ("0.1.0", 2458),
     ("plain, Django, 1 client", "banks' Python calls"): ("0.2.0", 4564),
 }

@@ -4,21 +4,34 @@ import re
 
 # A pattern for the start of a budget's name -> the reason. Delete an entry when its budget is met.
 REASONS = {
+    r"statement, 1 client: banks' Python calls / in 0\.3": (
+        "Each Try now checks that no column would alter its values, which takes about 150 of the "
+        "200 further calls. With 64 clients, the CPU has not grown."
+    ),
+    r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.3": (
+        "About half of the 300 further calls are the same checks of the columns. With 64 clients, "
+        "the CPU is within its budget."
+    ),
     r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.1": (
-        "A lone statement runs as a batch of one. Of its 660 further calls, a third are PyMySQL's "
-        "for more columns and values; most others are in the scheduler and the batch."
+        "A lone statement runs as a batch of one. That added over 600 calls before 0.4.0: a third "
+        "are PyMySQL's for more columns and values, and most others are in the scheduler and the "
+        "batch."
     ),
     r"plain, 1 client: banks' Python calls / in 0\.1": (
-        "The scheduler keeps a slow handler from blocking the others, which costs 100 of the 230 "
-        "further calls."
+        "The scheduler keeps a slow handler from blocking the others, which costs 100 of the 320 "
+        "further calls. 0.4.0 has added 90, many of them to track who holds a connection."
+    ),
+    r"plain, async, 64 clients: CPU in ms": (
+        "Turns differ by more than this budget. Twenty further pairs of turns gave 0.74 to 1.37 x, "
+        "with a median of 1.04 x, and the Python calls have grown by 3 %."
     ),
     r"plain, Django, 1 client: banks' Python calls": (
-        "psycopg needs 150 more calls, mostly to describe the columns of the fence's row, and the "
-        "scheduler 70. The CPU is within its budget."
+        "Of the 480 further calls, psycopg needs 150, mostly to describe the columns of the "
+        "fence's row, and the scheduler 70. The CPU is within its budget."
     ),
-    r"order of the shop": (
-        "The figure is older than the batch handlers of `order.create` and `balance.freeze`; "
-        "[measure it again](../how-to/benchmark.md#last-release)."
+    r"statement, 64 clients, journal on MySQL": (
+        "MySQL needs more CPU than PostgreSQL, and takes it from the same two cores. Twenty "
+        "further pairs of turns gave 66 to 114 %, with a median of 79 %."
     ),
     r"plain, 64 clients / its reference": (
         "The reference has no deadlines, scheduler or checks of the handler, and serves only calls "
@@ -31,12 +44,12 @@ REASONS = {
     ),
     r"coordinator, 75 s at three times its capacity: throughput": (
         "The capacity is that of clients in lockstep, which form [the largest batches]"
-        "(profile.md#cost-per-batch). Single arrivals reach 77 % of it at a load of 1 x, so the "
-        "overload itself costs only 2 %."
+        "(profile.md#cost-per-batch). Single arrivals reach 81 % of it at a load of 1 x, so the "
+        "overload itself costs only 4 %."
     ),
-    r"throughput beside one hung": (
-        "Turns differ by more than this budget. Twelve pairs of turns gave 74 to 111 %, with a "
-        "mean of 94 %, so a cost of a few per cent is neither shown nor excluded."
+    r"p50 beside one hung": (
+        "Turns differ by more than this budget: from 21 to 45 ms beside fast participants, and "
+        "from 22 to 42 ms beside the others. A cost of this size is neither shown nor excluded."
     ),
 }
 
