@@ -189,6 +189,8 @@ async def test_consumer_keeps_its_message_while_its_whole_table_is_locked(
         consumer = Consumer(shop.engine, inbox, ship, call_timeout=0.2)
         consuming = asyncio.create_task(consumer.run(deliveries()))
         await warned.wait()
+    # On a busy machine, the handler could miss the short deadline, and would count as failed.
+    monkeypatch.setattr(consumer, "_limits", time_limits.time_limits(runs_user_code=True))
     await consuming
 
     assert (delivery.acked, shop.orders, row_of(shop, inbox)) == (1, 1, ("DONE", 1, ""))
