@@ -105,7 +105,6 @@ async def test_request_may_hold_a_connection_in_a_test_environment(world: World)
 async def test_caller_is_admitted_when_a_slow_handler_has_the_last_connection(
     world: World, client: trypact.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_callers, "_STANDSTILL_POLLS", 1)
     bank = Bank(sqlite_engine(tmp_path / "small.db", pool_size=1, max_overflow=0))
 
     async with bank.participant.serve(coordinator=world.endpoint) as server:
@@ -113,6 +112,8 @@ async def test_caller_is_admitted_when_a_slow_handler_has_the_last_connection(
         slow = [tcc("bank.freeze", {"amount": 1, "hold": True})]
         first = asyncio.create_task(client.execute("order", slow))
         await until(bank.holding.is_set)
+        # Only now, because the participant's own work may have had the connection for a moment.
+        monkeypatch.setattr(own_callers, "_STANDSTILL_POLLS", 1)
         second = asyncio.create_task(client.execute("order", [FREEZE], xid="second"))
 
         async def has_begun() -> bool:
