@@ -9,8 +9,8 @@ REASONS = {
         "200 further calls. With 64 clients, the CPU has not grown."
     ),
     r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.3": (
-        "About half of the 300 further calls are the same checks of the columns. With 64 clients, "
-        "the CPU is within its budget."
+        "Each Try now checks that no column would alter its values, which takes about half of the "
+        "300 further calls. With 64 clients, the CPU is within its budget."
     ),
     r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.1": (
         "A lone statement runs as a batch of one. That added over 600 calls before 0.4.0: a third "
@@ -19,7 +19,7 @@ REASONS = {
     ),
     r"plain, 1 client: banks' Python calls / in 0\.1": (
         "The scheduler keeps a slow handler from blocking the others, which costs 100 of the 320 "
-        "further calls. 0.4.0 has added 90, many of them to track who holds a connection."
+        "further calls. 0.4.0 has added 90, a third of them to track who holds a connection."
     ),
     r"plain, async, 64 clients: CPU in ms": (
         "Turns differ by more than this budget. Twenty further pairs of turns gave 0.74 to 1.37 x, "

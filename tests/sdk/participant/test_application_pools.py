@@ -112,7 +112,7 @@ async def test_caller_is_admitted_when_a_slow_handler_has_the_last_connection(
         slow = [tcc("bank.freeze", {"amount": 1, "hold": True})]
         first = asyncio.create_task(client.execute("order", slow))
         await until(bank.holding.is_set)
-        # Only now, because the participant's own work may have had the connection for a moment.
+        # Set earlier, this would reject the first caller if the connection were briefly in use.
         monkeypatch.setattr(own_callers, "_STANDSTILL_POLLS", 1)
         second = asyncio.create_task(client.execute("order", [FREEZE], xid="second"))
 
