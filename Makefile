@@ -50,7 +50,7 @@ test: $(TEST_PACKAGES) ## Run the tests that need only Python
 .PHONY: test-all
 test-all: .venv/.dev ## Run all tests except soak; as root it installs the servers first
 	@tools/servers.sh
-	@$(PYTEST) -m "not soak" $(ARGS)
+	@$(PYTEST) -m "not (soak or combinations)" $(ARGS)
 
 .PHONY: test-jitter
 test-jitter: ## Run tests with random delays, to find those that depend on timing
@@ -64,7 +64,7 @@ test-newest: .venv/.dev ## Run test-all with the newest libraries, ignoring thei
 	@$(PYTHON_IN_VENV) -m tools.newest_libraries $(NEWEST)
 	@# tools/servers.sh puts promtool into .venv.
 	@PATH="$$PATH:$(CURDIR)/$(BIN)" $(NEWEST)/bin/pytest -n $(JOBS) --dist worksteal \
-		-m "not soak" $(ARGS)
+		-m "not (soak or combinations)" $(ARGS)
 
 .PHONY: lint lint-code lint-docs
 lint: .venv/.dev ## Check style, types, layers, links, generated files and compatibility
@@ -105,7 +105,7 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 .PHONY: soak
 soak: .venv/.dev ## Run the faults, loads and simulations that last minutes
 	@tools/servers.sh --soak
-	@$(PYTEST) -m soak
+	@$(PYTEST) -m "soak or combinations"
 	@$(PYTHON_IN_VENV) -m tests.coordinator.model --branches 4
 	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --cluster --count 1000

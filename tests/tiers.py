@@ -1,8 +1,8 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
 * `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
-  It also has the slow variants of tests that run in another tier (`soak_with`), and most
-  repetitions of MariaDB's cases on MySQL (`DIFFERS_ON_MYSQL`).
+* `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
+  of combinations.py has not selected it.
 * `extended` (added by `make test-all`): the test needs a program of `PROGRAMS` or RocketMQ, or has
   the marker `processes` or `long`, or its module is in `NEED_DEV_PACKAGES`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
@@ -14,7 +14,6 @@ in the quick tier.
 """
 
 import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
@@ -24,6 +23,7 @@ from typing import Any
 
 import pytest
 
+from tests.combinations import DRIVERS, Case, not_selected
 from tests.support.servers import programs
 from tests.support.servers.names import has_namespaces
 from tests.support.servers.process import BIN
@@ -39,8 +39,8 @@ MARKERS = {
     "lint": "tier of `make lint`; assigned by tests/tiers.py",
     "quick": "tier of `make test`; assigned by tests/tiers.py",
     "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
+    "combinations": "tier of `make soak` with further servers and drivers; see combinations.py",
     "soak": "tier of `make soak`: the faults or the load of the test last for minutes",
-    "soak_with(*texts)": "the cases whose id contains one of these texts are in `soak`",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
@@ -72,30 +72,13 @@ MARKER_OF_FIXTURE = {
 }
 # The values of parameters with which a fixture selects a server at run time.
 PARAMETERS_OF_MARKER = {
-    "postgres": {
-        *("postgres", "postgresql", "postgresql+asyncpg", "postgresql+psycopg"),
-        *("asyncpg", "psycopg", "psycopg pool", "psycopg, async", "django postgresql"),
-    },
-    "mariadb": {"galera", "mariadb", "mariadb+asyncmy", "django mariadb"},
-    "mysql": {"mysql", "mysql+asyncmy", "django mysql"},
+    **{server: drivers for server, drivers in DRIVERS.items() if server in PROGRAMS},
     "galera": {"galera"},
-    "redis": {"redis", "redis sentinel", "redis cluster"},
-    "mongodb": {"mongodb", "mongodb, async", "mongodb, sharded"},
-    "soak": {"mongodb, sharded"},
     "nats": {"jetstream"},
     "rabbitmq": {"rabbitmq"},
     "kafka": {"kafka"},
     "rocketmq": {"rocketmq"},
 }
-# A case whose parameter selects MySQL repeats a case for MariaDB. It is in `soak`, except in these
-# files, which test concurrency and the SQL, locks and errors in which the two servers can differ.
-# All cases whose parameter selects Galera are in `soak`.
-DIFFERS_ON_MYSQL = re.compile(
-    r"tests/sdk/(?!fence/test_(rules|sql_transactions|guard)|languages|outbox/brokers|testing)"
-    r"|shop/sim/"
-    r"|shop/test_(bulk_insert|concurrent_creation|databases|order_life|participants|schema|shards)"
-    r"|shop/test_order_details|journal/test_(mysql|stateful|takeover)"
-)
 # These modules import packages that `make test` does not install, such as Matplotlib, Playwright
 # and the schemas of Kubernetes. Their tests are never quick, so that tier need not import them.
 NEED_DEV_PACKAGES = (
@@ -137,18 +120,21 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Add the derived markers and the tier, before `-m` selects tests."""
     for item in items:
-        selected = set(_markers_of_parameters(item))
-        differs = DIFFERS_ON_MYSQL.search(item.path.as_posix())
-        if "galera" in selected or ("mysql" in selected and not differs):
-            selected.add("soak")
-        if _needs_dev_packages(item.path):
-            selected.add("dev_packages")
-        for marker in item.iter_markers("soak_with"):
-            if any(text in item.callspec.id for text in marker.args):
-                selected.add("soak")
-        for name in {*_markers_of_fixtures(item.fixturenames), *selected}:
+        for name in {*_markers_of_fixtures(item.fixturenames), *_markers_of_parameters(item)}:
             item.add_marker(name)
-        item.add_marker(_tier(_markers(item)))
+        if _needs_dev_packages(item.path):
+            item.add_marker("dev_packages")
+    markers = {item: _markers(item) for item in items}
+    combinations = not_selected(
+        Case(item.nodeid, _selecting_values(item), "processes" in markers[item])
+        for item in items
+        if "soak" not in markers[item]
+    )
+    for item in items:
+        tier = _tier(markers[item])
+        # `make test` keeps its tests with processes, even if the rule selects a server for them.
+        is_kept = tier == "quick" and "smoke" in markers[item]
+        item.add_marker("combinations" if item.nodeid in combinations and not is_kept else tier)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -223,10 +209,15 @@ def _markers_of_fixtures(names: Iterable[str]) -> Iterator[str]:
 
 
 def _markers_of_parameters(item: pytest.Function) -> Iterator[str]:
-    # Without `request`, a parameter cannot select a fixture.
+    values = set(_selecting_values(item))
+    return (name for name, known in PARAMETERS_OF_MARKER.items() if values & known)
+
+
+def _selecting_values(item: pytest.Function) -> tuple[str, ...]:
+    """Return the values of the parameters that can select a server, which needs `request`."""
     if "request" in item.fixturenames and hasattr(item, "callspec"):
-        values = set(_strings(tuple(item.callspec.params.values())))
-        yield from (name for name, known in PARAMETERS_OF_MARKER.items() if values & known)
+        return tuple(_strings(tuple(item.callspec.params.values())))
+    return ()
 
 
 def _strings(value: object) -> Iterator[str]:

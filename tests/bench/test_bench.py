@@ -103,14 +103,13 @@ def test_cells_take_turns_in_alternating_order() -> None:
 @pytest.mark.linux
 @pytest.mark.parametrize(
     "loads",
-    [ON_MARIADB, LOADS],
+    [ON_MARIADB, pytest.param(LOADS, marks=pytest.mark.soak)],
     ids=["sample", "all"],
 )
 @pytest.mark.postgres
 @pytest.mark.mariadb
 @pytest.mark.mysql
 @pytest.mark.go
-@pytest.mark.soak_with("all")
 @pytest.mark.timeout(600)
 def test_transfer_measures_and_audits_every_load(
     processes: Processes,

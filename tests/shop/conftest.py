@@ -37,10 +37,7 @@ def harnesses() -> Iterator[dict[tuple[str, str], ParticipantHarness]]:
         harness.close()
 
 
-# Outside `make soak`, the tests with `cluster` run the shop on MariaDB.
-@pytest.fixture(
-    params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.soak), "mysql"]
-)
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
 def harness_of(
     request: pytest.FixtureRequest,
     harnesses: dict[tuple[str, str], ParticipantHarness],

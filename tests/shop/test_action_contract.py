@@ -235,7 +235,6 @@ def _with_amount(request: Any, odd: object, name: str = "") -> Iterator[tuple[st
         yield name, odd
 
 
-@pytest.mark.soak_with("postgresql", "mariadb", "mysql")
 def test_action_refuses_negative_fractional_and_mistyped_amounts(
     action: Action, harness: ParticipantHarness
 ) -> None:

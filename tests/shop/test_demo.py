@@ -79,9 +79,13 @@ def test_demo_prints_an_invariant_when_it_is_broken_or_on_request(
 
 
 @pytest.mark.parametrize(
-    ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)]
+    ("number", "code"),
+    [
+        pytest.param(signal.SIGINT, 130, marks=pytest.mark.soak),
+        pytest.param(signal.SIGTERM, 130, marks=pytest.mark.soak),
+        (signal.SIGKILL, -9),
+    ],
 )
-@pytest.mark.soak_with("130")
 def test_demo_leaves_no_process_behind(tmp_path: Path, number: signal.Signals, code: int) -> None:
     with subprocess.Popen(
         [*_COMMAND, "--buyers", "4"],

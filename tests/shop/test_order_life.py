@@ -101,7 +101,6 @@ def test_order_is_paid_shipped_received_and_settled(cluster: ShopCluster, events
     assert (buyer_cents, seller_cents + platform_cents) == (-1900, 1900)
 
 
-@pytest.mark.soak_with("mysql")
 def test_refused_cancelled_and_refunded_orders_are_events(
     cluster: ShopCluster, events: Events
 ) -> None:
@@ -174,7 +173,6 @@ def test_phone_credit_is_charged_only_when_the_supplier_delivers(goods: Buyer) -
 
 
 @pytest.mark.usefixtures("no_periodic_query")
-@pytest.mark.soak_with("mysql")
 def test_reconciliation_pays_the_order_of_a_lost_callback(cluster: ShopCluster) -> None:
     payer = Payer(cluster)
     payer.pay("lost")

@@ -9,6 +9,7 @@ import pytest
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import balance_pb2, coupon_pb2, inventory_pb2, order_pb2
 
+from tests.support.marks import soak_except
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
 ONE_SHOT = order_pb2.SUBMIT_FORM_ONE_SHOT
@@ -291,8 +292,9 @@ def test_order_list_is_paged_by_age(buyer: Buyer, oldest_first: bool) -> None:
     assert found == (placed if oldest_first else placed[::-1])
 
 
-@pytest.mark.parametrize("name", ["inventory", "coupon", "balance", "order"])
-@pytest.mark.soak_with("sqlite", "coupon", "balance")
+@pytest.mark.parametrize(
+    "name", soak_except(["inventory", "coupon", "balance", "order"], "inventory", "order")
+)
 def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, name: str) -> None:
     verbs = {"inventory": "reserve", "coupon": "use", "balance": "freeze", "order": "create"}
     cluster, child = buyer.cluster, buyer.cluster.participants[name]

@@ -24,6 +24,7 @@ from tests.shop.storefront_user import (
     register_platform,
     register_seller,
 )
+from tests.support.marks import soak_except
 from tests.support.servers.programs import require
 from tests.support.shop.buyer import TIMEOUT, Buyer
 
@@ -321,9 +322,8 @@ SELLER_PAGES = tuple(
 PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("returns", "payments", "settlements"))
 
 
-@pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
+@pytest.mark.parametrize("screen", soak_except([WIDE, NARROW], NARROW), ids=["wide", "narrow"])
 @pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
-@pytest.mark.soak_with("wide")
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,

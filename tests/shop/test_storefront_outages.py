@@ -8,6 +8,7 @@ from trypact_shop.contracts.errors import TRY_AGAIN
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 
 from tests.shop.storefront_user import PASSWORD, StorefrontUser
+from tests.support.marks import soak_except
 from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
@@ -48,9 +49,8 @@ def test_checkout_places_an_order_when_the_balance_service_hangs(
     assert "Pay with Alipay" in user.page
 
 
-@pytest.mark.parametrize("service", NEEDED_BY)
 # Each case restarts a process.
-@pytest.mark.soak_with(*(name for name in NEEDED_BY if name != "order"))
+@pytest.mark.parametrize("service", soak_except(NEEDED_BY, "order"))
 def test_storefront_error_names_no_address_or_variable_when_a_service_is_down(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer, service: str
 ) -> None:

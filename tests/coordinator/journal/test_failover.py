@@ -193,8 +193,10 @@ async def test_suspicion_ends_when_the_late_coordinator_confirms(
     assert (await early.cluster.read_status()).loss == ""
 
 
-@pytest.mark.parametrize("lost", ["had version 2", "durable batch", "has begun again"])
-@pytest.mark.soak_with("had version 2")
+@pytest.mark.parametrize(
+    "lost",
+    [pytest.param("had version 2", marks=pytest.mark.soak), "durable batch", "has begun again"],
+)
 async def test_late_coordinator_detects_a_loss_despite_later_writes(
     database: Database, pair: list[Any], lost: str
 ) -> None:

@@ -8,14 +8,15 @@ from trypact_coordinator.core.transaction import Decision, Doubt
 from tests.coordinator.model.checks import assert_detected
 from tests.coordinator.model.configurations import lost_history_models
 from tests.coordinator.model.explorer import explore
+from tests.support.marks import soak_except
 
 MODELS = lost_history_models()
+LARGEST = {"lost history, a pivot", "lost history, interactive"}
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", soak_except(MODELS, *MODELS.keys() - LARGEST))
 @pytest.mark.timeout(1800)
 @pytest.mark.long
-@pytest.mark.soak_with("a pivot", "interactive")
 def test_lost_decision_is_never_contradicted(name: str):
     assert explore(MODELS[name]).states > 1000
 

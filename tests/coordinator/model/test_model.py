@@ -32,14 +32,15 @@ from tests.coordinator.model.explorer import explore
 from tests.coordinator.model.protocol import Model
 from tests.coordinator.model.world import POLICY, Config, Fence, World
 from tests.coordinator.sim.mutants import patch_recovery
+from tests.support.marks import soak_except
 
 CONFIGS = configurations(BRANCHES)
+LARGEST = {"saga in sequence", "all kinds", "reservations that expire"}
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", soak_except(CONFIGS, *CONFIGS.keys() - LARGEST))
 @pytest.mark.timeout(1800)
 @pytest.mark.long
-@pytest.mark.soak_with("saga in sequence", "all kinds", "reservations that expire")
 def test_protocol_keeps_the_invariants_in_every_reachable_state(name: str):
     explored = explore(Model(CONFIGS[name]))
     assert explored.states > 1000

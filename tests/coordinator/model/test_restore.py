@@ -9,14 +9,15 @@ from trypact_coordinator.core.transaction import Operation
 from tests.coordinator.model.checks import assert_detected
 from tests.coordinator.model.configurations import restore_models
 from tests.coordinator.model.explorer import explore
+from tests.support.marks import soak_except
 
 MODELS = restore_models()
+LARGEST = {"a restore, one branch"}
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", soak_except(MODELS, *MODELS.keys() - LARGEST))
 @pytest.mark.timeout(1800)
 @pytest.mark.long
-@pytest.mark.soak_with("one branch")
 def test_replay_restores_all_effects_or_leaves_the_transaction_stuck(name: str):
     assert explore(MODELS[name], sample=1).states > 100
 

@@ -15,12 +15,12 @@ from tests.coordinator.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimul
 from tests.coordinator.sim.mutants import assert_detected, missing_from_traces
 from tests.coordinator.sim.runs import CHUNK, SEEDS
 from tests.coordinator.sim.simulation import run_seed
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
-@pytest.mark.soak_with("11")
+@pytest.mark.parametrize("first", soak_except(range(1, SEEDS, CHUNK), 1))
 def test_coordinators_keep_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, ClusterSimulation)

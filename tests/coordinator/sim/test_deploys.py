@@ -14,6 +14,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.server.explain.explanation import explain
 
 from tests.coordinator.sim.deploys import BRANCHES, EFFECTS, LAPSE_S, Site, instance_of, run
+from tests.support.marks import soak_except
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 on_one_and_three = pytest.mark.parametrize("coordinators", [1, 3])
@@ -55,9 +56,8 @@ async def crashed_canary(site: Site) -> str:
     return "old"
 
 
-@on_one_and_three
+@pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("deploy", [rolling_deploy, rollback, stop_and_start, crashed_canary])
-@pytest.mark.soak_with("-3")
 def test_deploy_loses_no_transaction_and_no_message(
     deploy: Callable[[Site], Awaitable[str]], coordinators: int
 ) -> None:
@@ -96,10 +96,9 @@ def test_deploy_loses_no_transaction_and_no_message(
     run(scenario, coordinators)
 
 
-@on_one_and_three
+@pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("second", [Site.stop, Site.crash])
 @pytest.mark.parametrize("first", [Site.stop, Site.crash])
-@pytest.mark.soak_with("-3")
 def test_subscriptions_of_the_last_live_instances_outlast_a_restart(
     first: Callable[[Site, str], Awaitable[None]],
     second: Callable[[Site, str], Awaitable[None]],

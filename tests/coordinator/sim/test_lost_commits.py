@@ -10,13 +10,13 @@ from tests.coordinator.sim.mutants import assert_detected
 from tests.coordinator.sim.restores import RestoredParticipant
 from tests.coordinator.sim.runs import CHUNK, SEEDS
 from tests.coordinator.sim.simulation import Simulation, run_seed
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
+@pytest.mark.parametrize("first", soak_except(range(1, SEEDS, CHUNK), 1))
 @pytest.mark.parametrize("simulation", [LostCommits, RestoredParticipant])
-@pytest.mark.soak_with("-11")
 def test_lost_commits_are_repaired_or_stuck(simulation: type[Simulation], first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, simulation)

@@ -133,8 +133,15 @@ async def relay_waits(
 
 
 @busy_and_idle
-@pytest.mark.soak_with("hung", "slow", "action-busy")
-@pytest.mark.parametrize("neighbour", ["down", "hung", "slow", "overloaded", "unknown", "action"])
+@pytest.mark.parametrize(
+    "neighbour",
+    [
+        "down",
+        "overloaded",
+        "unknown",
+        *(pytest.param(name, marks=pytest.mark.soak) for name in ("hung", "slow", "action")),
+    ],
+)
 @pytest.mark.long
 def test_relay_starts_transactions_beside_a_backlog_for_a_bad_neighbour(
     neighbour: str, rate: float, tmp_path: Path

@@ -12,18 +12,17 @@ from tests.coordinator.sim.simulation import Simulation, run_seed
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200"))
 CHUNK = 20
-# `make test` runs only these seeds.
-QUICK_SEEDS = 40
+CHUNKS = range(1, SEEDS, CHUNK)
 
 
 @pytest.mark.parametrize(
     "first",
     [
-        pytest.param(n, marks=[pytest.mark.long] if n > QUICK_SEEDS else [])
-        for n in range(1, SEEDS, CHUNK)
+        CHUNKS[0],
+        *(pytest.param(first, marks=pytest.mark.long) for first in CHUNKS[1:6]),
+        *(pytest.param(first, marks=pytest.mark.soak) for first in CHUNKS[6:]),
     ],
 )
-@pytest.mark.soak_with("121", "141", "161", "181")
 def test_coordinator_keeps_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed)

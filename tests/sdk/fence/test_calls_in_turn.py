@@ -35,6 +35,7 @@ from tests.sdk.fence.marked import (
     savepoint_in,
 )
 from tests.support.django_stock import add_database
+from tests.support.marks import soak_except
 
 SELL = "UPDATE stock SET sold = sold + 1 WHERE sku = 'a'"
 ALONE = RUN_INDIVIDUALLY
@@ -199,8 +200,7 @@ def random_batches(draw: random.Random, count: int) -> list[list[tuple[str, int,
     return batches
 
 
-@pytest.mark.soak_with("seed 2", "seed 3", "mysql", "async-")
-@pytest.mark.parametrize("seed", ["seed 1", "seed 2", "seed 3"])
+@pytest.mark.parametrize("seed", soak_except(["seed 1", "seed 2", "seed 3"], "seed 1"))
 @in_forms(FORMS)
 def test_random_calls_get_the_same_answers_rows_and_hooks_in_turn_as_alone(
     inventory: Inventory, handle: str, seed: str
@@ -265,7 +265,6 @@ _MYSQL_SETTINGS = (
 )
 
 
-@pytest.mark.soak_with("mysql", "async-", "asyncmy")
 @in_forms(FORMS)
 def test_setting_of_a_handler_never_reaches_the_next_call(
     inventory: Inventory, handle: str, caplog: pytest.LogCaptureFixture
@@ -505,7 +504,6 @@ def test_calls_that_have_not_started_in_time_leave_the_batch_without_a_trace(
     assert inventory.store.stock()[2] == 5
 
 
-@pytest.mark.soak_with("session", "mysql")
 @in_forms(FORMS)
 @pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
 def test_neighbours_take_effect_once_when_a_handler_ends_the_transaction_through_its_driver(

@@ -31,8 +31,6 @@ LAYERS = [
 ]
 DUPLICATE = "INSERT INTO stock VALUES ('a', 0, 0, 0)"
 
-pytestmark = pytest.mark.soak_with("mysql", "psycopg, async", "asyncmy", "asyncpg, session")
-
 
 @dataclass
 class Service:

@@ -82,7 +82,6 @@ def in_each_mode(inventory: Inventory) -> list[Any]:
     ]
 
 
-@pytest.mark.soak_with("async", "django mariadb", "django postgresql", "mysql")
 @on(FENCES)
 def test_counters_move_amounts_and_refuse_alike_in_each_mode(inventory: Inventory) -> None:
     create(inventory, 100, 0, LARGEST)
@@ -392,7 +391,6 @@ def test_key_of_a_union_fails_when_the_database_would_convert_it(inventory: Inve
     assert answers == [Refused("invalid payload: id is not an integer", failed=True), Ok()]
 
 
-@pytest.mark.soak_with("mysql")
 @on(DATABASES)
 def test_counter_increments_the_version_so_that_an_orm_cannot_overwrite_its_change(
     inventory: Inventory,

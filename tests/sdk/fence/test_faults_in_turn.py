@@ -20,8 +20,6 @@ from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import MYSQL_FAMILY, open_store, server_of
 from tests.support.servers.proxy import Cut
 
-pytestmark = pytest.mark.soak_with("mysql", "async", "psycopg", "-session", "django")
-
 ANSWERS = [Ok(), Ok(), Refused("no"), Ok(), Ok()]
 ALL_ALONE = [RUN_INDIVIDUALLY] * len(ANSWERS)
 

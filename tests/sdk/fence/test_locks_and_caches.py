@@ -83,7 +83,6 @@ async def wallet_with(pay: Pay, server: str, url: str) -> AsyncIterator[Wallet]:
         engine.dispose()
 
 
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize("server", DRIVERS)
 async def test_early_unlock_fails_conformance_and_both_repairs_book_every_debit(
     server: str, redis_server: RedisServer, request: pytest.FixtureRequest

@@ -369,7 +369,6 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("client_type", [MongoClient, AsyncMongoClient])
-@pytest.mark.soak_with("AsyncMongoClient")
 async def test_participant_confirms_64_orders_of_one_item_and_passes_conformance(
     mongodb_server: ReplicaSet, coordinator: str, client_type: Any
 ) -> None:

@@ -573,7 +573,6 @@ def test_client_installs_the_script_twice_with_the_rights_of_one_database(
     assert len(session.inspect(FenceQuery("inventory", (("x", "b"),))).rows) == 1
 
 
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 def test_call_reports_a_missing_routine_while_the_script_replaces_it(
     kind: str, request: pytest.FixtureRequest

@@ -9,12 +9,9 @@ from trypact.call import Ok, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
 
-from tests.sdk.fence.stock import ALL_FENCES, VARIANTS, Shop, in_all_modes, refused_by
+from tests.sdk.fence.stock import ALL_FENCES, Shop, in_all_modes, refused_by
 
-pytestmark = [
-    pytest.mark.parametrize("shop", in_all_modes(ALL_FENCES), indirect=True),
-    pytest.mark.soak_with(*VARIANTS),
-]
+pytestmark = pytest.mark.parametrize("shop", in_all_modes(ALL_FENCES), indirect=True)
 
 TRY, CONFIRM, CANCEL, _ = Operation
 

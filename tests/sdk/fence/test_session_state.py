@@ -15,7 +15,6 @@ from tests.sdk.fence.stock import (
     INDIVIDUALLY,
     LOCKING,
     MYSQL_FAMILY,
-    VARIANTS,
     Shop,
     in_all_modes,
     neighbour,
@@ -25,8 +24,6 @@ from tests.sdk.fence.stock import (
 from tests.support.calls import BatchCall, run_batch, run_call
 from tests.support.databases import execute
 from tests.support.routines import OK, SERVERS, DatabaseError, Session, body, installed
-
-pytestmark = pytest.mark.soak_with(*VARIANTS)
 
 TEMPORARY = "CREATE TEMPORARY TABLE trypact_fence AS SELECT * FROM trypact_fence WHERE 1 = 0"
 

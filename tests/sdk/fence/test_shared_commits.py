@@ -18,6 +18,7 @@ from trypact.participant.handlers import statements
 from tests.sdk.fence.inventory import Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.stock import BATCHING, LOCKING, POSTGRES, VARIANTS
 from tests.support.databases import execute, savepoint
+from tests.support.marks import soak_except
 
 DRIVERS = [name for name in LOCKING if name not in VARIANTS]
 SERVERS = [name for name in DRIVERS if "sqlite" not in name]
@@ -315,8 +316,7 @@ def random_groups(draw: random.Random, count: int) -> list[list[tuple[str, int, 
     return groups
 
 
-@pytest.mark.soak_with("seed 2", "seed 3", "django", "async", "psycopg")
-@pytest.mark.parametrize("seed", ["seed 1", "seed 2", "seed 3"])
+@pytest.mark.parametrize("seed", soak_except(["seed 1", "seed 2", "seed 3"], "seed 1"))
 @pytest.mark.parametrize(
     ("inventory", "form"),
     [(name, "statements") for name in SERVERS] + [(name, "batches") for name in BATCHES],

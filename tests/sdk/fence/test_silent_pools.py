@@ -129,7 +129,6 @@ def test_pre_ping_ends_at_the_deadline(database: Database, source: str) -> None:
         database.check_recovery(partial(run_try, fence))
 
 
-@pytest.mark.soak_with("sessionmaker", "relay")
 @pytest.mark.parametrize("source", ["engine", "sessionmaker", "relay"])
 @pytest.mark.parametrize("name", ["psycopg, async", "asyncpg", "mariadb+asyncmy"])
 async def test_async_pre_ping_ends_at_the_deadline(
@@ -184,7 +183,6 @@ def test_listener_of_the_pool_ends_at_the_deadline(database: Database, listened:
     engine.dispose()
 
 
-@pytest.mark.soak_with("3.2")
 @pytest.mark.parametrize("has_drain", [True, False], ids=["current", "psycopg_pool 3.2"])
 @pytest.mark.parametrize("name", ["psycopg pool"])
 def test_check_of_a_psycopg_pool_ends_at_the_deadline(

@@ -7,12 +7,9 @@ from trypact.call import PENDING, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import CompletionTooEarly, NotPending, ParticipantError, Refuse, RetryLater
 
-from tests.sdk.fence.stock import DATABASES, VARIANTS, Shop, in_all_modes, refused_by
+from tests.sdk.fence.stock import DATABASES, Shop, in_all_modes, refused_by
 
-pytestmark = [
-    pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True),
-    pytest.mark.soak_with(*VARIANTS),
-]
+pytestmark = pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True)
 
 TRY = Operation.TRY
 MESSAGE = {"kind": Kind.MESSAGE, "action": "inventory.ship"}

@@ -187,7 +187,6 @@ def test_group_commits_nothing_as_a_deadlock_victim(
 
 
 @pytest.mark.parametrize("name", SERVERS)
-@pytest.mark.soak_with("mysql", "django mariadb", "psycopg, async")
 def test_group_takes_effect_once_when_its_commit_or_the_reply_is_lost(
     name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -74,7 +74,6 @@ def check_lock_timeout(stock: StockAction) -> None:
     assert (send(), stock.row(sku)) == (OK, HELD), stock.route
 
 
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     "library",

@@ -24,8 +24,8 @@ from tests.support.servers.process import (
 
 
 @pytest.mark.maven
+@pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-@pytest.mark.soak_with("mysql", "mariadb")
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 def test_java_library_passes_its_own_tests(
     server: str, request: pytest.FixtureRequest, mariadb_url: str, tmp_path: Path

@@ -22,7 +22,6 @@ BLOCKED = (
 WAITERS = [f"waiter-{number}" for number in range(4)]
 
 
-@pytest.mark.soak_with("mysql", "postgres")
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     ("library", "route", "name"),

@@ -45,7 +45,6 @@ async def wallet_at(service: Service, route: str) -> AsyncIterator[Wallet]:
         await target.close()
 
 
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize(
     ("library", "server"),
     [

@@ -147,7 +147,6 @@ def check_completion(shop: Service, route: str) -> None:
 
 
 @pytest.mark.go
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 async def test_go_handler_joins_the_transaction_or_fails(
     server: str, request: pytest.FixtureRequest
@@ -199,7 +198,6 @@ def check_decision_inside_transaction_warns_once(shop: Service) -> None:
 
 
 @pytest.mark.maven
-@pytest.mark.soak_with("mysql")
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 async def test_java_handler_joins_the_transaction_or_fails(
     server: str, request: pytest.FixtureRequest

@@ -50,7 +50,6 @@ def taken(url: str) -> set[str]:
         return {xid for (xid,) in run("SELECT xid FROM taken")}
 
 
-@pytest.mark.soak_with("mariadb")
 @pytest.mark.parametrize("server", ["postgres", "mariadb"])
 def test_orders_on_a_shared_pool_fail_with_the_remedy(place_orders: PlaceOrders, url: str) -> None:
     endings = place_orders("shared", LAYERS)

@@ -195,7 +195,6 @@ def test_transaction_timeout_of_prisma_is_temporary(service: Service) -> None:
 
 
 @pytest.mark.parametrize("name", ["catches_inside", "catches_outside", "retries"])
-@pytest.mark.soak_with("mariadb-retries")
 def test_runner_may_catch_the_error_of_the_work(service: Service, name: str) -> None:
     assert judge(action_of(service, name)) == {}
 

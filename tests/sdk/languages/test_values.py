@@ -120,7 +120,6 @@ def check(url: str, participants: dict[str, Any], cases: list[Case], operations:
 
 @pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic", "protobuf"])
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.soak_with("mysql")
 def test_cancel_stores_each_value_of_a_result_unless_its_try_has_failed(
     codec: str, url: str
 ) -> None:

@@ -108,7 +108,6 @@ class LockableAccounts:
             await self.async_engine.dispose()
 
 
-@pytest.mark.soak_with("mysql", "async", "batch", "marked", "mariadb-statement", "postgres-plain")
 @pytest.mark.parametrize(
     ("form", "front"),
     [

@@ -153,7 +153,6 @@ def assert_depends_on_batch(result: CaseResult, detail: str) -> None:
 
 @on("postgres", "mariadb")
 @pytest.mark.parametrize("front", FRONTS)
-@pytest.mark.soak_with("grpc-mariadb", "http-mariadb")
 async def test_case_passes_handlers_with_ids_timestamps_and_changing_results(
     shop: Shop, front: str
 ) -> None:

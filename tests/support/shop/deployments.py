@@ -24,7 +24,7 @@ CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.r
 # Runs a test with each service on each database.
 on_all_databases = pytest.mark.parametrize(
     "cluster",
-    [*CLUSTERS, pytest.param("swapped", marks=[*_ON_SERVERS, pytest.mark.soak])],
+    [*CLUSTERS, pytest.param("swapped", marks=_ON_SERVERS)],
     indirect=True,
 )
 

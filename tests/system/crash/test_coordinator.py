@@ -50,7 +50,6 @@ def mixed(charge: int = 6) -> list[trypact.Branch]:
 
 
 @pytest.mark.parametrize("failpoint", Failpoint, ids=lambda failpoint: failpoint.value)
-@pytest.mark.soak_with("sqlite")
 async def test_confirmed_transaction_is_atomic_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:
@@ -74,7 +73,6 @@ async def test_confirmed_transaction_is_atomic_after_a_coordinator_crash(
 
 
 @pytest.mark.parametrize("failpoint", Failpoint, ids=lambda failpoint: failpoint.value)
-@pytest.mark.soak_with("postgresql")
 async def test_refused_transaction_is_undone_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:

@@ -158,7 +158,6 @@ async def test_joined_branch_is_cancelled_when_the_initiator_is_killed(
 
 
 @WITHOUT_PIVOT
-@pytest.mark.soak_with("sqlite")
 async def test_joined_transaction_confirms_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:
@@ -183,7 +182,6 @@ async def test_joined_transaction_confirms_after_a_coordinator_crash(
 
 
 @WITHOUT_PIVOT
-@pytest.mark.soak_with("postgresql")
 async def test_joined_transaction_cancels_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:

@@ -61,7 +61,6 @@ def counts(database: str, broker: str) -> tuple[int, list[tuple[str, int]], int]
 
 
 @pytest.mark.parametrize("point", PRODUCER_POINTS)
-@pytest.mark.soak_with("sqlite")
 def test_outbox_delivers_each_committed_message_once_after_a_crash(
     point: str, database: str, broker: str
 ) -> None:
@@ -76,7 +75,6 @@ def test_outbox_delivers_each_committed_message_once_after_a_crash(
 
 
 @pytest.mark.parametrize("point", CONSUMER_POINTS)
-@pytest.mark.soak_with("sqlite")
 def test_inbox_applies_effects_once_when_the_consumer_is_killed(
     point: str, database: str, broker: str
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 import trypact
 
+from tests.support.marks import soak_except
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess
 from tests.support.waiting import SECONDS_MAX
@@ -41,10 +42,10 @@ async def take(client: trypact.Client, xid: str, *, is_refused: bool) -> None:
         await client.execute("crash", branches, xid=xid, timeout=timeout, wait_until="settled")
 
 
-@pytest.mark.soak_with("mariadb", "after try", "confirm", "cancel")
 @pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(
-    "crash_at", ["try", "after try", "confirm", "after confirm", "cancel", "after cancel"]
+    "crash_at",
+    soak_except(["try", "after try", "confirm", "after confirm", "cancel", "after cancel"], "try"),
 )
 @pytest.mark.parametrize("server", DRIVERS)
 async def test_each_call_of_a_batch_takes_effect_once_after_a_participant_crash(

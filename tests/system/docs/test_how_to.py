@@ -74,7 +74,6 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-@pytest.mark.soak_with("postgresql")
 async def test_participants_page_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
 ) -> None:

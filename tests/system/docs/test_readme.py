@@ -64,8 +64,11 @@ def test_readme_programs_print_shown_output(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.soak_with("later")
-@pytest.mark.parametrize("kills", [[1], range(2, 12)], ids=["first call", "later calls"])
+@pytest.mark.parametrize(
+    "kills",
+    [[1], pytest.param(range(2, 12), marks=pytest.mark.soak)],
+    ids=["first call", "later calls"],
+)
 def test_quick_start_prints_the_same_after_a_kill(sandbox: Sandbox, kills: list[int]) -> None:
     _, _, program, _, output = sections("README.md")["Quick start"]
     sandbox.start_coordinator()

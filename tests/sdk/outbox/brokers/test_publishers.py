@@ -73,7 +73,6 @@ async def test_publisher_fails_only_the_rejected_message(destination: Destinatio
 
 
 @pytest.mark.long
-@pytest.mark.soak_with("kafka")
 async def test_publisher_returns_unknown_while_its_server_is_down(destination: Destination) -> None:
     before, after = Message(TOPIC, 1), Message(TOPIC, 2)
     await publish_until_delivered(destination, [before])
