@@ -3,6 +3,7 @@
 import hashlib
 import re
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -47,8 +48,42 @@ def _breakable(name: str) -> Markup:
     return Markup(".<wbr>").join(name.split("."))
 
 
+@cache
+def _compiled_templates(user: str, root: str) -> jinja2.Environment:
+    """Compile all templates, once for all consoles of this process with these values."""
+    templates = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(FOLDER / "templates"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.globals.update(user=user, us=micros, count=plural, command_texts=COMMANDS)
+    templates.filters.update(
+        duration=times.duration,
+        quantile=times.quantile,
+        date=times.date,
+        time_of_day=times.time_of_day,
+        date_and_time=times.date_and_time,
+        with_code=_with_code,
+        breakable=_breakable,
+        payload_text=_payload_text,
+        as_example=as_example,
+        kind=kind_name,
+        fence=fence_name,
+        answer=answer_name,
+        mark=lambda number: mark_name(number).lower().replace("_", "-"),
+    )
+    templates.globals.update(ago=times.ago, root=root, remaining_text=remaining_text)
+    for name in templates.list_templates():
+        # The first request would take 85 ms longer otherwise.
+        templates.get_template(name)
+    return templates
+
+
 class Renderer:
-    """Compiles all templates, and renders pages.
+    """Renders pages.
 
     Args:
         form_token: returns the token that forms contain.
@@ -58,34 +93,7 @@ class Renderer:
 
     def __init__(self, form_token: FormToken, user: str, root: str) -> None:
         self._form_token = form_token
-        self._templates = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(FOLDER / "templates"),
-            autoescape=True,
-            undefined=jinja2.StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-            auto_reload=False,
-        )
-        self._templates.globals.update(user=user, us=micros, count=plural, command_texts=COMMANDS)
-        self._templates.filters.update(
-            duration=times.duration,
-            quantile=times.quantile,
-            date=times.date,
-            time_of_day=times.time_of_day,
-            date_and_time=times.date_and_time,
-            with_code=_with_code,
-            breakable=_breakable,
-            payload_text=_payload_text,
-            as_example=as_example,
-            kind=kind_name,
-            fence=fence_name,
-            answer=answer_name,
-            mark=lambda number: mark_name(number).lower().replace("_", "-"),
-        )
-        self._templates.globals.update(ago=times.ago, root=root, remaining_text=remaining_text)
-        for name in self._templates.list_templates():
-            # The first request would take 85 ms longer otherwise.
-            self._templates.get_template(name)
+        self._templates = _compiled_templates(user, root)
 
     def page(self, request: Request, name: str, status: int = 200, **content: Any) -> Response:
         """Render a page. Returns 304 if the browser has the same content already."""
