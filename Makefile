@@ -45,7 +45,7 @@ test: JOBS = 2
 test: $(TEST_PACKAGES) ## Run the tests that need only Python
 	@$(PYTEST) -m quick $(ARGS)
 	@echo "'make test-all' adds the tests with database servers, brokers, a browser"
-	@echo "or Node, the tests that start or kill processes, and the long simulations."
+	@echo "or Node, the tests that start or kill processes, and the other slow tests."
 
 .PHONY: test-all
 test-all: .venv/.dev ## Run all tests except soak; as root it installs the servers first

@@ -3,10 +3,10 @@
 * `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
 * `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
   of combinations.py has not selected it.
-* `extended` (added by `make test-all`): the test needs a program of `PROGRAMS` or RocketMQ, or has
-  the marker `processes` or `long`, or its module is in `NEED_DEV_PACKAGES`.
-* `lint` (`make lint`): the test has the marker `reads_repository`.
-* `quick` (`make test`): all other tests, and the few tests with processes that are marked `smoke`.
+* `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
+* `quick` (`make test`): quick.txt lists the test's file, and the test needs no program of
+  `PROGRAMS`. It has none of the markers `SLOW`, except for the few tests that are marked `smoke`.
+* `extended` (added by `make test-all`): all other tests.
 
 A test gets its markers from its fixtures and parameters, or declares them itself. The tiers cannot
 become wrong, because a test fails if it starts a program without the marker, or a Python process
@@ -45,7 +45,6 @@ MARKERS = {
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
     "long": "runs in one process, but takes too long for `make test`",
-    "dev_packages": "needs a package that requirements/test.txt lacks",
     "linux": "needs Linux, for example /proc",
     "namespaces": "needs the right to create a mount namespace of Linux",
     "rocketmq": f"needs the server that {ROCKETMQ_VARIABLE} names; skipped without it",
@@ -79,15 +78,7 @@ PARAMETERS_OF_MARKER = {
     "kafka": {"kafka"},
     "rocketmq": {"rocketmq"},
 }
-# These modules import packages that `make test` does not install, such as Matplotlib, Playwright
-# and the schemas of Kubernetes. Their tests are never quick, so that tier need not import them.
-NEED_DEV_PACKAGES = (
-    "tests/bench/test_bench.py",
-    "tests/sdk/fence/test_application_sessions.py",
-    "tests/system/deploy/test_*.py",
-    "tests/system/docs/test_site.py",
-    "test_*in_browser.py",
-)
+SLOW = {"processes", "long"}
 _AND = " & "
 
 
@@ -111,19 +102,18 @@ def processes() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("markexpr") == "quick" and _needs_dev_packages(collection_path):
-        return True
-    return None
+    """Keep `make test` from importing the files of which it would run nothing."""
+    if config.getoption("markexpr") != "quick":
+        return None
+    return None if collection_path in _quick_paths(config.rootpath) else True
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     """Add the derived markers and the tier, before `-m` selects tests."""
     for item in items:
         for name in {*_markers_of_fixtures(item.fixturenames), *_markers_of_parameters(item)}:
             item.add_marker(name)
-        if _needs_dev_packages(item.path):
-            item.add_marker("dev_packages")
     markers = {item: _markers(item) for item in items}
     combinations = not_selected(
         Case(item.nodeid, _selecting_values(item), "processes" in markers[item])
@@ -131,7 +121,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         if "soak" not in markers[item]
     )
     for item in items:
-        tier = _tier(markers[item])
+        tier = _tier(markers[item], is_listed=item.path in _quick_paths(config.rootpath))
         # `make test` keeps its tests with processes, even if the rule selects a server for them.
         is_kept = tier == "quick" and "smoke" in markers[item]
         item.add_marker("combinations" if item.nodeid in combinations and not is_kept else tier)
@@ -183,21 +173,33 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"To run them {install_command(missing)}")
 
 
-def _tier(markers: set[str]) -> str:
+def _tier(markers: set[str], *, is_listed: bool) -> str:
     if "soak" in markers:
         return "soak"
     if markers & {*PROGRAMS, "rocketmq"}:
         return "extended"
     if "reads_repository" in markers:
         return "lint"
-    if "dev_packages" in markers:
-        return "extended"
-    return "extended" if markers & {"processes", "long"} and "smoke" not in markers else "quick"
+    is_slow = markers & SLOW and "smoke" not in markers
+    return "quick" if is_listed and not is_slow else "extended"
+
+
+def quick_files(root: Path) -> set[Path]:
+    """Return the files that quick.txt lists. Raises UsageError if a line matches no file."""
+    files: set[Path] = set()
+    for line in (root / "tests/quick.txt").read_text().splitlines():
+        if line and not line.startswith("#"):
+            matches = set((root / "tests").glob(line))
+            if not matches:
+                raise pytest.UsageError(f"tests/quick.txt: no file matches {line}")
+            files |= matches
+    return files
 
 
 @cache
-def _needs_dev_packages(module: Path) -> bool:
-    return any(map(module.match, NEED_DEV_PACKAGES))
+def _quick_paths(root: Path) -> set[Path]:
+    """Return the listed files, and the folders that contain them."""
+    return {path for file in quick_files(root) for path in (file, *file.parents)}
 
 
 def _markers(item: pytest.Item) -> set[str]:

@@ -125,6 +125,7 @@ specials = [Int32Value, StringValue, BytesValue, DoubleValue, AnyMessage, Struct
 
 # A loaded machine generates values slowly.
 @given(st.sampled_from([*models, *specials]), st.data())
+@pytest.mark.long
 def test_payload_decodes_any_json_or_raises_payload_error(model: Any, data: st.DataObject) -> None:
     names = st.sampled_from(
         ["lines", "orderId", "total", "branches", "xid", "id", "state", "@type"]

@@ -134,6 +134,7 @@ async def test_transaction_of_an_outbox_shares_results(
     assert agency.calls["try pay"].result_of("flight") == 7
 
 
+@pytest.mark.long
 async def test_conformance_passes_the_given_results_to_the_handler(
     agency: Agency, caplog: pytest.LogCaptureFixture
 ) -> None:

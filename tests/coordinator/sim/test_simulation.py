@@ -28,6 +28,7 @@ def test_coordinator_keeps_the_invariants_under_random_faults(first: int):
         run_seed(seed)
 
 
+@pytest.mark.long
 def test_simulation_is_deterministic():
     for seed in (3, 27):
         one, other = Simulation(seed), Simulation(seed)
@@ -35,6 +36,7 @@ def test_simulation_is_deterministic():
         assert one.trace == other.trace
 
 
+@pytest.mark.long
 def test_simulation_depends_on_the_seed():
     assert len({Simulation(seed).run() for seed in range(1, 6)}) == 5
 

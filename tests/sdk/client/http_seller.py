@@ -24,7 +24,7 @@ def serving(world: World, **views: Callable[[trypact.SyncClient], Any]) -> Itera
         for name, view in views.items():
             app.add_url_rule(f"/{name}", name, lambda view=view: view(client), methods=["POST"])
         server = make_server("127.0.0.1", 0, app, threaded=True)
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         try:
             yield f"http://127.0.0.1:{server.port}"

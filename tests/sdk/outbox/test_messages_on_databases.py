@@ -572,6 +572,7 @@ def _create(outbox: Outbox, url: str) -> None:
     engine.dispose()
 
 
+@pytest.mark.long
 def test_outbox_notifies_through_a_pool_with_the_address_of_a_disposed_one(tmp_path: Path) -> None:
     outbox, notified, engines = Outbox(), [], []
     # Otherwise each collection would visit the objects of all earlier tests.

@@ -95,6 +95,7 @@ async def test_sqlalchemy_fence_passes_conformance_for_every_kind(
 
 
 @pytest.mark.parametrize("verb", ["reserve", "move", "notify"])
+@pytest.mark.long
 async def test_sqlalchemy_fence_passes_conformance_with_crashes(
     warehouse: Warehouse, verb: str
 ) -> None:
@@ -172,6 +173,7 @@ async def test_conformance_fails_without_an_input_that_is_not_waived(
         await conformance(warehouse.participant, "warehouse.reserve", PIECE, waive=others)
 
 
+@pytest.mark.long
 async def test_conformance_logs_a_repeated_traceback_once(
     warehouse: Warehouse, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -75,7 +75,7 @@ def webhook_receiver(tls: ssl.SSLContext | None = None) -> Iterator[WebhookRecei
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         receiver = WebhookReceiver(f"http://127.0.0.1:{server.server_port}/hook/secret")
-        thread = Thread(target=server.serve_forever)
+        thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         try:
             yield receiver

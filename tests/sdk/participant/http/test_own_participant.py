@@ -31,8 +31,6 @@ from tests.support.servers.process import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.dev_packages
-
 LIFESPAN, HOOKS = (
     block.text
     for block in sections("docs/how-to/frameworks.md")["Participants"]

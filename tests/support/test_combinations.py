@@ -1,0 +1,61 @@
+"""The rule of tests/combinations.py."""
+
+from tests.combinations import DRIVERS, LARGE_CLUSTERS, Case, not_selected
+
+ALL_DRIVERS = sorted(set().union(*DRIVERS.values()))
+MYSQL_FAMILY = DRIVERS["mysql"] | DRIVERS["mariadb"]
+
+
+def cases_of(test: str, drivers: list[str], mode: str = "alone", *, processes=False) -> list[Case]:
+    return [Case(f"{test}[{driver}, {mode}]", (driver, mode), processes) for driver in drivers]
+
+
+def selected_drivers(cases: list[Case]) -> set[str]:
+    others = not_selected(cases)
+    return {case.values[0] for case in cases if case.id not in others}
+
+
+def test_rule_selects_one_driver_of_each_database() -> None:
+    drivers = selected_drivers(cases_of("test_try", ALL_DRIVERS))
+
+    for server in ("sqlite", "postgres", "redis", "mongodb"):
+        assert len(drivers & DRIVERS[server]) == 1
+    assert len(drivers & MYSQL_FAMILY) == 1
+
+
+def test_rule_selects_one_sql_database_when_the_test_starts_processes() -> None:
+    drivers = selected_drivers(cases_of("test_crash", ALL_DRIVERS, processes=True))
+
+    assert len(drivers) == 3
+    assert len(drivers - DRIVERS["redis"] - DRIVERS["mongodb"]) == 1
+
+
+def test_rule_selects_the_shop_on_servers_for_each_test() -> None:
+    shops = ["sqlite", "servers", "mysql", "swapped"]
+
+    for number in range(20):
+        assert selected_drivers(cases_of(f"test_{number}", shops, processes=True)) == {"servers"}
+
+
+def test_rule_keeps_cases_that_differ_in_more_than_their_driver() -> None:
+    cases = [
+        *cases_of("test_try", ["asyncpg"]),
+        *cases_of("test_try", ["psycopg"], "in a batch"),
+        *cases_of("test_cancel", ["psycopg"]),
+        *cases_of("test_publish", ["kafka", "rabbitmq"]),
+        Case("test_plain", (), starts_processes=False),
+    ]
+
+    assert not not_selected(cases)
+
+
+def test_rule_spreads_tests_over_all_drivers_except_large_clusters() -> None:
+    cases = [case for number in range(100) for case in cases_of(f"test_{number}", ALL_DRIVERS)]
+
+    assert selected_drivers(cases) == set(ALL_DRIVERS) - LARGE_CLUSTERS
+
+
+def test_selection_does_not_depend_on_other_tests_or_on_their_order() -> None:
+    old, new = cases_of("test_old", ALL_DRIVERS), cases_of("test_new", ALL_DRIVERS)
+
+    assert not_selected([*new, *reversed(old)]) == not_selected(old) | not_selected(new)
