@@ -19,13 +19,16 @@ COUNT_RATIO_MAX = 1.05
 ORDER_BASELINE = Release("0.2.0", "15a0b4016c364dd5388b7e05350dc780869a4715")
 ORDER_CPU_RATIO_MAX = 1.3
 # A count that a release has raised above its budget keeps the value of the release before, so
-# that the next baseline does not hide the miss. Load and figure -> the release and its count.
+# that the next baseline does not hide the miss. Load and figure -> each release and its count.
 EARLIER_COUNTS = {
-    ("statement, 1 client, banks on MariaDB", "banks' round trips"): ("0.1.0", 26),
-    ("statement, 1 client, banks on MariaDB", "banks' Python calls"): ("0.1.0", 3484),
-    ("statement, 1 client", "banks' Python calls"): ("0.3.0", 1920),
-    ("plain, 1 client", "banks' Python calls"): ("0.1.0", 2458),
-    ("plain, Django, 1 client", "banks' Python calls"): ("0.2.0", 4564),
+    ("statement, 1 client, banks on MariaDB", "banks' round trips"): {"0.1.0": 26},
+    ("statement, 1 client, banks on MariaDB", "banks' Python calls"): {
+        "0.3.0": 4112,
+        "0.1.0": 3484,
+    },
+    ("statement, 1 client", "banks' Python calls"): {"0.3.0": 1920},
+    ("plain, 1 client", "banks' Python calls"): {"0.1.0": 2458},
+    ("plain, Django, 1 client", "banks' Python calls"): {"0.2.0": 4564},
 }
 # For concurrent clients only: decision 0055 has the reason.
 REFERENCE_RATIO_MIN = 0.8
@@ -101,8 +104,8 @@ def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
         if one.version == ORDER_BASELINE.version:
             limit = ORDER_CPU_RATIO_MAX
         baselines = {one.version or results.last_release: one.released}
-        if earlier := EARLIER_COUNTS.get((one.load, one.figure)):
-            baselines.setdefault(*earlier)
+        for version, count in EARLIER_COUNTS.get((one.load, one.figure), {}).items():
+            baselines.setdefault(version, count)
         for version, value in baselines.items():
             name = f"{one.load}: {one.figure} / in {version}"
             yield at_most(name, one.now / value, limit, "{:.2f} x")._replace(is_count=one.is_count)

@@ -242,14 +242,14 @@ def test_published_page_has_a_reason_for_each_miss_and_no_other() -> None:
     assert PAGE.read_text() == report.page(published)
 
 
-def test_new_baseline_does_not_hide_an_earlier_miss() -> None:
-    (load, figure), (version, count) = next(iter(EARLIER_COUNTS.items()))
-    unchanged = results.Comparison(load, figure, 2 * count, 2 * count, is_count=True)
+def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:
+    def missed_counts(run: BenchmarkResults) -> set[str]:
+        return {one.name for one in budgets(run) if one.is_count and one.excess > 0}
 
-    last, earlier = budgets(BenchmarkResults(comparisons=[unchanged]))
+    published = results.load(ROOT / "docs/benchmarks/latest.json")
+    unchanged = [msgspec.structs.replace(one, released=one.now) for one in published.comparisons]
 
-    assert last.excess < 0 < earlier.excess
-    assert earlier.name.endswith(version)
+    assert missed_counts(BenchmarkResults(comparisons=unchanged)) == missed_counts(published)
 
 
 @pytest.mark.parametrize(("cpu_ms", "is_missed"), [(12.9, False), (13.1, True)])

@@ -1,6 +1,6 @@
-"""Services of release 0.3 and of the working tree call each other during a rolling upgrade.
+"""Services of a release and of the working tree call each other during a rolling upgrade.
 
-The checks of the logs concern a release without run ids, so they end with the next release.
+Release 0.3 has no run ids, so the working tree logs which calls it cannot check.
 """
 
 import asyncio
@@ -67,10 +67,20 @@ async def confirm_each_mix_of_versions_twice(chains: Chains) -> None:
     assert chains.bank.account == (100 - 3 * len(mixes), 0)
 
 
-async def test_new_coordinator_confirms_chains_of_both_versions_and_logs_what_it_cannot_check(
+async def test_new_coordinator_checks_chains_with_services_of_the_last_release(
     release: Path, tmp_path: Path
 ) -> None:
     async with chains_of(ROOT, release, tmp_path) as chains:
+        await confirm_each_mix_of_versions_twice(chains)
+        for caller, called in (("old", "new"), ("new", "old")):
+            response = await chains.order(f"plain-{caller}", f"{caller}/start", f"{called}/plain")
+            assert "no service has joined" in response.text
+
+
+async def test_new_coordinator_confirms_chains_of_both_versions_and_logs_what_it_cannot_check(
+    release_0_3: Path, tmp_path: Path
+) -> None:
+    async with chains_of(ROOT, release_0_3, tmp_path) as chains:
         await confirm_each_mix_of_versions_twice(chains)
         # A new caller is protected at once, whatever the version of the service that does not join.
         for version in ("old", "new"):
@@ -86,9 +96,9 @@ async def test_new_coordinator_confirms_chains_of_both_versions_and_logs_what_it
 
 
 async def test_new_services_log_what_an_old_coordinator_cannot_check(
-    release: Path, tmp_path: Path
+    release_0_3: Path, tmp_path: Path
 ) -> None:
-    async with chains_of(release, release, tmp_path) as chains:
+    async with chains_of(release_0_3, release_0_3, tmp_path) as chains:
         await confirm_each_mix_of_versions_twice(chains)
 
         chains.links["new"].wait_for("cannot check that the services .* upgrade the coordinator")

@@ -1,6 +1,6 @@
 """A service that is upgraded before its coordinator warns when it declines a Try.
 
-The last release does not state that it cancels a declined Try, so this test ends with the next one.
+A coordinator of 0.3 does not state that it cancels a declined Try.
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.mark.parametrize("is_old", [True, False])
 async def test_completer_warns_unless_the_coordinator_promises_the_cancel(
-    release: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, is_old: bool
+    release_0_3: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, is_old: bool
 ) -> None:
     tried: list[str] = []
 
@@ -32,7 +32,7 @@ async def test_completer_warns_unless_the_coordinator_promises_the_cancel(
     fence.create_tables()
     bank = trypact.Participant("bank", fence=fence)
     bank.saga("review")(SimpleNamespace(try_=review, cancel=lambda call, connection: None))
-    variables = environment_of(release if is_old else ROOT)
+    variables = environment_of(release_0_3 if is_old else ROOT)
     coordinator, address = start_coordinator("memory:", environment=variables)
     try:
         async with bank.serve(coordinator=address) as server, trypact.Client(address) as client:
