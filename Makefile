@@ -103,24 +103,14 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
-soak: .venv/.dev ## Run the faults, loads and simulations that last minutes
+soak: .venv/.dev ## Run all that is too long for CI; PART=fence-tests runs one part
 	@tools/servers.sh --soak
-	@$(PYTEST) -m "soak or combinations"
-	@$(PYTHON_IN_VENV) -m tests.coordinator.model --branches 4
-	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --count 4000
-	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --cluster --count 1000
-	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --lost-commits --count 1000
-	@$(PYTHON_IN_VENV) -m tests.coordinator.sim --restore --count 1000
-	@$(PYTHON_IN_VENV) -m tests.system.cluster --seconds 600
-	@$(PYTHON_IN_VENV) -m tests.system.cluster --seconds 600 --shop
-	@$(PYTHON_IN_VENV) -m tests.system.cluster --journal galera --seconds 600
-	@$(PYTHON_IN_VENV) -m tests.bench --cases overload,soak \
-		--overload-seconds 300 --soak-seconds 600 $(ARGS)
+	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.soak $(PART) $(ARGS)
 
 .PHONY: reliability
-reliability: .venv/.dev ## Run all suites with faults, and update docs/reliability.md
+reliability: .venv/.dev ## Update docs/reliability.md, reusing the results of soak
 	@tools/servers.sh
-	@$(PYTHON_IN_VENV) -m tests.system.reliability $(ARGS)
+	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.reliability
 
 .PHONY: ci
 ci: ## Run everything that CI runs

@@ -1,4 +1,4 @@
-"""The hosted workflows: their syntax, the jobs of `.ci/run`, and the checks of a release."""
+"""The hosted workflows: their syntax, the tests of each job, and the checks of a release."""
 
 import os
 import re
@@ -14,6 +14,8 @@ from ruamel.yaml import YAML
 
 from tests.support.repository import ROOT, files, read
 from tests.support.servers.programs import require
+from tests.system.soak.parts import PARTS, PYTEST_PARTS
+from tests.system.soak.suites import CRASH_TESTS
 from tools import check_release, newest_libraries
 
 pytestmark = pytest.mark.reads_repository
@@ -103,6 +105,36 @@ def test_daily_job_upgrades_each_library_with_an_upper_bound_on_its_minor_versio
     assert "sqlalchemy" in bounded
     assert bounded <= set(newest_libraries.libraries())
     assert newest_libraries.with_extras("psycopg") == "psycopg[binary]"
+
+
+# ---------------------------------------------------------------- soak
+
+
+def test_scheduled_workflow_runs_each_part_of_soak() -> None:
+    job = jobs_of("soak.yml")["soak"]
+
+    assert job["strategy"]["matrix"] == {"part": list(PARTS)}
+    assert {"run": "make soak PART=${{ matrix.part }}"} in job["steps"]
+
+
+def test_each_test_file_belongs_to_exactly_one_part_of_soak() -> None:
+    selections = {name: part.selection() for name, part in PYTEST_PARTS.items()}
+    selections["crashes"] = [CRASH_TESTS]
+
+    parts_of_file = {
+        path: [name for name, selection in selections.items() if is_selected(path, selection)]
+        for path in files()
+        if path.startswith("tests/") and Path(path).match("test_*.py")
+    }
+
+    assert parts_of_file["tests/sdk/fence/test_rules.py"] == ["fence-tests"]
+    assert {path: parts for path, parts in parts_of_file.items() if len(parts) != 1} == {}
+
+
+def test_parts_of_soak_name_only_existing_paths() -> None:
+    paths = [CRASH_TESTS, *(path for part in PYTEST_PARTS.values() for path in part.paths)]
+
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
 # ---------------------------------------------------------------- release

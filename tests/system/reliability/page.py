@@ -2,12 +2,15 @@
 
 import textwrap
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Mapping
 
 import msgspec
 
 from tests.support.repository import ROOT
-from tests.system.reliability.suites import SUITES, Table
+from tests.system.soak.parts import SUITES, Part
+from tests.system.soak.results import Results
+from tests.system.soak.runner import run_parts
+from tests.system.soak.suites import Table
 
 FIGURES = ROOT / "docs/reliability.json"
 PAGE = ROOT / "docs/reliability.md"
@@ -33,11 +36,29 @@ def current_version() -> str:
     return str(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"])
 
 
+def current_figures(suites: Mapping[str, Part], results: Results) -> Figures:
+    """Return the figures of the working tree, after running the suites that have no result for it.
+
+    Raises SystemExit unless each suite has passed.
+    """
+    missing = {name: suite for name, suite in suites.items() if results.current(name) is None}
+    print(f"reusing the results of {len(suites) - len(missing)} of {len(suites)} suites")
+    if missing:
+        run_parts(missing, results)
+    figures = Figures()
+    for name in suites:
+        result = results.current(name)
+        if result is None:
+            raise SystemExit(f"the page is unchanged, because {name} has not passed on this code")
+        figures.tables[name] = result.table
+        figures.runs[name] = result.conditions
+        figures.versions[name] = current_version()
+    return figures
+
+
 def load() -> Figures:
     """Return the stored figures."""
-    return (
-        msgspec.json.decode(FIGURES.read_bytes(), type=Figures) if FIGURES.exists() else Figures()
-    )
+    return msgspec.json.decode(FIGURES.read_bytes(), type=Figures)
 
 
 def save(figures: Figures) -> None:
@@ -60,7 +81,7 @@ def _section(figures: Figures, name: str) -> str:
             "",
             _wrap(table.description),
             "",
-            *_lines(table),
+            *table.lines(),
             "",
             _wrap(f"Run of trypact {figures.versions[name]}: {figures.runs[name]}."),
             "",
@@ -70,8 +91,3 @@ def _section(figures: Figures, name: str) -> str:
 
 def _wrap(text: str) -> str:
     return textwrap.fill(text, 100, break_on_hyphens=False)
-
-
-def _lines(table: Table) -> Iterator[str]:
-    for row in (table.header, ["---", *["---:"] * (len(table.header) - 1)], *table.rows):
-        yield f"| {' | '.join(row)} |"

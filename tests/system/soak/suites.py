@@ -2,11 +2,12 @@
 
 import asyncio
 import itertools
-import subprocess
-import sys
+import multiprocessing
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.pool import Pool
 
 import msgspec
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
@@ -20,14 +21,16 @@ from tests.coordinator.model.explorer import explore
 from tests.coordinator.model.protocol import Model
 from tests.coordinator.sim.cluster import ClusterSimulation
 from tests.coordinator.sim.lost_commits import LostCommits
+from tests.coordinator.sim.restores import RestoredParticipant
 from tests.coordinator.sim.simulation import Simulation, run_seed
 from tests.shop.sim.runner import run_seeds
-from tests.support.repository import ROOT
 from tests.system.cluster.load import Load
 from tests.system.cluster.orders import Orders
 from tests.system.cluster.shop import ShopOrders
 from tests.system.cluster.soak import soak
+from tests.system.soak.pytest_run import run_pytest
 
+CRASH_TESTS = "tests/system/crash"
 _DATABASES = {
     "postgres": "PostgreSQL has a synchronous standby",
     "galera": "Each coordinator prefers its own one of three MariaDB nodes, which evict a silent "
@@ -43,21 +46,34 @@ class Table(msgspec.Struct, frozen=True):
     header: list[str]
     rows: list[list[str]]
 
+    def lines(self) -> Iterator[str]:
+        """Return the header and the rows as Markdown."""
+        for row in (self.header, ["---", *["---:"] * (len(self.header) - 1)], *self.rows):
+            yield f"| {' | '.join(row)} |"
 
-class Extent(NamedTuple):
-    """How much each suite runs."""
+
+@dataclass(frozen=True)
+class Extent:
+    """How much each part runs."""
 
     branches: int = 4
-    seeds: int = 2_000
+    # For each kind of simulation. The plain kind is fast, so it runs four times as many.
+    seeds: int = 1_000
     soak_seconds: float = 600.0
-    shop_simulation_seconds: float = 3_600.0
-    # The tests that kill processes, and those that inject bugs.
-    crash_tests: str = "tests/system/crash"
-    mutant_tests: tuple[str, ...] = (
-        "tests/coordinator/model",
-        "tests/coordinator/sim",
-        "tests/shop/sim",
-    )
+    overload_seconds: float = 300.0
+    shop_simulation_seconds: float = 1_800.0
+    is_dry_run: bool = False
+
+
+FULL = Extent()
+DRY_RUN = Extent(
+    branches=3,
+    seeds=1,
+    soak_seconds=3.0,
+    overload_seconds=5.0,
+    shop_simulation_seconds=0.0,
+    is_dry_run=True,
+)
 
 
 def model(extent: Extent) -> Table:
@@ -65,7 +81,7 @@ def model(extent: Extent) -> Table:
     models = {name: Model(config) for name, config in configurations(extent.branches).items()}
     rows = []
     for name, one in (models | joined_calls_models() | ownership_models(extent.branches)).items():
-        explored = explore(one, log=lambda line: None)
+        explored = explore(one, log=partial(print, f"{name}:"))
         rows.append([name, f"{explored.states:,}", f"{explored.transitions:,}"])
     return Table(
         "Model checking",
@@ -80,10 +96,13 @@ def model(extent: Extent) -> Table:
 def simulation(extent: Extent) -> Table:
     """Coordinators with random faults on virtual time."""
     kinds = {
-        "one coordinator": Simulation,
-        "three coordinators": ClusterSimulation,
-        "three coordinators, and a failover that loses commits": LostCommits,
+        "one coordinator": (Simulation, 4 * extent.seeds),
+        "three coordinators": (ClusterSimulation, extent.seeds),
+        "three coordinators, and a failover that loses commits": (LostCommits, extent.seeds),
+        "one coordinator, and a participant that is restored": (RestoredParticipant, extent.seeds),
     }
+    with multiprocessing.get_context("spawn").Pool(2) as pool:
+        rows = [[name, *_simulate(pool, kind, seeds)] for name, (kind, seeds) in kinds.items()]
     return Table(
         "Simulation",
         "The coordinator runs on virtual time. Processes crash and pause, networks lose, delay and "
@@ -92,18 +111,26 @@ def simulation(extent: Extent) -> Table:
         "each transaction must be atomic, or stuck until an operator [reconciles]"
         "(how-to/back-up-and-restore.md#lost-history) it.",
         ["coordinators", "runs", "transactions", "virtual hours", "violations"],
-        [[name, *_simulate(kind, extent.seeds)] for name, kind in kinds.items()],
+        rows,
     )
 
 
-def _simulate(kind: type[Simulation], seeds: int) -> Iterator[str]:
+def _simulate(pool: Pool, kind: type[Simulation], seeds: int) -> Iterator[str]:
     """Return the figures of a row. Raises OracleFailed at the first violation."""
     jobs = virtual_us = 0
-    for seed in range(1, seeds + 1):
-        run = run_seed(seed, kind)
-        jobs += len(run.jobs)
-        virtual_us += run.loop.now_us
+    runs = pool.imap(partial(_measure_seed, kind), range(1, seeds + 1))
+    for seed, (run_jobs, run_us) in enumerate(runs, 1):
+        jobs += run_jobs
+        virtual_us += run_us
+        if seed % 100 == 0:
+            print(f"{kind.__name__}: {seed:,} of {seeds:,} seeds")
     yield from (f"{seeds:,}", f"{jobs:,}", f"{virtual_us / 3.6e9:.1f}", "0")
+
+
+def _measure_seed(kind: type[Simulation], seed: int) -> tuple[int, int]:
+    """Return the number of transactions of a run, and its virtual microseconds."""
+    run = run_seed(seed, kind)
+    return len(run.jobs), run.loop.now_us
 
 
 def shop_simulation(extent: Extent) -> Table:
@@ -131,8 +158,10 @@ def shop_simulation(extent: Extent) -> Table:
 
 
 def crashes(extent: Extent) -> Table:
-    """Processes killed at defined places."""
-    passed, seconds = _pytest(extent.crash_tests)
+    """Processes killed at defined places. The figures include the cases that CI runs too."""
+    began = time.monotonic()
+    passed = run_pytest(CRASH_TESTS, is_dry_run=extent.is_dry_run)
+    seconds = time.monotonic() - began
     return Table(
         "Killed processes",
         "A coordinator, a participant or a sender of messages kills itself (`kill -9`) at a "
@@ -145,8 +174,8 @@ def crashes(extent: Extent) -> Table:
 def injected_bugs(extent: Extent) -> Table:
     """Bugs that the model and the simulations must detect."""
     rows = []
-    for folder in extent.mutant_tests:
-        passed, _ = _pytest(folder, "-k", "detects")
+    for folder in ("tests/coordinator/model", "tests/coordinator/sim", "tests/shop/sim"):
+        passed = run_pytest(folder, "-k", "detects", is_dry_run=extent.is_dry_run)
         rows.append([folder, str(passed), "0"])
     return Table(
         "Injected bugs",
@@ -211,23 +240,3 @@ def _soak(
             for each in result.faults
         ],
     )
-
-
-def _pytest(*arguments: str) -> tuple[int, float]:
-    """Run tests, which must pass; return their number and the seconds."""
-    began = time.monotonic()
-    command = [sys.executable, "-m", "pytest", "-q", *arguments]
-    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    return int(output.split(" passed")[0].split()[-1]), time.monotonic() - began
-
-
-SUITES: dict[str, Callable[[Extent], Table]] = {
-    "coordinators": coordinators,
-    "shop": shop,
-    "galera": galera,
-    "crashes": crashes,
-    "simulation": simulation,
-    "shop-simulation": shop_simulation,
-    "model": model,
-    "bugs": injected_bugs,
-}
