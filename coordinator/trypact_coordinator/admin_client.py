@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
-from grpc_health.v1 import health_pb2
+from trypact.protocol import health
 from trypact.protocol.channels import Channel, Connector, connect_timeout
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import Metadata
@@ -20,11 +20,11 @@ _METHODS = {
         f"/{service.full_name}/{method.name}",
         GetMessageClass(method.output_type),
     )
-    for module in (access_pb2, admin_pb2, health_pb2, registry_pb2)
+    for module in (access_pb2, admin_pb2, registry_pb2)
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
     if not method.server_streaming
-}
+} | {health.Request: (health.CHECK, health.Response)}
 # Enough for 256 branches with results of the maximum size.
 _RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 _HEALTH_TIMEOUT_S = 2.0
@@ -84,8 +84,8 @@ class AdminClient:
         timeout_s = min(self._timeout_s, _HEALTH_TIMEOUT_S)
         for channel in self._channels[:-1]:
             with suppress(AdminApiError):
-                health = self._send(channel, health_pb2.HealthCheckRequest(), (), timeout_s)
-                if health.status == health_pb2.HealthCheckResponse.SERVING:
+                response = self._send(channel, health.Request(), (), timeout_s)
+                if response.value == health.Status.SERVING:
                     return
             self._leave(channel)
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.processes
 # Lets a process import only the libraries that trypact has without extras.
 NO_EXTRAS = """
 import sys
-INSTALLED = {"trypact", "google", "grpc", "grpc_health", "typing_extensions"}
+INSTALLED = {"trypact", "google", "grpc", "typing_extensions"}
 class Finder:
     def find_spec(name, path, target=None):
         if name.partition(".")[0] not in INSTALLED | sys.stdlib_module_names:

@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 import structlog
-from grpc_health.v1 import health_pb2
+from trypact.protocol import health
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
 from trypact.protocol.connection_faults import PARTICIPANT, Fault
@@ -120,16 +120,19 @@ class GrpcTransport:
 
     async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
-        check, parse = "/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse.FromString
         response = await self._call_once(
-            endpoint.address, check, b"", ((PING, "1"),), timeout_ms, parse
+            endpoint.address,
+            health.CHECK,
+            b"",
+            ((PING, "1"),),
+            timeout_ms,
+            health.Response.FromString,
         )
         if isinstance(response, Unknown):
             return response
-        if response.status == health_pb2.HealthCheckResponse.SERVING:
+        if response.value == health.Status.SERVING:
             return None
-        name = health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
-        return Unknown(name, Failure.PARTICIPANT_ERROR)
+        return Unknown(health.Status(response.value).name, Failure.PARTICIPANT_ERROR)
 
     async def inspect(
         self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int

@@ -5,8 +5,6 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from grpc_health.v1 import health_pb2
-
 from trypact import errors
 from trypact._validation import require_number, require_text
 from trypact.call import encode_value
@@ -19,6 +17,7 @@ from trypact.client.outcome import Attempt, DecisionStatus, ReportResult, decisi
 from trypact.enums import Decision, Kind, Operation, WaitUntil
 from trypact.ids import new_xid
 from trypact.outcome import Outcome
+from trypact.protocol import health
 from trypact.protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
 from trypact.protocol.text import shorten
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
@@ -236,8 +235,8 @@ def actions(rpc_client: RpcClient) -> RpcSteps[dict[str, set[Kind]]]:
 def ping(rpc_client: RpcClient) -> RpcSteps[float]:
     """Return the seconds of one health check. Raises CoordinatorUnavailable if not SERVING."""
     started_at = rpc_client.clock()
-    reply = yield from rpc_client.call(_rpc.HEALTH, health_pb2.HealthCheckRequest())
-    if reply.status != health_pb2.HealthCheckResponse.SERVING:
-        status = health_pb2.HealthCheckResponse.ServingStatus.Name(reply.status)
+    reply = yield from rpc_client.call(_rpc.HEALTH, health.Request())
+    if reply.value != health.Status.SERVING:
+        status = health.Status(reply.value).name
         raise errors.CoordinatorUnavailable(f"the coordinator at {rpc_client.endpoint} is {status}")
     return rpc_client.clock() - started_at

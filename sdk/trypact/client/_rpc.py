@@ -18,7 +18,6 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
-from grpc_health.v1 import health_pb2
 
 from trypact import errors
 from trypact._validation import require_number
@@ -27,6 +26,7 @@ from trypact.client.outcome import describe_progress, outcome_of
 from trypact.clock import now_us
 from trypact.enums import Decision
 from trypact.outcome import Outcome
+from trypact.protocol import health
 from trypact.protocol.channels import ConnectionFailed, Connector, Options
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import TokenFileUnreadable
@@ -103,7 +103,7 @@ REPORT_BRANCH = _transaction_rpc("ReportBranch", initiator_pb2.ReportBranchRespo
 LIST_PARTICIPANTS = Rpc(
     "/trypact.v1.RegistryService/ListParticipants", registry_pb2.ListParticipantsResponse
 )
-HEALTH = Rpc("/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse)
+HEALTH = Rpc(health.CHECK, health.Response)
 
 
 class SendRequest(NamedTuple):

@@ -631,3 +631,21 @@ async def test_registration_logs_recovery_after_coordinator_outage(
     assert logged_levels().count("INFO") == 2
     assert "inventory one is registered with the coordinator" in caplog.text
     await registration.stop()
+
+
+async def test_health_service_serves_the_standard_client(participant: trypact.Participant) -> None:
+    statuses = health_pb2.HealthCheckResponse
+    unknown = health_pb2.HealthCheckRequest(service="other")
+    server = participant.serve(grace=SECONDS_MAX)
+    async with server, grpc.aio.insecure_channel(server.endpoint) as channel:
+        health: Any = health_pb2_grpc.HealthStub(channel)
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
+            await health.Check(unknown)
+        assert raised.value.code() == grpc.StatusCode.NOT_FOUND
+        assert (await health.Watch(unknown).read()).status == statuses.SERVICE_UNKNOWN
+        watch = health.Watch(health_pb2.HealthCheckRequest())
+        assert (await watch.read()).status == statuses.SERVING
+
+        _, change = await asyncio.gather(server.stop(), watch.read())
+
+        assert change.status == statuses.NOT_SERVING

@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import Any, TypeVar
 
 import grpc
-from grpc_health.v1 import health_pb2
+from trypact.protocol import health
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.core.errors import JournalError
@@ -20,7 +20,6 @@ from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
 from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 
-_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _LIST_COORDINATORS = "/trypact.v1.AdminService/ListCoordinators"
 _HEALTH_TIMEOUT_S = 1.0
 # A coordinator checks the health of all others and of all participants before it responds.
@@ -168,9 +167,9 @@ class CoordinatorStatus:
     async def _is_reachable(self, member: Member) -> bool:
         if self._coordinator.membership.has_same_address(member):
             return False
-        request = health_pb2.HealthCheckRequest()
+        request = health.Request()
         try:
-            await self._peers.call(member.address, _HEALTH_CHECK, request, None, _HEALTH_TIMEOUT_S)
+            await self._peers.call(member.address, health.CHECK, request, None, _HEALTH_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return False
         return True

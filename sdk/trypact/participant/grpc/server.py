@@ -7,12 +7,10 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import grpc
 import grpc.aio
-from grpc_health.v1 import health, health_pb2_grpc
-from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from trypact._database.outage_log import OutageLog
 from trypact._validation import require_target
@@ -33,6 +31,7 @@ from trypact.participant.calls.scheduler import CALLS_MAX, Scheduler
 from trypact.participant.grpc.call_key import CallKey, RpcContext
 from trypact.participant.grpc.call_stream import CallStreamHandler, Reply
 from trypact.participant.registration import Registration, registration_request
+from trypact.protocol import health
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
 from trypact.protocol.metadata import PING, TLS_PREFIX
@@ -77,7 +76,7 @@ SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
 )
 
 
-class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc,name-defined]
+class _HealthServicer:
     """The health service, which reports the checks of a coordinator.
 
     A check of SERVICE also reads the fence. A check without a name does not, because liveness
@@ -85,18 +84,47 @@ class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc,name-defi
     """
 
     def __init__(self, on_ping: Callable[[], None], inspector: FenceInspector) -> None:
-        super().__init__()
         self._inspector = inspector
         self._on_ping = on_ping
+        self._stopping = asyncio.Event()
 
-    async def Check(self, request: HealthCheckRequest, context: RpcContext) -> HealthCheckResponse:  # noqa: N802
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Serve the methods `Check` and `Watch`."""
+        codec = health.Request.FromString, health.Response.SerializeToString
+        methods: dict[str, Any] = {
+            "Check": grpc.unary_unary_rpc_method_handler(self._check, *codec),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, *codec),
+        }
+        handler = grpc.method_handlers_generic_handler(health.SERVICE, methods)
+        server.add_generic_rpc_handlers([handler])
+
+    def stop(self) -> None:
+        """Report NOT_SERVING from now on."""
+        self._stopping.set()
+
+    def _status_of(self, service: str) -> health.Status:
+        if service not in ("", SERVICE):
+            return health.Status.SERVICE_UNKNOWN
+        return health.Status.NOT_SERVING if self._stopping.is_set() else health.Status.SERVING
+
+    async def _check(self, request: health.Request, context: RpcContext) -> health.Response:
         if any(key == PING for key, _ in context.invocation_metadata() or ()):
             self._on_ping()
-        response: HealthCheckResponse = await super().Check(request, context)
-        checks_fence = request.service == SERVICE and response.status == HealthCheckResponse.SERVING
+        status = self._status_of(request.value)
+        if status is health.Status.SERVICE_UNKNOWN:
+            await context.abort(grpc.StatusCode.NOT_FOUND)
+        checks_fence = request.value == SERVICE and status is health.Status.SERVING
         if checks_fence and not await self._inspector.passes_ping():
-            return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
-        return response
+            status = health.Status.NOT_SERVING
+        return health.Response(value=status)
+
+    async def _watch(self, request: health.Request, context: RpcContext) -> None:
+        """Send the status and its only change. An open stream would then delay the stop."""
+        status = self._status_of(request.value)
+        await context.write(health.Response(value=status))
+        await self._stopping.wait()
+        if status is health.Status.SERVING:
+            await context.write(health.Response(value=health.Status.NOT_SERVING))
 
 
 class ParticipantServer:
@@ -181,7 +209,7 @@ class ParticipantServer:
         call_key = CallKey(is_registering=self._coordinator is not None)
         self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._inspector)
         participant_pb2_grpc.add_ParticipantServiceServicer_to_server(self._servicer, server)
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        self._health.add_to(server)
         if self._add_services is not None:
             self._add_services(server)
         bound = self._bind(server)
@@ -189,7 +217,6 @@ class ParticipantServer:
         await server.start()
         self._server = server
         self._callers.start()
-        await self._set_health(HealthCheckResponse.SERVING)
         if self._coordinator is not None:
             request = registration_request(
                 self._name,
@@ -256,7 +283,7 @@ class ParticipantServer:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._grace
         self._callers.stop()
-        await self._set_health(HealthCheckResponse.NOT_SERVING)
+        self._health.stop()
         if self._registration is not None:
             await self._registration.stop()
         if self._servicer is not None:
@@ -267,10 +294,6 @@ class ParticipantServer:
             await self._scheduler.close(max(0.0, deadline - loop.time()))
         await self._inspector.close()
         self._closed.set()
-
-    async def _set_health(self, status: "HealthCheckResponse.ServingStatus") -> None:
-        await self._health.set("", status)
-        await self._health.set(SERVICE, status)
 
 
 def _certificate(participant: str) -> ServerCertificate | None:
