@@ -1,9 +1,9 @@
 """Serves the console over HTTP."""
 
 import asyncio
+import signal
 import socket
 import sys
-from typing import Any
 
 from uvicorn import Config, Server
 
@@ -34,18 +34,12 @@ async def serve(
         server_header=False,
         timeout_graceful_shutdown=_GRACE_SECONDS,
     )
-    uvicorn = Server(config)
     if until_eof:
-        await _stop_at_eof(uvicorn)
-    await uvicorn.serve(sockets=[listening])
+        await asyncio.get_running_loop().connect_read_pipe(_TerminateAtEof, sys.stdin)
+    await Server(config).serve(sockets=[listening])
 
 
-async def _stop_at_eof(uvicorn: Server) -> None:
-    class Watcher(asyncio.Protocol):
-        def eof_received(self) -> None:
-            uvicorn.should_exit = True
-
-        def connection_lost(self, error: Any) -> None:
-            uvicorn.should_exit = True
-
-    await asyncio.get_running_loop().connect_read_pipe(Watcher, sys.stdin)
+class _TerminateAtEof(asyncio.Protocol):
+    def connection_lost(self, exc: Exception | None) -> None:
+        # A signal is the only documented way to stop uvicorn gracefully.
+        signal.raise_signal(signal.SIGTERM)

@@ -19,8 +19,6 @@ from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.http_host import HostCheck
 from trypact.protocol.limits import HTTP_CONNECTIONS_MAX
 from trypact.protocol.metadata import BEARER
-from uvicorn import Config
-from uvicorn import Server as Uvicorn
 
 from trypact_coordinator.audit import DENIED, AuditEntry
 from trypact_coordinator.core.errors import CoordinatorError, NotAllowed
@@ -28,7 +26,7 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED
 from trypact_coordinator.server.grpc_server import Server
-from trypact_coordinator.server.http_api.connection import Connection, ConnectionLimit
+from trypact_coordinator.server.http_api.connection import Connection, Connections
 from trypact_coordinator.server.http_api.front import Front
 from trypact_coordinator.server.listen_address import (
     bind_socket,
@@ -41,9 +39,6 @@ from trypact_coordinator.server.monitoring.metrics import Metrics
 
 # Time for requests in progress when the server stops.
 _GRACE_SECONDS = 1
-# Longer than the idle times of usual clients and load balancers, so that they close a connection
-# first, and send no request on one that the server is closing.
-_KEEP_ALIVE_SECONDS = 120
 # Connections that transactions cannot use, so that `/healthz` and `/metrics` always get one.
 _RESERVED_CONNECTIONS = 32
 _CERTIFICATE_CHECK_SECONDS = 1
@@ -85,10 +80,9 @@ class HttpServer:
         self._coordinator: Coordinator | None = None
         self._metrics: Metrics | None = None
         self._access: AccessControl | None = None
-        self._uvicorn: Uvicorn | None = None
-        self._ticking: asyncio.Task[None] | None = None
+        self._listener: asyncio.Server | None = None
         self._refreshing: asyncio.TimerHandle | None = None
-        self._limit = ConnectionLimit()
+        self._connections = Connections()
         routes = [
             Route("/metrics", self._show_metrics),
             Route("/healthz", self._show_health),
@@ -102,39 +96,20 @@ class HttpServer:
         )
         self._front = Front(
             self._pages.accepts,
-            min(requests_max, self._limit.connections_max - _RESERVED_CONNECTIONS),
+            min(requests_max, self._connections.connections_max - _RESERVED_CONNECTIONS),
             requires_token=is_exposed,
             requires_certificate=certificate is not None and certificate.verifies_clients,
         )
 
     async def start(self) -> None:
         """Accept requests, and report `starting`."""
-        connection: Any = partial(Connection, self._limit)
-        config = Config(
-            self._serve,
-            interface="asgi3",
-            loop="none",
-            http=connection,
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-            # A request must not inherit the caller of the previous one on its connection.
-            reset_contextvars=True,
+        self._listener = await asyncio.get_running_loop().create_server(
+            partial(Connection, self._serve, self._connections),
+            sock=self._socket,
+            ssl=self._context,
             # The event loop accepts up to this number at once.
-            backlog=self._limit.connections_max,
-            timeout_keep_alive=_KEEP_ALIVE_SECONDS,
-            timeout_graceful_shutdown=_GRACE_SECONDS,
+            backlog=self._connections.connections_max,
         )
-        config.load()
-        config.ssl = self._context
-        # `Uvicorn.serve` would replace the signal handlers of the process.
-        self._uvicorn = uvicorn = Uvicorn(config)
-        uvicorn.lifespan = config.lifespan_class(config)
-        await uvicorn.startup([self._socket])
-        self._ticking = asyncio.create_task(uvicorn.main_loop(), name="http")
         self._refresh_certificate()
 
     async def open(self, coordinator: Coordinator, server: Server) -> None:
@@ -158,11 +133,10 @@ class HttpServer:
             self._refreshing.cancel()
         if self._metrics is not None:
             await self._metrics.close()
-        if self._uvicorn is not None and self._ticking is not None:
-            self._uvicorn.should_exit = True
-            await self._ticking
-            await self._uvicorn.shutdown()
-            self._uvicorn = None
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+            await self._connections.stop(_GRACE_SECONDS)
         self._socket.close()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:

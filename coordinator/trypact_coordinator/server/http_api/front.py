@@ -139,7 +139,7 @@ class Front:
             response = unknown_outcome("The request was interrupted. Repeat it.").response()
         except Exception as error:  # a bug
             response = problem_of(status_of_exception("/v1/transactions", error)).response()
-        headers = [*response.headers, (b"content-length", b"%d" % len(response.body))]
+        headers = list(response.headers)
         if self._is_draining:
             headers.append((b"connection", b"close"))
         await send({"type": "http.response.start", "status": response.status, "headers": headers})
