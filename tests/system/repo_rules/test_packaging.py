@@ -87,7 +87,8 @@ def test_package_imports_only_declared_dependencies(package: str) -> None:
     providers = importlib.metadata.packages_distributions()
 
     def declared(path: str) -> set[str]:
-        lines = ["trypact[testing]"] if "/journal_conformance/" in path else MAY_IMPORT[package]
+        is_suite = "/journal_conformance/" in path
+        lines = ["trypact[server,testing]"] if is_suite else MAY_IMPORT[package]
         return {canonicalize_name(found.name) for found in expanded(lines)}
 
     # Only type checkers import these.
