@@ -61,10 +61,29 @@ NEWEST ?= build/newest
 .PHONY: test-newest
 test-newest: .venv/.dev ## Run test-all with the newest libraries, ignoring their upper bounds
 	@tools/servers.sh
-	@$(PYTHON_IN_VENV) -m tools.newest_libraries $(NEWEST)
+	@$(PYTHON_IN_VENV) -m tools.library_versions newest $(NEWEST)
 	@# tools/servers.sh puts promtool into .venv.
 	@PATH="$$PATH:$(CURDIR)/$(BIN)" $(NEWEST)/bin/pytest -n $(JOBS) --dist worksteal \
 		-m "not (soak or combinations)" $(ARGS)
+
+OLDEST ?= build/oldest
+OLDEST_PARTS ?= sdk coordinator shop
+# Redis Cluster needs redis-py 8. In older versions of psycopg, including 3.3.4, a cancelled task
+# keeps waiting for its lock if the server has missed the cancellation.
+NEED_LATER_VERSIONS := (redis and cluster) or (cancelled_waiting_task and psycopg)
+
+.PHONY: test-oldest
+test-oldest: .venv/.dev ## Run the tests of each part with the lower bounds of its libraries
+	@tools/servers.sh
+	@for part in $(OLDEST_PARTS); do \
+		$(PYTHON_IN_VENV) -m tools.library_versions $$part $(OLDEST)/$$part; \
+		PATH="$$PATH:$(CURDIR)/$(BIN)" $(OLDEST)/$$part/bin/pytest -n $(JOBS) --dist worksteal \
+			-m "not (soak or combinations)" -k "not ($(NEED_LATER_VERSIONS))" tests/$$part $(ARGS); \
+	done
+
+.PHONY: check-installs
+check-installs: .venv/.dev ## Check the wheels of all platforms, and applications' lock files
+	@$(PYTHON_IN_VENV) -m tools.check_installs
 
 .PHONY: lint lint-code lint-docs
 lint: .venv/.dev ## Check style, types, layers, links, generated files and compatibility
@@ -161,8 +180,10 @@ PIN := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generat
 .PHONY: requirements
 requirements: .venv/.dev ## Pin all dependencies; newest versions: ARGS=--upgrade
 	$(PIN) --group dev --output-file requirements/dev.txt $(ARGS)
+	@# RocketMQ's client requires grpcio-tools but never imports it, and the version that
+	@# generates our stubs has no wheel for Python 3.15.
 	for group in test shop coordinator build; do \
-		$(PIN) --group $$group --constraint requirements/dev.txt \
+		$(PIN) --group $$group --constraint requirements/dev.txt --no-emit-package grpcio-tools \
 			--output-file requirements/$$group.txt; \
 	done
 

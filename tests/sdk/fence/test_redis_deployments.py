@@ -364,7 +364,7 @@ async def test_redis_cluster_serves_other_nodes_while_one_fails(
 
 @pytest.mark.parametrize("use", ["watch", "read", "write", "script", "caught"])
 @pytest.mark.parametrize("other", ["{f}", f"{{{SECOND}}}"], ids=["same node", "other node"])
-def test_redis_fence_rejects_key_in_another_slot(
+def test_redis_cluster_fence_rejects_key_in_another_slot(
     cluster: RedisCluster, use: str, other: str
 ) -> None:
     def handler(pipeline: Any) -> None:

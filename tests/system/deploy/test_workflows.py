@@ -16,7 +16,7 @@ from tests.support.repository import ROOT, files, read
 from tests.support.servers.programs import require
 from tests.system.soak.parts import PARTS, PYTEST_PARTS
 from tests.system.soak.suites import CRASH_TESTS
-from tools import check_release, newest_libraries
+from tools import check_release, library_versions
 
 pytestmark = pytest.mark.reads_repository
 
@@ -103,8 +103,8 @@ def test_daily_job_upgrades_each_library_with_an_upper_bound_on_its_minor_versio
     bounded = set(re.findall(r'"([\w-]+)(?:\[\w+\])?>=[\d.]+,<\d+\.\d+"', projects))
 
     assert "sqlalchemy" in bounded
-    assert bounded <= set(newest_libraries.libraries())
-    assert newest_libraries.with_extras("psycopg") == "psycopg[binary]"
+    assert bounded <= set(library_versions.libraries())
+    assert library_versions.with_extras("psycopg") == "psycopg[binary]"
 
 
 # ---------------------------------------------------------------- soak

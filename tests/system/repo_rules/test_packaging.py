@@ -4,23 +4,19 @@ import ast
 import importlib.metadata
 import subprocess
 import sys
-import tomllib
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.support.repository import PACKAGES, ROOT, python
+from tests.support.requirements import GROUPS, SHOP, TRYPACT, expanded, pins_of
 
 pytestmark = pytest.mark.reads_repository
 
-PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-TRYPACT = PYPROJECT["project"]
-SHOP = tomllib.loads((ROOT / "participants/pyproject.toml").read_text())["project"]
 # The requirements that each package may import, including those of optional features.
 MAY_IMPORT = {
     "trypact": [
@@ -30,18 +26,6 @@ MAY_IMPORT = {
     "trypact_coordinator": ["trypact[server]"],
     "trypact_shop": ["trypact-shop", "trypact[kafka,nats,rabbitmq,rocketmq]"],
 }
-
-
-def expanded(lines: list[Any]) -> Iterator[Requirement]:
-    """Return the requirements on other projects, through our own distributions and extras."""
-    for requirement in (Requirement(line) for line in lines if isinstance(line, str)):
-        project = {"trypact": TRYPACT, "trypact-shop": SHOP}.get(requirement.name)
-        if project is None:
-            yield requirement
-            continue
-        yield from expanded(project["dependencies"])
-        for extra in requirement.extras:
-            yield from expanded(project["optional-dependencies"][extra])
 
 
 def imported_modules(tree: ast.Module) -> Iterator[str]:
@@ -104,27 +88,24 @@ def test_package_imports_only_declared_dependencies(package: str) -> None:
     assert undeclared == set()
 
 
-def pins_of(group: str) -> dict[str, str]:
-    text = (ROOT / f"requirements/{group}.txt").read_text()
-    return dict(line.split()[0].split("==") for line in text.splitlines() if line[:1].isalpha())
+def versions_of(group: str) -> set[tuple[str, str]]:
+    return {(pin.name, str(pin.specifier).removeprefix("==")) for pin in pins_of(group)}
 
 
 def test_larger_groups_only_add_to_the_pinned_versions() -> None:
-    assert pins_of("shop").items() <= pins_of("test").items() <= pins_of("dev").items()
-    assert pins_of("coordinator").items() <= pins_of("shop").items()
-    assert pins_of("build").items() <= pins_of("shop").items()
+    assert versions_of("shop") <= versions_of("test") <= versions_of("dev")
+    assert versions_of("coordinator") <= versions_of("shop")
+    assert versions_of("build") <= versions_of("shop")
 
 
 @pytest.mark.parametrize("group", ["build", "coordinator", "shop", "test", "dev"])
 def test_pinned_versions_satisfy_the_dependency_group(group: str) -> None:
-    pins = pins_of(group)
-    groups = PYPROJECT["dependency-groups"]
+    pins = versions_of(group)
 
     unsatisfied = [
         str(requirement)
-        for requirement in expanded(groups[group])
-        if (pin := pins.get(canonicalize_name(requirement.name))) is None
-        or pin not in requirement.specifier
+        for requirement in expanded(GROUPS[group])
+        if not any(name == requirement.name and pin in requirement.specifier for name, pin in pins)
     ]
 
     assert unsatisfied == [], "run `make requirements`"
