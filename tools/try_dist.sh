@@ -44,6 +44,11 @@ info "${trypact_wheel##*/} without extras: the client can be imported"
 install "$trypact_wheel"
 venv/bin/python -c 'from trypact import Client, Participant, SyncClient'
 
+info "${trypact_wheel##*/}: the testing kit, without the extra server"
+install "${trypact_wheel}[testing,sqlalchemy]"
+cp "$root/tests/sdk/testing/application_tests.py" .
+venv/bin/pytest -q application_tests.py
+
 for file in "$trypact_wheel" "$trypact_archive"; do
     info "${file##*/}: the README's quick start"
     install "${file}[server,sqlalchemy]"

@@ -1,11 +1,17 @@
-"""The errors for missing optional libraries, which name the extra to install."""
+"""What works without optional libraries, and the errors that name the extra to install."""
 
+import shutil
 import subprocess
 import sys
+import venv
+from collections.abc import Iterable, Iterator
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
+from tests.support.requirements import expanded
 from tests.support.sdk_reference import documented_modules
 
 pytestmark = pytest.mark.processes
@@ -132,3 +138,38 @@ def test_cli_without_the_server_extra_names_it(library: str) -> None:
     assert error.startswith("error: ")
     assert cause == f"cause: it needs {library}"
     assert fix == f"  fix: {hint('server')}"
+
+
+def with_dependencies(requirements: Iterable[Requirement], extra: str = "") -> Iterator[str]:
+    """Return the names of the installed distributions that the requirements need."""
+    for each in requirements:
+        if each.marker is None or each.marker.evaluate({"extra": extra}):
+            yield each.name
+            required = list(map(Requirement, distribution(each.name).requires or ()))
+            for selected in each.extras or [""]:
+                yield from with_dependencies(required, selected)
+
+
+def link_environment(folder: Path, requirement: str) -> None:
+    """Create a virtual environment that has links to only the packages of a requirement."""
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    names = {"trypact", *with_dependencies(expanded([requirement]))}
+    entries = {
+        file.parts[0]: str(installed.locate_file(file.parts[0]))
+        for installed in map(distribution, names)
+        for file in installed.files or ()
+    }
+    # The paths of scripts begin with "..".
+    for name in entries.keys() - {".."}:
+        (packages / name).symlink_to(entries[name])
+
+
+def test_testing_kit_needs_only_its_extra(tmp_path: Path) -> None:
+    link_environment(tmp_path / "venv", "trypact[testing,sqlalchemy]")
+    tests = shutil.copy(Path(__file__).parent / "testing/application_tests.py", tmp_path)
+
+    command = [tmp_path / "venv/bin/python", "-I", "-m", "pytest", tests]
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    assert process.returncode == 0, process.stdout + process.stderr
