@@ -20,6 +20,20 @@ def test_version_option_prints_version(capsys: pytest.CaptureFixture[str]) -> No
 
 
 @pytest.mark.processes
+def test_command_names_wsl_on_windows() -> None:
+    program = (
+        "import sys; unix = 'fcntl grp pwd resource termios uvloop'.split();"
+        "sys.modules.update(dict.fromkeys(unix));"
+        "from trypact_coordinator.cli.entry import main;"
+        "sys.platform = 'win32'; sys.exit(main())"
+    )
+    ran = subprocess.run([sys.executable, "-c", program, "dev"], capture_output=True, text=True)
+
+    assert ran.returncode == 1
+    assert re.fullmatch(r"error: on Windows, trypact needs WSL \(\S+\)\n", ran.stderr)
+
+
+@pytest.mark.processes
 def test_coordinator_without_http_imports_no_http_libraries() -> None:
     program = (
         "import sys, trypact_coordinator.bootstrap, trypact_coordinator.cli.serve;"
