@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from sqlalchemy import Engine, create_engine, make_url
 
-from tests.sdk.fence.inventory import Inventory
+from tests.sdk.fence.inventory import SHARING, Inventory
 from tests.sdk.fence.stock import MODES, Gate, Shop, open_store
 from tests.support.servers.postgres import PostgresServer
 
@@ -64,6 +64,11 @@ def gate() -> "Gate":
 
 @pytest.fixture
 def inventory(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Inventory]:
-    store = open_store(request.param, request, tmp_path, mysql_level="READ COMMITTED")
-    yield Inventory(store)
+    name = request.param.removesuffix(SHARING)
+    store = open_store(name, request, tmp_path, mysql_level="READ COMMITTED")
+    inventory = Inventory(store)
+    if request.param.endswith(SHARING):
+        inventory.fence.groups_calls = True
+        inventory.fence._has_checked_level = True
+    yield inventory
     store.close()

@@ -14,6 +14,10 @@ from trypact.payload import encode
 from tests.support.calls import answer_many, answer_one
 
 TWO = {"sku": "a", "n": 2}
+# A fence on SQLite shares no commits. In a store with this suffix it does, so that `make test`
+# runs that code without a server.
+SHARING = ", sharing commits"
+SHARING_SQLITE = f"sqlite{SHARING}"
 
 
 @dataclass

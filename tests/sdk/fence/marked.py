@@ -11,7 +11,7 @@ from trypact import Call, shares_commit
 from trypact._database.adapters import turns
 from trypact.fence.sql import in_turn, rows
 
-from tests.sdk.fence.inventory import Inventory
+from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory
 
 PlainHandler = Callable[[Call[Any], Any], object]
 
@@ -31,6 +31,11 @@ ON_MYSQL = [
     ("mariadb+asyncmy", "session"),
     ("django mariadb", "connection"),
     ("mysql", "session"),
+]
+ON_SQLITE = [
+    (SHARING_SQLITE, "connection"),
+    (SHARING_SQLITE, "session"),
+    (f"django {SHARING_SQLITE}", "connection"),
 ]
 FORMS = [*ON_POSTGRES, *ON_MYSQL]
 

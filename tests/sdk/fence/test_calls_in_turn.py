@@ -20,11 +20,12 @@ from trypact.fence.sql import in_turn
 from trypact.outbox import Message, Outbox
 from trypact.participant.calls import sharing
 
-from tests.sdk.fence.inventory import Inventory, call
+from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call
 from tests.sdk.fence.marked import (
     FORMS,
     ON_MYSQL,
     ON_POSTGRES,
+    ON_SQLITE,
     PlainHandler,
     has_commit_hooks,
     in_forms,
@@ -201,7 +202,7 @@ def random_batches(draw: random.Random, count: int) -> list[list[tuple[str, int,
 
 
 @pytest.mark.parametrize("seed", soak_except(["seed 1", "seed 2", "seed 3"], "seed 1"))
-@in_forms(FORMS)
+@in_forms([*ON_SQLITE, *FORMS])
 def test_random_calls_get_the_same_answers_rows_and_hooks_in_turn_as_alone(
     inventory: Inventory, handle: str, seed: str
 ) -> None:
@@ -333,7 +334,7 @@ def test_refusal_is_decided_alone_when_the_time_of_the_batch_may_cause_it(
     assert inventory.answers(*tries("log", 1, 2, 3)) == [Ok()] * 3
 
 
-@in_forms([("postgresql", "session"), ("mariadb", "session")])
+@in_forms([(SHARING_SQLITE, "session"), ("postgresql", "session"), ("mariadb", "session")])
 def test_rollback_of_a_session_undoes_only_what_follows_its_last_commit(
     inventory: Inventory, handle: str
 ) -> None:
@@ -349,7 +350,7 @@ def test_rollback_of_a_session_undoes_only_what_follows_its_last_commit(
     assert inventory.store.stock()[2] == 3
 
 
-@in_forms([("postgresql", "connection"), ("asyncpg", "connection")])
+@in_forms([ON_SQLITE[0], ("postgresql", "connection"), ("asyncpg", "connection")])
 @pytest.mark.parametrize("change", ["option", "listener"])
 def test_batch_ends_when_a_handler_reconfigures_its_connection(
     inventory: Inventory, handle: str, change: str
@@ -367,7 +368,14 @@ def test_batch_ends_when_a_handler_reconfigures_its_connection(
     assert inventory.store.stock() == (10, 0, 0)
 
 
-@in_forms([("postgresql", "session"), ("asyncpg", "session"), ("django postgresql", "connection")])
+@in_forms(
+    [
+        (SHARING_SQLITE, "session"),
+        ("postgresql", "session"),
+        ("asyncpg", "session"),
+        ("django postgresql", "connection"),
+    ]
+)
 def test_handler_has_its_own_context_variables_and_flask_globals(
     inventory: Inventory, handle: str
 ) -> None:
@@ -376,7 +384,10 @@ def test_handler_has_its_own_context_variables_and_flask_globals(
     seen: list[tuple[object, ...]] = []
 
     def note(when: str) -> None:
-        seen.append((when, buyer.get(), flask.g.buyer, inventory.store.stock()[2]))
+        # The driver's connection takes no write lock on SQLite.
+        with closing(inventory.store.observer.raw_connection()) as other:
+            (sold,) = other.execute("SELECT sold FROM stock WHERE sku = 'a'").fetchone()
+        seen.append((when, buyer.get(), flask.g.buyer, sold))
 
     def remember(call: Call[Any], handle: Any) -> None:
         seen.append(("start", buyer.get(), flask.g.buyer))
@@ -399,7 +410,14 @@ def test_handler_has_its_own_context_variables_and_flask_globals(
         ]
 
 
-@in_forms([("postgresql", "session"), ("asyncpg", "session"), ("django mariadb", "connection")])
+@in_forms(
+    [
+        *ON_SQLITE[1:],
+        ("postgresql", "session"),
+        ("asyncpg", "session"),
+        ("django mariadb", "connection"),
+    ]
+)
 def test_commit_hook_runs_alone_with_the_state_that_its_handler_has_left(
     inventory: Inventory, handle: str
 ) -> None:
@@ -466,7 +484,14 @@ def test_call_runs_alone_when_it_looks_for_the_latest_of_rows_with_the_time_of_t
     assert inventory.answers(*tries("debit", *range(5))) == [Ok()] * 3 + [Refused("no_money")] * 2
 
 
-@in_forms([("postgresql", "connection"), ("asyncpg", "session"), ("django mariadb", "connection")])
+@in_forms(
+    [
+        ON_SQLITE[0],
+        ("postgresql", "connection"),
+        ("asyncpg", "session"),
+        ("django mariadb", "connection"),
+    ]
+)
 def test_batch_ends_after_a_handler_that_holds_a_lock_until_the_commit(
     inventory: Inventory, handle: str
 ) -> None:
@@ -489,7 +514,7 @@ def test_batch_ends_after_a_handler_that_holds_a_lock_until_the_commit(
 # ---------------------------------------------------------------- the end of a batch
 
 
-@in_forms([ON_POSTGRES[0], ON_MYSQL[0]])
+@in_forms([ON_SQLITE[0], ON_POSTGRES[0], ON_MYSQL[0]])
 def test_calls_that_have_not_started_in_time_leave_the_batch_without_a_trace(
     inventory: Inventory, handle: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

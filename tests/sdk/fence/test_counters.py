@@ -19,7 +19,7 @@ from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.testing import conformance
 
 from tests.sdk.fence.declaring import VERBS
-from tests.sdk.fence.inventory import Inventory, call, on
+from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call, on
 from tests.sdk.fence.stock import LOCKING, VARIANTS, refused_by
 from tests.support.calls import answer_many, answer_one
 
@@ -116,7 +116,7 @@ def test_counters_move_amounts_and_refuse_alike_in_each_mode(inventory: Inventor
         assert balances(inventory) == [(90 - 10 * done, 0), (10 + 10 * done, 0), (LARGEST, 0)]
 
 
-@on(SERVERS)
+@on([SHARING_SQLITE, *SERVERS])
 def test_counters_share_a_commit_with_their_refusals(inventory: Inventory) -> None:
     create(inventory, 5)
     take = declare(inventory, counter.take("purse", **NAMES))
@@ -128,7 +128,7 @@ def test_counters_share_a_commit_with_their_refusals(inventory: Inventory) -> No
     assert balances(inventory) == [(2, 0)]
 
 
-@on(["postgresql"])
+@on([SHARING_SQLITE, "postgresql"])
 def test_try_runs_alone_when_its_group_hides_the_cause_of_its_refusal(inventory: Inventory) -> None:
     create(inventory, 0)
     take = declare(inventory, counter.take("purse", **NAMES))

@@ -15,7 +15,7 @@ from trypact.call import IncomingCall, Ok, Refused
 from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.participant.handlers import statements
 
-from tests.sdk.fence.inventory import Inventory, Pieces, Reserve, call, on
+from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.stock import BATCHING, LOCKING, POSTGRES, VARIANTS
 from tests.support.databases import execute, savepoint
 from tests.support.marks import soak_except
@@ -206,6 +206,20 @@ def test_group_locks_tables_by_name_and_rows_by_their_current_key(
     assert order("after") == "bacd"
 
 
+@on([SHARING_SQLITE])
+def test_group_changes_rows_by_key_and_answers_in_the_order_of_its_calls(
+    inventory: Inventory,
+) -> None:
+    inventory.sql("CREATE TABLE log (sku TEXT)")
+    inventory.sql(
+        "CREATE TRIGGER log AFTER UPDATE ON stock BEGIN INSERT INTO log VALUES (NEW.sku); END"
+    )
+    calls = [call("try", str(n), Pieces(sku, 6)) for n, sku in enumerate("bba")]
+
+    assert inventory.together(*calls) == [Ok(), Refused("out_of_stock"), Ok()]
+    assert inventory.sql("SELECT sku FROM log ORDER BY rowid") == [("a",), ("b",)]
+
+
 # ---------------------------------------------------------------- random calls
 
 
@@ -319,7 +333,8 @@ def random_groups(draw: random.Random, count: int) -> list[list[tuple[str, int, 
 @pytest.mark.parametrize("seed", soak_except(["seed 1", "seed 2", "seed 3"], "seed 1"))
 @pytest.mark.parametrize(
     ("inventory", "form"),
-    [(name, "statements") for name in SERVERS] + [(name, "batches") for name in BATCHES],
+    [(name, "statements") for name in (SHARING_SQLITE, *SERVERS)]
+    + [(name, "batches") for name in BATCHES],
     indirect=["inventory"],
 )
 def test_random_calls_get_the_same_answers_and_rows_in_groups_as_alone(

@@ -15,7 +15,7 @@ from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.fence.sql import rows
 from trypact.participant.handlers import statement_batch
 
-from tests.sdk.fence.inventory import TWO, Inventory, Pieces, Reserve, call, on
+from tests.sdk.fence.inventory import SHARING_SQLITE, TWO, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import (
     MYSQL_FAMILY,
@@ -38,7 +38,7 @@ def frozen(inventory: Inventory) -> list[int]:
     return [pieces for (pieces,) in inventory.sql("SELECT frozen FROM stock ORDER BY sku")]
 
 
-@on(SERVERS)
+@on([SHARING_SQLITE, *SERVERS])
 def test_group_answers_duplicates_and_calls_without_a_try(inventory: Inventory) -> None:
     inventory.together(*(call("try", xid) for xid in ("tried", "done", "usual", "other")))
     inventory.together(call("confirm", "done"))
@@ -61,7 +61,7 @@ def test_group_answers_duplicates_and_calls_without_a_try(inventory: Inventory) 
     }
 
 
-@on(SERVERS)
+@on([SHARING_SQLITE, *SERVERS])
 def test_group_stays_together_despite_refusals_and_bad_payloads(inventory: Inventory) -> None:
     inventory.sql("UPDATE stock SET sellable = 1000")
     # They change no row, or violate a constraint.
@@ -84,7 +84,7 @@ class Order:
     lines: list[Pieces]
 
 
-@on(SERVERS)
+@on([SHARING_SQLITE, *SERVERS])
 def test_group_commits_all_lines_of_a_call_or_none(inventory: Inventory) -> None:
     @inventory.participant.tcc("order", request=Order)
     class Place:
