@@ -178,6 +178,7 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
     return handler.format(record)
 
 
+@pytest.mark.reads_repository
 def test_fragments_of_all_pages_are_run() -> None:
     others = (
         "testing/test_sync_environment.py",
