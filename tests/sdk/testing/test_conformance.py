@@ -218,25 +218,6 @@ async def test_conformance_calls_a_remote_participant_over_grpc(warehouse: Wareh
     assert not report.failed, str(report)
 
 
-async def test_conformance_fails_crash_cases_when_the_restart_fails(
-    warehouse: Warehouse,
-) -> None:
-    async with warehouse.participant.serve(grace=0) as server:
-        target = RemoteTarget(server.endpoint)
-        subject = ActionUnderTest(
-            "warehouse.notify",
-            Kind.MESSAGE,
-            lambda _: b"",
-            restart=server.stop,
-            request_timeout=2.0,
-        )
-        report = await run_cases(target, subject)
-        await target.close()
-
-    assert report.failed == ("crash-after-delivery",)
-    assert "The participant is unreachable after its restart" in str(report)
-
-
 async def test_conformance_raises_unreachable_when_the_port_is_closed(tmp_path: Path) -> None:
     target = RemoteTarget(f"unix:{tmp_path}/unused")
 

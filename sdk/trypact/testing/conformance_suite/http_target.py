@@ -21,7 +21,8 @@ from trypact.protocol.limits import INSPECT_ANSWER_BYTES_MAX
 from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, Unreachable, empty_query
 from trypact.v1 import participant_pb2
 
-_CONNECT_INTERVAL_S = 0.05
+_PING_INTERVAL_S = 0.05
+_GATEWAY_ERRORS = (502, 503, 504)
 
 
 class Signing(NamedTuple):
@@ -130,24 +131,28 @@ class HttpTarget:
         return http_wire.Response(response.status, content_type, retry_after, content)
 
     async def wait_ready(self, seconds: float) -> None:
-        """Wait until the port accepts connections. Raises Unreachable."""
+        """Wait until the participant responds. Raises Unreachable.
+
+        An open port proves nothing, because it may belong to a proxy or to a process that ends.
+        """
+        problem = "no response"
         try:
             async with asyncio.timeout(seconds):
-                while not await self._accepts():  # noqa: ASYNC110 - there is no event for it
-                    await asyncio.sleep(_CONNECT_INTERVAL_S)
+                while problem := await self._ping():  # noqa: ASYNC110 - there is no event for it
+                    await asyncio.sleep(_PING_INTERVAL_S)
         except TimeoutError:
             raise Unreachable(
-                f"no server accepts connections at {self._url.host}:{self._url.port} within "
-                f"{seconds:g} s; start the participant, or pass the URL that it serves"
+                f"no participant responds at {self._url.host}:{self._url.port} within "
+                f"{seconds:g} s ({problem}); start the participant, or pass the URL that it serves"
             ) from None
 
-    async def _accepts(self) -> bool:
-        try:
-            _, writer = await asyncio.open_connection(self._url.host, self._url.port)
-        except OSError:
-            return False
-        writer.close()
-        return True
+    async def _ping(self) -> str:
+        """Send a request without a signature, as the coordinator does; return its problem or ""."""
+        headers = {"content-type": http_wire.JSON}
+        response = await self._post(b"{}", headers, http_wire.ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response.error
+        return f"HTTP {response.status}" if response.status in _GATEWAY_ERRORS else ""
 
     async def close(self) -> None:
         """Close the connections."""

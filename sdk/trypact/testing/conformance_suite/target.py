@@ -17,6 +17,7 @@ from trypact.enums import Decision, Kind, Operation
 from trypact.errors import Refuse, TrypactError
 from trypact.participant.calls.sharing import marked_operations
 from trypact.participant.participant import Participant
+from trypact.protocol.channels import connect_timeout
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.testing.probes import read
 from trypact.v1 import participant_pb2, participant_pb2_grpc
@@ -26,10 +27,12 @@ CALL_TIMEOUT_S = 5.0
 _OPTIONS = (
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
+    # Otherwise a new channel could share a connection from before a restart.
+    ("grpc.use_local_subchannel_pool", 1),
     # Reconnects quickly after a restart.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 200),
+    connect_timeout(round(CALL_TIMEOUT_S * 1000)),
 )
 
 Restart = Callable[[], Awaitable[None]]
@@ -73,7 +76,10 @@ class RemoteTarget:
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
-        self._channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
+        self._open_channel()
+
+    def _open_channel(self) -> None:
+        self._channel = grpc.aio.insecure_channel(self.endpoint, options=_OPTIONS)
         self._stub: Any = participant_pb2_grpc.ParticipantServiceStub(self._channel)
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
@@ -106,6 +112,9 @@ class RemoteTarget:
         return [each for each in Operation if each.number in response.shared_operations]
 
     async def wait_ready(self, seconds: float) -> None:
+        """Wait for a new connection, because a channel stays READY until it notices a loss."""
+        await self.close()
+        self._open_channel()
         try:
             async with asyncio.timeout(seconds):
                 await self._channel.channel_ready()
