@@ -45,6 +45,7 @@ MARKERS = {
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
     "long": "runs in one process, but takes too long for `make test`",
+    "real_time": "depends on real time, so a very busy machine can make it fail",
     "linux": "needs Linux, for example /proc",
     "namespaces": "needs the right to create a mount namespace of Linux",
     "rocketmq": f"needs the server that {ROCKETMQ_VARIABLE} names; skipped without it",
@@ -78,7 +79,7 @@ PARAMETERS_OF_MARKER = {
     "kafka": {"kafka"},
     "rocketmq": {"rocketmq"},
 }
-SLOW = {"processes", "long"}
+SLOW = {"processes", "long", "real_time"}
 _AND = " & "
 
 
