@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import itertools
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ import trypact
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact import message, notice, saga, tcc
+from trypact.clock import now_us
 from trypact.fence import AsyncSqlAlchemyFence
 from trypact.testing import Environment, HandlerTimeout, NotAtomic, assert_atomic, virtual_time
 
@@ -159,6 +162,17 @@ async def test_lose_commit_rolls_back_only_the_local_transaction(
         assert receipts == ["r", "r"]
         assert warehouse.mail == ["r"]
         assert "injected fault: participant crashed before its commit" in env.timeline()
+
+
+async def test_try_is_not_late_when_only_real_time_passes(
+    env: Environment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each reading of the machine's clock follows a pause of 10 s, as at a breakpoint.
+    readings = itertools.count(now_us() * 1_000, 10 * 10**9)
+    monkeypatch.setattr("trypact.clock.time", SimpleNamespace(time_ns=lambda: next(readings)))
+
+    assert (await env.execute("order.submit", [RESERVE])).confirmed
+    assert "TRY_TOO_LATE" not in env.timeline()
 
 
 async def test_delayed_try_does_not_run_after_its_timeout(
@@ -330,6 +344,7 @@ async def test_assert_atomic_fails_when_a_business_check_fails(
         await assert_atomic(env, warehouse.conserved)
 
 
+@pytest.mark.real_time
 async def test_handler_timeout_names_the_call(
     env: Environment, warehouse: Warehouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
