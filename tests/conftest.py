@@ -4,6 +4,7 @@ import asyncio
 import gc
 import math
 import os
+import random
 import shutil
 import signal
 import sys
@@ -35,7 +36,7 @@ from tests.system.upgrade.last_release import (
     extract_release,
 )
 
-pytest_plugins = ["tests.reports", "tests.tiers"]
+pytest_plugins = ["tests.reports", "tests.tiers", "tests.timeouts"]
 
 # The tests start about a thousand Python processes. With this variable, each of them would compile
 # the modules again, and pytest would rewrite the assertions of all tests in each run.
@@ -52,11 +53,15 @@ os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/servers/autho
 MEMORY = Path("/dev/shm")
 if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 1024**3:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY))
-# By default, Hypothesis fails a test whose examples are slow, as they are on a busy machine.
+# By default, Hypothesis fails a test whose examples are slow, as they are on a busy machine. It
+# also draws new examples in each run, so that one commit could both pass and fail.
 hypothesis.settings.register_profile(
-    "untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "repeatable",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
-hypothesis.settings.load_profile("untimed")
+hypothesis.settings.load_profile("repeatable")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -253,6 +258,12 @@ def _tables_without_width() -> None:
     """Keep each row of a table on one line. Readline sets COLUMNS, unknown to `os.environ`."""
     os.environ.pop("COLUMNS", None)
     os.unsetenv("COLUMNS")
+
+
+@pytest.fixture(autouse=True)
+def _seeded_jitter(request: pytest.FixtureRequest) -> None:
+    """Give the product's back-offs and shuffles the same random numbers in each run of a test."""
+    random.seed(request.node.nodeid)
 
 
 @pytest.fixture(autouse=True)

@@ -13,6 +13,7 @@ from trypact import errors, message, notice, saga, tcc
 from trypact.enums import BranchState
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, freeze
 
 
@@ -93,11 +94,11 @@ async def test_saga_is_compensated_when_pivot_refuses(
 async def test_saga_pivot_decides_after_the_deadline(
     world: World, client: trypact.Client, office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    office.answers["charge"] = [trypact.RetryLater(10.0)]
-    await client.execute("trip.book", booking(), xid="17", timeout=5.0, wait_until="begun")
+    office.answers["charge"] = [trypact.RetryLater(2 * SECONDS_MAX)]
+    await client.execute("trip.book", booking(), xid="17", timeout=SECONDS_MAX, wait_until="begun")
     await world.until_branch("17", "charge", lambda branch: branch.failures > 0)
 
-    await world.skip_time("17", 10, monkeypatch)
+    await world.skip_time("17", 2 * SECONDS_MAX, monkeypatch)
     outcome = await client.wait("17")
 
     assert outcome.confirmed
@@ -189,7 +190,7 @@ async def test_interactive_transaction_supports_attempts_and_topics(
         async with client.transaction("trip.book", xid="17") as tx:
             await tx.try_("bank.freeze", freeze(10))
             await tx.message(topic="order.paid", payload={"order": "none"}, on="any")
-            await tx.notice("bank.mail", {}, on="cancel", attempts=1, retry_for=5.0)
+            await tx.notice("bank.mail", {}, on="cancel", attempts=1, retry_for=SECONDS_MAX)
             await tx.try_("office.step", kind="saga", id="rent", attempts=2, retry_for=60.0)
     async for state in states_of(client, "17", "paid#1", "mail"):
         if state == {BranchState.DELIVERED}:

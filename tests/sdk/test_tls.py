@@ -142,7 +142,7 @@ async def test_http_server_uses_the_certificate_and_its_replacement(folder: Path
         async with asyncio.timeout(60):
             while await served_certificate(address) == before:
                 pass
-        async with httpx.AsyncClient(verify=context) as client:
+        async with httpx.AsyncClient(verify=context, timeout=SECONDS_MAX) as client:
             metrics = await client.get(f"{url}/metrics")
         remaining = re.search(
             r"^trypact_tls_certificate_remaining_seconds (\S+)$", metrics.text, re.MULTILINE

@@ -12,7 +12,11 @@ from tests.support.waiting import SECONDS_MAX
 
 SECOND_US = 1_000_000
 CONFIG = RelayConfig(
-    poll_interval=60.0, publish_timeout=10.0, retry_initial=1.0, retry_max=8.0, failures_max=3
+    poll_interval=60.0,
+    publish_timeout=SECONDS_MAX,
+    retry_initial=1.0,
+    retry_max=8.0,
+    failures_max=3,
 )
 
 

@@ -148,7 +148,7 @@ class World:
             xid, lambda tx: (branch := tx.branch(branch_id)) is not None and holds(branch)
         )
 
-    async def skip_time(self, xid: str, seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def skip_time(self, xid: str, seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
         """Set the journal's clock ahead of the real time, and fire the timer of a transaction.
 
         A short real deadline could pass before the step that a test needs.
@@ -157,7 +157,7 @@ class World:
         coordinator = self.coordinator.coordinator
 
         def ahead_us() -> int:
-            return now_us() + seconds * 1_000_000
+            return now_us() + round(seconds * 1_000_000)
 
         monkeypatch.setattr("trypact_coordinator.journal.sqlite.journal.wall_clock_us", ahead_us)
         coordinator.clock.observe(ahead_us())

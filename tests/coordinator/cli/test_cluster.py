@@ -23,7 +23,7 @@ async def test_cluster_lists_coordinators_and_failed_connections() -> None:
         server = first.server.address
         shown = await run("cluster", server=server)
         assert re.search(
-            rf"^first +{server} +\S+ +\d\.\ds +2 +1 +- +ready$", shown.out, re.MULTILINE
+            rf"^first +{server} +\S+ +\d+\.\ds +2 +1 +- +ready$", shown.out, re.MULTILINE
         )
 
         await second.server.stop(0)

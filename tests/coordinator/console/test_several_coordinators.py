@@ -17,6 +17,7 @@ from tests.support.harness import run_harness
 from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import until
 
 
 async def test_console_uses_the_next_coordinator_after_unavailable() -> None:
@@ -30,8 +31,14 @@ async def test_console_uses_the_next_coordinator_after_unavailable() -> None:
         with pytest.raises(AdminApiError, match="unknown does not exist"):
             await api.call(admin_pb2.ShowTransactionRequest(xid="unknown"))
         await second.server.stop(0)
-        with pytest.raises(AdminApiError, match="Connection refused; check that it is running"):
-            await api.search((), 10)
+
+        async def is_refused() -> bool:
+            with pytest.raises(AdminApiError) as raised:
+                await api.search((), 10)
+            return "Connection refused; check that it is running" in str(raised.value)
+
+        # The first call may still use the old connection, and report its end.
+        await until(is_refused)
         await api.close()
 
 
@@ -54,11 +61,7 @@ async def test_console_uses_the_next_coordinator_when_one_stops_during_a_request
     await stopping.stop(None)
 
 
-async def test_command_is_not_repeated_when_it_may_have_had_an_effect(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("trypact_coordinator.admin_client._HEALTH_TIMEOUT_S", 30)
-
+async def test_command_is_not_repeated_when_it_may_have_had_an_effect() -> None:
     async def cancel(request: bytes, context: Any) -> None:
         await context.abort(grpc.StatusCode.CANCELLED)
 
@@ -72,7 +75,7 @@ async def test_command_is_not_repeated_when_it_may_have_had_an_effect(
     await stopping.start()
     async with run_harness() as harness:
         server = f"127.0.0.1:{port},{harness.server.address}"
-        words = ("token", "create", "shop", "--scope", "initiator", "--timeout", "30s")
+        words = ("token", "create", "shop", "--scope", "initiator")
         lost = await run(*words, server=server)
         await stopping.stop(None)
         # The name is still free, and the health check now selects the second address.

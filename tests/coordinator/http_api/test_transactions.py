@@ -266,7 +266,7 @@ def test_status_of_an_error_agrees_with_that_of_the_sdk(name: str) -> None:
     assert (b"retry-after" in dict(response.headers)) == bool(expected.headers)
 
 
-@pytest.mark.long
+@pytest.mark.real_time
 async def test_request_returns_202_while_its_transaction_is_open(
     harness: Harness, http: httpx.AsyncClient
 ) -> None:

@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.errors import InvariantViolated, JournalError, JournalUnavailable
 from trypact_coordinator.core.policy import Policy
@@ -130,6 +131,7 @@ async def test_close_stops_retrying_when_journal_is_unavailable() -> None:
     assert isinstance((await writing)[0], JournalUnavailable)
 
 
+@pytest.mark.default_timeouts
 async def test_stalled_journal_is_reported_with_its_error() -> None:
     journal, now = CountingJournal(), [5.0]
     writer, _ = await started(journal)

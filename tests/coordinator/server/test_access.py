@@ -313,7 +313,10 @@ async def test_stream_is_denied_after_its_first_request(
     assert await stream.code() is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_stream_is_denied_when_it_sends_no_request(harness: Harness) -> None:
+async def test_stream_is_denied_when_it_sends_no_request(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 0.01)
     await create_token(harness, "root", "admin")
     assert await harness.transactions.ExecuteStream().code() is grpc.StatusCode.UNAUTHENTICATED
 

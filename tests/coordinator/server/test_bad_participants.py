@@ -90,6 +90,7 @@ async def test_advice_follows_the_code_of_a_failure_whatever_its_wording(
     assert (entry.kind, entry.failure) == (admin_pb2.ENTRY_KIND_ANSWERED, failure)
 
 
+@pytest.mark.real_time
 async def test_hanging_participant_is_called_again_after_timeout(harness: Harness) -> None:
     await harness.shorten_call_timeout()
     harness.participant.on("b", "Confirm", hangs(), ok())
@@ -101,6 +102,7 @@ async def test_hanging_participant_is_called_again_after_timeout(harness: Harnes
     assert "confirm unknown" in events
 
 
+@pytest.mark.real_time
 async def test_answer_after_timeout_is_ignored(harness: Harness) -> None:
     release = asyncio.Event()
     finished = asyncio.Event()

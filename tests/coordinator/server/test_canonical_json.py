@@ -30,7 +30,7 @@ def compared(text: str) -> str:
     return comparable(spec).payload.decode()
 
 
-@settings(derandomize=True, deadline=None, max_examples=60)
+@settings(max_examples=60)
 @given(VALUES)
 def test_payload_has_the_bytes_of_the_sdk(value: object) -> None:
     assert canonical(json.dumps(value, indent=1)) == payload.encode(value)

@@ -16,7 +16,7 @@ from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.execute_stream import ExecuteStream
 
 from tests.support.harness import Harness, branch
-from tests.support.scripted_participant import hangs, ok, pends, refuses
+from tests.support.scripted_participant import hangs, pends, refuses
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
 TRYING, CONFIRMED, CANCELLED = 1, 4, 5
@@ -183,6 +183,7 @@ async def test_stream_errors_equal_those_of_unary_methods(
     assert "execute, begin, try_branch, commit, rollback" in status_of(results[3]).message
 
 
+@pytest.mark.real_time
 async def test_try_can_be_rolled_back_after_its_request_timed_out(harness: Harness) -> None:
     await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", hangs())
@@ -200,6 +201,7 @@ async def test_try_can_be_rolled_back_after_its_request_timed_out(harness: Harne
     assert ended.rollback.outcome.state == CANCELLED
 
 
+@pytest.mark.real_time
 async def test_pending_tries_do_not_block_decisions_on_stream(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -295,13 +297,15 @@ async def test_transaction_continues_after_its_request_timed_out(harness: Harnes
 
 
 async def test_transactions_continue_after_stream_is_cancelled(harness: Harness) -> None:
-    await harness.shorten_call_timeout()
-    harness.participant.on("b", "Try", hangs(), ok())
+    release = harness.participant.hold("b", "Try")
     stream = harness.transactions.ExecuteStream()
     await send(stream, item(1, "x", "b"))
     await harness.participant.called("b", "Try")
 
     stream.cancel()
+    # The coordinator receives this request after the cancellation.
+    await harness.begin("later")
+    release.set()
 
     outcome = await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
     assert outcome.outcome.decision == Decision.DECISION_CONFIRM

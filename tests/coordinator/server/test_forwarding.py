@@ -12,7 +12,7 @@ from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 
 from tests.support.harness import Harness, branch, refused, run_harness
-from tests.support.scripted_participant import hangs, ok
+from tests.support.scripted_participant import hangs
 from tests.support.shared_store import SharedStore
 from tests.support.waiting import SECONDS_MAX
 
@@ -51,14 +51,16 @@ async def test_interactive_transaction_continues_at_another_coordinator(pair: Pa
 
 
 async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pair: Pair) -> None:
-    await pair.driving.shorten_call_timeout()
-    pair.driving.participant.on("b", "Try", hangs(), ok())
+    release = pair.driving.participant.hold("b", "Try")
     first = asyncio.create_task(pair.driving.execute(branch("b"), xid="17"))
     await pair.driving.participant.called("b", "Try")
 
-    assert await pair.other.execute(branch("b"), xid="17") == await first
+    repeated = asyncio.create_task(pair.other.execute(branch("b"), xid="17"))
     with refused("ALREADY_EXISTS", "XID_CONFLICT"):
         await pair.other.execute(branch("c"), xid="17")
+    release.set()
+
+    assert await repeated == await first
 
 
 async def test_client_repeats_a_request_of_its_stream_as_a_unary_call(pair: Pair) -> None:

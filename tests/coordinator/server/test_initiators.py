@@ -22,6 +22,7 @@ from tests.support.harness import (
     run_harness,
 )
 from tests.support.scripted_participant import hangs, ok, pends, refuses
+from tests.support.waiting import SECONDS_MAX
 
 TRYING, CANCELLING, CONFIRMED, CANCELLED = 1, 3, 4, 5
 
@@ -469,12 +470,14 @@ async def test_invalid_report_is_rejected(
 
 
 async def test_transaction_continues_after_call_is_cancelled(harness: Harness) -> None:
-    await harness.shorten_call_timeout()
-    harness.participant.on("b", "Try", hangs(), ok())
+    release = harness.participant.hold("b", "Try")
     calling = asyncio.create_task(harness.execute(branch()))
     await harness.participant.called("b", "Try")
 
     calling.cancel()
+    # The coordinator receives this request after the cancellation.
+    await harness.begin("later")
+    release.set()
 
     waited = await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
     assert waited.outcome.state == CONFIRMED
@@ -486,12 +489,12 @@ async def test_stopping_coordinator_accepts_branches_of_active_transactions() ->
         await harness.begin()
         first = asyncio.create_task(harness.try_(branch("a")))
         await harness.participant.called("a", "Try")
-        stopping = asyncio.create_task(harness.coordinator.stop(10_000))
+        stopping = asyncio.create_task(harness.coordinator.stop(600_000))
 
         await harness.try_(branch("b"))
         release.set()
         await first
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await stopping
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2
-from trypact_coordinator.runtime.transactions.group_commit import STALL_SECONDS
+from trypact_coordinator.runtime.transactions import group_commit
 
 from tests.support.harness import TCC, Harness, branch, hold_journal, refused
 from tests.support.scripted_participant import ScriptedParticipant, hangs, refuses
@@ -211,7 +211,7 @@ async def test_explanation_reports_journal_that_accepts_no_writes(
     while not harness.coordinator._load.records_in_flight:  # noqa: ASYNC110 - what is waited for has no event
         await asyncio.sleep(0)
     assert "journal" not in await explanation()
-    now[0] = STALL_SECONDS
+    now[0] = group_commit.STALL_SECONDS
     assert "The journal has accepted no writes for" in await explanation()
     gate.set()
     await beginning

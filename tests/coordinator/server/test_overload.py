@@ -23,7 +23,6 @@ from tests.support.harness import (
     hold_journal,
     refused,
 )
-from tests.support.scripted_participant import hangs, ok
 from tests.support.waiting import SECONDS_MAX, until
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
@@ -74,8 +73,7 @@ async def call(stream: Any, request: Item) -> Any:
 
 
 async def test_overloaded_stream_rejects_only_unknown_xids(harness: Harness) -> None:
-    await harness.shorten_call_timeout()
-    harness.participant.on("slow", "Try", hangs(), ok())
+    release = harness.participant.hold("slow", "Try")
     stream = harness.transactions.ExecuteStream()
     await call(stream, item(1, "settled"))
     await send(stream, item(2, "active", "slow"))
@@ -85,7 +83,9 @@ async def test_overloaded_stream_rejects_only_unknown_xids(harness: Harness) -> 
     await send(
         stream, item(3, "settled"), item(4, "new"), item(5, "active", "slow"), item(6, "a b")
     )
-    results = await replies(stream, 5)
+    results = await replies(stream, 3)
+    release.set()
+    results |= await replies(stream, 2)
 
     for id_ in (2, 3, 5):
         assert results[id_].execute.outcome.state == CONFIRMED
@@ -237,6 +237,7 @@ async def test_rejected_requests_are_released_without_garbage_collection(
         gc.enable()
 
 
+@pytest.mark.real_time
 async def test_unavailable_participant_causes_rejections_only_for_itself(harness: Harness) -> None:
     await harness.register("127.0.0.1:1", "coupon", SHORT_CALL_TIMEOUT_MS)
     branches = [branch(f"b{number}", action="coupon.reserve") for number in range(8)]

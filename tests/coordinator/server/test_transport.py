@@ -31,6 +31,7 @@ from tests.support.scripted_participant import (
 )
 from tests.support.servers.proxy import Proxy
 from tests.support.transport import METADATA, a_call, send
+from tests.timeouts import LONG_MS
 
 
 @pytest_asyncio.fixture(params=["call_stream", "unary"])
@@ -336,14 +337,14 @@ async def test_call_sent_just_before_close_is_answered(
 async def test_ping_returns_health_status(
     transport: GrpcTransport, participant: ScriptedParticipant
 ) -> None:
-    assert await transport.ping(Endpoint(participant.endpoint), 1_000) is None
+    assert await transport.ping(Endpoint(participant.endpoint), LONG_MS) is None
 
     await participant.health.enter_graceful_shutdown()
     not_serving = Unknown("NOT_SERVING", Failure.PARTICIPANT_ERROR)
-    assert await transport.ping(Endpoint(participant.endpoint), 1_000) == not_serving
+    assert await transport.ping(Endpoint(participant.endpoint), LONG_MS) == not_serving
 
     await participant.die()
-    failed = await transport.ping(Endpoint(participant.endpoint), 1_000)
+    failed = await transport.ping(Endpoint(participant.endpoint), LONG_MS)
     assert failed is not None
     assert failed.failure is Failure.UNREACHABLE
 
@@ -357,4 +358,4 @@ async def test_ping_reaches_a_restarted_participant_immediately(
         assert isinstance(await send(transport, participant.endpoint, a_call()), Unknown)
 
     async with ScriptedParticipant(port=participant.port):
-        assert await transport.ping(Endpoint(participant.endpoint), 1_000) is None
+        assert await transport.ping(Endpoint(participant.endpoint), LONG_MS) is None

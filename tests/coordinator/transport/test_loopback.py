@@ -8,14 +8,16 @@ from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, 
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
+from tests.timeouts import LONG_MS
 
-def a_call(timeout_ms: int = 5_000) -> Call:
+
+def a_call(timeout_ms: int = LONG_MS) -> Call:
     branch = BranchSpec("b", Kind.TCC, "shop.do")
     return Call("x", branch, Operation.TRY, 1, Decision.UNDECIDED, timeout_ms, 1)
 
 
 async def sent(
-    transport: LoopbackTransport, endpoint: str = "shop", timeout_ms: int = 5_000
+    transport: LoopbackTransport, endpoint: str = "shop", timeout_ms: int = LONG_MS
 ) -> list[Answer | LateAnswer]:
     """Send a call; return its answers a few turns of the event loop after the first."""
     answers: list[Answer | LateAnswer] = []

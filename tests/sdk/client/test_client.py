@@ -82,12 +82,12 @@ async def test_transaction_of_a_failing_handler_is_failed_at_its_deadline(
     world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     branches = [tcc("bank.freeze", {})]
-    await client.execute("order", branches, xid="17", timeout=5.0, wait_until="begun")
+    await client.execute("order", branches, xid="17", timeout=SECONDS_MAX, wait_until="begun")
     await world.until_branch("17", "freeze", lambda branch: branch.failures > 0)
-    await world.skip_time("17", 5, monkeypatch)
+    await world.skip_time("17", SECONDS_MAX, monkeypatch)
 
     with pytest.raises(trypact.TransactionFailed, match="the handler raised KeyError") as caught:
-        await client.execute("order", branches, xid="17", timeout=5.0, wait_until="decided")
+        await client.execute("order", branches, xid="17", timeout=SECONDS_MAX, wait_until="decided")
 
     assert caught.value.failed_branch_id == "freeze"
     assert status_of(caught.value).status == 503
@@ -97,12 +97,12 @@ async def test_transaction_of_a_pending_try_is_cancelled_at_its_deadline(
     world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     branches = [tcc("bank.freeze", freeze(1, pending=True))]
-    await client.execute("order", branches, xid="17", timeout=5.0, wait_until="begun")
+    await client.execute("order", branches, xid="17", timeout=SECONDS_MAX, wait_until="begun")
     await world.until_branch("17", "freeze", lambda branch: branch.pending)
-    await world.skip_time("17", 5, monkeypatch)
+    await world.skip_time("17", SECONDS_MAX, monkeypatch)
 
     with pytest.raises(trypact.TransactionCancelled) as caught:
-        await client.execute("order", branches, xid="17", timeout=5.0)
+        await client.execute("order", branches, xid="17", timeout=SECONDS_MAX)
 
     assert type(caught.value) is trypact.TransactionCancelled
     assert status_of(caught.value) == (409, "cancelled", {})
@@ -243,6 +243,7 @@ async def test_client_execute_survives_coordinator_restart(
     assert world.bank.account == (70, 0)
 
 
+@pytest.mark.real_time
 async def test_client_gets_outcome_by_xid_after_request_timeout(
     world: World, client: trypact.Client
 ) -> None:

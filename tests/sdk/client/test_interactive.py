@@ -316,9 +316,9 @@ async def test_interactive_block_after_its_deadline_raises_cancelled(
     world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(trypact.TransactionCancelled) as caught:
-        async with client.transaction("order", xid="17", timeout=5.0) as tx:
+        async with client.transaction("order", xid="17", timeout=SECONDS_MAX) as tx:
             await tx.try_("bank.freeze", freeze(30))
-            await world.skip_time("17", 5, monkeypatch)
+            await world.skip_time("17", SECONDS_MAX, monkeypatch)
             await world.bank.until(lambda: ("cancel", "freeze") in world.bank.calls)
 
     assert "deadline" in caught.value.reason

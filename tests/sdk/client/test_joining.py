@@ -306,6 +306,7 @@ async def test_interceptor_keeps_repeated_keys_of_other_metadata(client: trypact
     assert seen == ["north", "south"]
 
 
+@pytest.mark.real_time
 async def test_block_with_unanswered_call_is_rolled_back(
     world: World, client: trypact.Client
 ) -> None:
@@ -349,6 +350,7 @@ async def test_block_with_oversized_response_is_rolled_back(
     assert world.bank.account == (100, 0)
 
 
+@pytest.mark.real_time
 async def test_unanswered_nested_call_rolls_back_the_first_block(
     client: trypact.Client,
 ) -> None:

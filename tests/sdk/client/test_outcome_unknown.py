@@ -110,6 +110,7 @@ FAILURES = [
 
 
 @pytest.mark.parametrize("client_class", CLIENTS)
+@pytest.mark.real_time
 async def test_client_methods_raise_outcome_unknown_after_any_failure(
     failing: FailingServer, client_class: Any
 ) -> None:
@@ -177,6 +178,7 @@ async def run_block(client: Any, action: Callable[[Any], Any], joins: bool) -> N
     ("failing_request", "joins"),
     [("Begin", False), ("Try", False), ("Try", True), ("Commit", False)],
 )
+@pytest.mark.real_time
 async def test_transaction_block_raises_outcome_unknown_after_any_failure(
     failing: FailingServer, client_class: Any, failing_request: str, joins: bool
 ) -> None:

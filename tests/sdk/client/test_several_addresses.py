@@ -109,6 +109,7 @@ async def test_participant_sends_heartbeats_to_the_next_coordinator(
     await registration.stop()
 
 
+@pytest.mark.real_time
 async def test_client_repeats_a_request_if_its_coordinator_does_not_respond(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

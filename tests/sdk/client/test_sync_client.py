@@ -80,6 +80,7 @@ async def test_sync_client_block_commits_or_rolls_back(world: World) -> None:
     assert world.bank.account == (70, 0)
 
 
+@pytest.mark.real_time
 async def test_sync_client_without_coordinator_starts_nothing_for_a_new_xid(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -103,7 +103,7 @@ async def test_participant_stop_waits_for_async_handler(
         client.execute("order", [tcc("till.take", {"hold": True})], xid="17", wait_until="decided")
     )
     await till.inside.wait()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await server.stop()
 
     # The transaction can only be confirmed if the Try was answered.

@@ -219,6 +219,7 @@ async def test_hanging_handler_occupies_one_worker_however_often_it_is_called(
     engine.dispose()
 
 
+@pytest.mark.real_time
 async def test_participant_does_not_start_queued_calls_after_their_timeout(tmp_path: Path) -> None:
     fence = SqlAlchemyFence(sqlite_engine(tmp_path / "stock.db"))
     fence.create_tables()

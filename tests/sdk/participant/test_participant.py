@@ -312,7 +312,7 @@ async def test_participant_stop_waits_for_running_call(
         return "done"
 
     scripted.behaviour = hold
-    server = participant.serve(grace=10.0)
+    server = participant.serve(grace=SECONDS_MAX)
     async with server, grpc.aio.insecure_channel(server.endpoint) as channel:
         health: Any = health_pb2_grpc.HealthStub(channel)
         for service in ("", "trypact.v1.ParticipantService"):
@@ -465,6 +465,7 @@ async def test_participant_on_all_addresses_registers_local_address_of_its_conne
 
 
 @pytest.mark.parametrize("ahead_s", [6, -6])
+@pytest.mark.real_time
 async def test_participant_executes_calls_when_its_clock_differs(
     world: World,
     participant: trypact.Participant,

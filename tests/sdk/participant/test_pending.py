@@ -152,9 +152,9 @@ async def test_completer_raises_after_cancel(
     monkeypatch: pytest.MonkeyPatch,
     completer: AsyncPendingCompleter,
 ) -> None:
-    executed = await start_pending(world, client, timeout=5.0, wait_until="settled")
+    executed = await start_pending(world, client, timeout=SECONDS_MAX, wait_until="settled")
     await world.until_branch("17", "charge", lambda branch: branch.pending)
-    await world.skip_time("17", 5, monkeypatch)
+    await world.skip_time("17", SECONDS_MAX, monkeypatch)
     with pytest.raises(trypact.TransactionCancelled, match="deadline"):
         await executed
 
@@ -172,10 +172,10 @@ async def test_cancel_undoes_effect_completed_after_the_decision(
     server: ParticipantServer,
 ) -> None:
     """The participant is stopped when the transaction is cancelled."""
-    executed = await start_pending(world, client, timeout=5.0, wait_until="decided")
+    executed = await start_pending(world, client, timeout=SECONDS_MAX, wait_until="decided")
     await world.until_branch("17", "charge", lambda branch: branch.pending)
     await server.stop()
-    await world.skip_time("17", 5, monkeypatch)
+    await world.skip_time("17", SECONDS_MAX, monkeypatch)
     with pytest.raises(trypact.TransactionCancelled, match="deadline"):
         await executed
 
@@ -235,6 +235,7 @@ async def test_completer_rejects_pending_and_async_effects(
 # ---------------------------------------------------------------- RETRY
 
 
+@pytest.mark.real_time
 async def test_retry_later_overrides_backoff(tmp_path: Path) -> None:
     """The back-off is 60 s, so that only the requested delay can cause the early retry."""
     world = World(tmp_path)

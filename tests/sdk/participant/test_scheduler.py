@@ -128,12 +128,6 @@ async def submit(participant: FakeParticipant) -> AsyncIterator[Submit]:
     await schedulers[0].close()
 
 
-@pytest.fixture(autouse=True)
-def no_slow_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the next batch waiting on a busy machine too."""
-    monkeypatch.setattr(scheduler_module, "BATCH_WAIT_MAX_S", 60.0)
-
-
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_scheduler_batches_calls_that_arrive_together(
     participant: FakeParticipant, submit: Submit, is_async: bool

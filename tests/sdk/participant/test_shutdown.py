@@ -58,7 +58,7 @@ async def test_participant_stop_answers_running_call_of_stream(
             bank.release.set()
 
         monkeypatch.setattr(servicer, "drain", drain_and_release)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await server.stop()
 
         # The transaction can only be confirmed if the Try was answered.

@@ -298,6 +298,7 @@ async def test_time_stands_still_during_a_completion_while_the_initiator_waits(
     await engine.dispose()
 
 
+@pytest.mark.real_time
 async def test_environment_closes_when_a_handler_thread_hangs(
     warehouse: Warehouse, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -11,9 +11,12 @@ from trypact.clock import now_us
 from trypact.protocol import signatures
 
 from tests.support.cli import run
+from tests.timeouts import LONG_S
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSBtYWlsIHNlcnZpY2U="
 KEY = signatures.key_of(SECRET)
+LONG_TIMEOUT = ("--request-timeout", f"{LONG_S}s")
+
 Check = Callable[[dict[str, str], bytes], object]
 
 
@@ -66,7 +69,7 @@ async def mail_service(check: Check) -> AsyncIterator[str]:
 async def test_conformance_finds_a_faulty_signature_check(check: Check, failing: list[str]) -> None:
     async with mail_service(check) as url:
         options = ("--kind", "message", "--waive", "probe", "--waive", "restart", "-o", "json")
-        result = await run("conformance", url, "mail.send", *options, secret=SECRET)
+        result = await run("conformance", url, "mail.send", *options, *LONG_TIMEOUT, secret=SECRET)
 
     rows = json.loads(result.out)
     assert [row["case"] for row in rows if row["status"] == "failed"] == failing
@@ -77,7 +80,7 @@ async def test_conformance_finds_a_faulty_signature_check(check: Check, failing:
 async def test_conformance_table_fits_80_columns() -> None:
     async with mail_service(with_the_official_library) as url:
         arguments = ("conformance", url, "mail.send", "--kind", "message")
-        result = await run(*arguments, secret=SECRET, columns="80")
+        result = await run(*arguments, *LONG_TIMEOUT, secret=SECRET, columns="80")
 
     assert "wrong-signature" in result.out.split()
     assert max(map(len, result.out.splitlines())) <= 80

@@ -17,6 +17,7 @@ from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 from tests.support.counting_participant import TOTAL, Account, participant_of
 from tests.support.servers.process import OutputNotFound
 from tests.system.crash.coordinators import Coordinators
+from tests.timeouts import LONG_S
 
 KILLED = -9
 CONFIRMED = [
@@ -146,7 +147,7 @@ async def test_100_transactions_in_flight_settle_after_a_coordinator_crash(
     amounts = [TOTAL + 1 if number % 4 == 3 else 2 for number in range(100)]
     crashing = await coordinators.start(f"{Failpoint.AFTER_DECISION.value}:20")
     serving = participant_of(account).serve(coordinator=coordinators.address, instance="account-1")
-    async with serving, trypact.Client(coordinators.address) as client:
+    async with serving, trypact.Client(coordinators.address, request_timeout=LONG_S) as client:
         await serving.wait_registered()
         orders = [
             asyncio.create_task(
@@ -157,6 +158,7 @@ async def test_100_transactions_in_flight_settle_after_a_coordinator_crash(
                         trypact.saga("account.ship", {}),
                     ],
                     xid=xid,
+                    timeout=LONG_S,
                     wait_until="settled",
                 )
             )

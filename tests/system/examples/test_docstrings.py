@@ -12,6 +12,7 @@ import doctest
 import importlib
 import inspect
 import io
+import re
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
@@ -204,6 +205,8 @@ def with_markers(each: Documented) -> Any:
         fixture.removesuffix("_url") for shown, fixture in SERVERS.items() if shown in each.doc
     )
     marks = [getattr(pytest.mark, server) for server in servers if server in MARKERS]
+    if re.search(r">>> .*timeout=", each.doc):
+        marks.append(pytest.mark.real_time)
     return pytest.param(each, id=each.name, marks=marks)
 
 

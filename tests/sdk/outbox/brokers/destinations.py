@@ -22,6 +22,7 @@ from trypact.outbox import (
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
+from tests.support.servers.process import free_address
 from tests.support.servers.redis import DEPLOYMENTS
 
 TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
@@ -96,7 +97,7 @@ class Branches(Destination):
 
     def __init__(self, folder: Path) -> None:
         self._settings: dict[str, Any] = {
-            "listen": "127.0.0.1:0",
+            "listen": free_address(),
             "journal": f"sqlite:///{folder / 'journal.db'}",
             "backoff_base_ms": 10,
             "backoff_cap_ms": 50,
@@ -117,10 +118,11 @@ class Branches(Destination):
         mail = trypact.Participant("mail", fence=fence)
         mail.message("paid", request=bytes)(self._take)
         async with (
-            trypact.Client(endpoint, request_timeout=1.0) as client,
+            trypact.Client(endpoint, request_timeout=WAIT_S_MAX) as client,
             mail.serve(coordinator=endpoint, grace=0.1) as server,
         ):
             await server.wait_registered()
+            self._client = client
             self.publisher = BranchPublisher(client)
             yield self
         await self.stop()
@@ -143,6 +145,8 @@ class Branches(Destination):
         return len(self._received)
 
     async def stop(self) -> None:
+        # Only requests after a stop may time out.
+        self._client._rpc_client.request_timeout = 1.0
         if self._running is not None:
             await self._running.aclose()
             self._running = None
@@ -150,5 +154,4 @@ class Branches(Destination):
     async def start(self) -> None:
         self._running = contextlib.AsyncExitStack()
         settings = Settings(**self._settings)
-        coordinator = await self._running.enter_async_context(running(settings))
-        self._settings["listen"] = coordinator.address
+        await self._running.enter_async_context(running(settings))
