@@ -12,6 +12,8 @@ from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.sdk.client.scripted_rpc import NO_CONNECTION, Script, refusal
 
+pytestmark = pytest.mark.default_timeouts
+
 REQUEST = initiator_pb2.ExecuteRequest()
 LATE = RpcFailure("DEADLINE_EXCEEDED", "Deadline Exceeded")
 NO_JOURNAL = RpcFailure("UNAVAILABLE", "PostgreSQL: connection refused", "JOURNAL_UNAVAILABLE")

@@ -268,6 +268,7 @@ def test_interactive_rollback_is_sent_only_if_a_request_may_have_arrived(
     assert set(script.methods) == methods
 
 
+@pytest.mark.default_timeouts
 def test_interactive_rollback_has_a_short_timeout() -> None:
     script = Script([TRIED, DOWN])
     tx = opened(script, request_timeout=60.0)
