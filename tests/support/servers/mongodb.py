@@ -6,7 +6,6 @@ the process that started it.
 
 import itertools
 import shutil
-import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tests.support.servers.process import ServerProcess, start_on_port
+from tests.support.servers.process import ServerProcess, data_folder, start_on_port
 from tests.support.servers.programs import require
 from tests.support.waiting import wait_until
 
@@ -27,7 +26,7 @@ class MongoServer:
     """A `mongod` with its own data folder; without options, a standalone server."""
 
     def __init__(self, *options: str) -> None:
-        self._folder = Path(tempfile.mkdtemp(prefix="trypact-mongodb-"))
+        self._folder = data_folder("mongodb")
         self._options = options
         self.port = 0
         self.start()

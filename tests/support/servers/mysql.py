@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pymysql
 
-from tests.support.servers.process import command_prefix, give_to_server, start_on_port
+from tests.support.servers.process import command_prefix, data_folder, give_to_server, start_on_port
 from tests.support.servers.programs import CACHE, require
 
 # Not UTC, so that tests notice a local time. Summer time ends on the last Sunday of October.
@@ -67,7 +67,7 @@ class Server(ABC):
         ready: str = _READY,
         files: Mapping[str, str] | None = None,
     ) -> None:
-        self._folder = Path(tempfile.mkdtemp(prefix="trypact-mysql-"))
+        self._folder = data_folder("mysql")
         self._numbers = itertools.count(1)
         data = self._folder / "data"
         command = self._install(data)

@@ -10,7 +10,6 @@ import os
 import shutil
 import signal
 import subprocess
-import tempfile
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -20,7 +19,7 @@ from pathlib import Path
 import psycopg
 
 from tests.support import process_output
-from tests.support.servers.process import command_prefix, free_port, give_to_server
+from tests.support.servers.process import command_prefix, data_folder, free_port, give_to_server
 from tests.support.servers.programs import require
 from tests.support.waiting import SECONDS_MAX
 
@@ -77,7 +76,7 @@ class PostgresServer:
     ) -> None:
         self._binaries = require("postgres")[0].resolve().parent
         self._settings = {**_SETTINGS, **(settings or {})}
-        self._folder = Path(tempfile.mkdtemp(prefix="trypact-pg-"))
+        self._folder = data_folder("pg")
         self._command_prefix = command_prefix("QUIT", give_to_server(self._folder, "postgres"))
         self._data = self._folder / "data"
         self._process: subprocess.Popen[str] | None = None

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,6 +30,7 @@ MINIMAL_ENVIRONMENT = {
     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
 }
 _STARTS_MAX = 5
+_AMPLE_BYTES = 8 * 1024**3
 # Below the ports of the shop's demo and those that the kernel assigns.
 _PORT_BLOCKS = range(10_000, 20_000, 200)
 
@@ -44,6 +46,18 @@ def command_prefix(signal_name: str = "KILL", user: pwd.struct_passwd | None = N
         return []
     ids = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups"] if user else []
     return ["setpriv", *ids, "--pdeathsig", signal_name, "--"]
+
+
+def data_folder(server: str) -> Path:
+    """Create the folder of a database server.
+
+    In a run of pytest it is in memory if there is ample room, because the tests create thousands
+    of tables, and a disk is synchronised for each. The benchmarks keep their data on the disk.
+    """
+    parent = os.environ.get("PYTEST_DEBUG_TEMPROOT")
+    if parent and shutil.disk_usage(parent).free < _AMPLE_BYTES:
+        parent = None
+    return Path(tempfile.mkdtemp(prefix=f"trypact-{server}-", dir=parent))
 
 
 def give_to_server(folder: Path, user_name: str) -> pwd.struct_passwd | None:
