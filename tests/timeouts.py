@@ -108,7 +108,7 @@ def _long_timeouts(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if "quick" in markers and not keeps_defaults:
             _lengthen_constants(patch)
-            _lengthen_connections(patch)
+            lengthen_connections(patch)
             _lengthen_parameters(patch)
             _lengthen_settings(patch)
         yield
@@ -124,7 +124,7 @@ def _lengthen_constants(patch: pytest.MonkeyPatch) -> None:
             patch.setattr(_resolve(module), name, _long(name))
 
 
-def _lengthen_connections(patch: pytest.MonkeyPatch) -> None:
+def lengthen_connections(patch: pytest.MonkeyPatch) -> None:
     """Replace the limits for gRPC's handshakes and pings, and the default of `--timeout`."""
     options = (channels.connect_timeout(LONG_MS), *channels.ping_options(LONG_MS, LONG_MS))
     patch.setattr(channels, "DEFAULT_OPTIONS", (*channels.DEFAULT_OPTIONS, *options))

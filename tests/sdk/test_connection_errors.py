@@ -2,9 +2,8 @@
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,10 +24,15 @@ from trypact_coordinator.transport.grpc import GrpcTransport
 
 from tests.coordinator.server.scenario import STOCK, Scenario
 from tests.support.transport import a_call, send
+from tests.timeouts import lengthen_connections
 
 pytestmark = pytest.mark.long
-# On a busy machine, an attempt to connect may time out before it shows the mistake.
-ATTEMPTS = 10
+
+
+@pytest.fixture(autouse=True)
+def _patient_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep an attempt to connect from timing out before it shows the mistake."""
+    lengthen_connections(monkeypatch)
 
 
 class Mistake(NamedTuple):
@@ -105,13 +109,6 @@ async def console_error(address: str) -> str:
     return str(raised.value)
 
 
-async def require_remedy(remedy: str, error_of: Callable[[], Awaitable[str]]) -> None:
-    for _ in range(ATTEMPTS):
-        if remedy.lower() in (error := await error_of()).lower():
-            return
-    pytest.fail(f"{error!r} lacks {remedy!r}")
-
-
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -140,7 +137,7 @@ async def test_callers_of_the_coordinator_name_the_remedy(
     address = mistake.address.format(**ports)
 
     for error_of in (client_error, sync_client_error, command_error, console_error):
-        await require_remedy(mistake.remedy, partial(error_of, address))
+        assert mistake.remedy.lower() in (await error_of(address)).lower()
 
 
 @pytest.mark.parametrize(
@@ -161,18 +158,17 @@ async def test_explain_names_the_remedy_for_the_connection_to_a_participant(
 ) -> None:
     authority = ClientTls(str(files / "own/ca.pem") if mistake.authority else "")
 
-    async def advice() -> str:
-        transport = GrpcTransport(authority=authority)
-        answer = await send(transport, mistake.address.format(**ports), a_call())
-        await transport.close()
-        assert isinstance(answer, Unknown)
-        assert not answer.responded
-        scenario = Scenario(STOCK).answers("stock", Operation.TRY, answer, 1)
-        scenario.now = scenario.tx.branches[0].due_at
-        scenario.apply(TimerFired()).answers("stock", Operation.TRY, answer, 1)
-        return scenario.explain_after(1).partition("What to do:")[2]
+    transport = GrpcTransport(authority=authority)
+    answer = await send(transport, mistake.address.format(**ports), a_call())
+    await transport.close()
+    assert isinstance(answer, Unknown)
+    assert not answer.responded
+    scenario = Scenario(STOCK).answers("stock", Operation.TRY, answer, 1)
+    scenario.now = scenario.tx.branches[0].due_at
+    scenario.apply(TimerFired()).answers("stock", Operation.TRY, answer, 1)
+    advice = scenario.explain_after(1).partition("What to do:")[2]
 
-    await require_remedy(mistake.remedy, advice)
+    assert mistake.remedy.lower() in advice.lower()
 
 
 def test_client_keeps_its_files_while_the_new_ones_are_invalid(files: Path, tmp_path: Path) -> None:
