@@ -46,7 +46,7 @@ _verified: set[str] = set()
 def ability(name: str, *, on_mysql: bool = False) -> Callable[[TestT], TestT]:
     """Run a scenario for each "yes" in a row of the table, on PostgreSQL.
 
-    With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL in `make soak`.
+    With `on_mysql`, the libraries also run it on MariaDB, and all columns on MySQL.
     """
     _verified.add(name)
     columns = [column for column, has_it in TABLE[name].items() if has_it]
@@ -73,7 +73,7 @@ def library(
 
 @pytest.fixture
 async def client(library: Participants) -> AsyncIterator[trypact.Client]:
-    async with trypact.Client(library.fronts.grpc) as client:
+    async with trypact.Client(library.fronts.grpc, request_timeout=4 * SECONDS_MAX) as client:
         yield client
 
 
