@@ -5,7 +5,7 @@
   of combinations.py has not selected it.
 * `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
 * `quick` (`make test`): quick.txt lists the test's file, and the test needs no program of
-  `PROGRAMS`. It has none of the markers `SLOW`, except for the few tests that are marked `smoke`.
+  `PROGRAMS`. It has none of the markers `SLOW`, unless it is also marked `smoke`.
 * `extended` (added by `make test-all`): all other tests.
 
 A test gets its markers from its fixtures and parameters, or declares them itself. The tiers cannot
@@ -123,7 +123,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     )
     for item in items:
         tier = _tier(markers[item], is_listed=item.path in _quick_paths(config.rootpath))
-        # `make test` keeps its tests with processes, even if the rule selects a server for them.
+        # `make test` keeps its crash on SQLite, even if the rule selects a server for that test.
         is_kept = tier == "quick" and "smoke" in markers[item]
         item.add_marker("combinations" if item.nodeid in combinations and not is_kept else tier)
 

@@ -26,7 +26,6 @@ def buyer(cluster: ShopCluster) -> Buyer:
     return Buyer(cluster)
 
 
-@pytest.mark.smoke
 def test_confirmed_order_uses_stock_coupon_and_money_and_adds_points(
     buyer: Buyer, form: Any
 ) -> None:

@@ -50,7 +50,7 @@ SqlAlchemyFence.run = run
 CONSISTENT = {(10, 500), (8, 300), (5, 0)}
 
 
-@pytest.mark.smoke
+@pytest.mark.processes
 def test_readme_programs_print_shown_output(sandbox: Sandbox) -> None:
     readme = sections("README.md")
     _, start, program, run, output = readme["Quick start"]
