@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 from structlog.testing import capture_logs
+from trypact.protocol import limits
 from trypact_coordinator.server.http_api import connection
 from trypact_coordinator.server.http_api.connection import Connection, Connections
 
@@ -117,6 +118,19 @@ async def test_connection_applies_backpressure_in_both_directions(echo: Echo) ->
     echo.client.transport.resume_reading()
     assert await echo.statuses() == [200, 200]
     assert LARGE in echo.client.received
+
+
+async def test_deadline_of_a_pipelined_request_starts_after_the_earlier_response(
+    echo: Echo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_SEND_MS_MAX", 0)
+    echo.may_read.clear()
+    echo.client.send(GET + head("content-length: 3"))
+    await until(lambda: echo.requests)
+
+    echo.may_read.set()
+
+    assert await echo.statuses() == [200, 408]
 
 
 async def test_stop_waits_for_the_response(echo: Echo) -> None:

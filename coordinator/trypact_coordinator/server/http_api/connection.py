@@ -394,7 +394,10 @@ class Connection(asyncio.Protocol):
         elif self._is_paused and not must_pause:
             self._transport.resume_reading()
         self._is_paused = must_pause
-        if self._timer is None and self._is_receiving:
+        if len(requests) > 1:
+            # The client cannot complete a pipelined request while the connection is not read.
+            self._cancel_timer()
+        elif self._timer is None and self._is_receiving:
             self._timer = self._loop.call_later(limits.HTTP_SEND_MS_MAX / 1000, self._on_deadline)
         elif self._timer is None and not requests:
             self._timer = self._loop.call_later(_KEEP_ALIVE_SECONDS, self._close)
