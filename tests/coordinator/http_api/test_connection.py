@@ -51,6 +51,15 @@ class Echo:
         await until(self.client.closed.is_set)
         return self.client.statuses()
 
+    async def admits_another_client(self) -> bool:
+        """Return whether a new connection replaces the first at a limit of one connection."""
+        self.connections.connections_max = 1
+        address = self.transport.get_extra_info("sockname")
+        _, other = await asyncio.get_running_loop().create_connection(RawConnection, *address)
+        await until(lambda: other.closed.is_set() or self.transport.is_closing())
+        other.transport.abort()
+        return self.transport.is_closing()
+
 
 @pytest.fixture
 async def echo() -> AsyncIterator[Echo]:
@@ -131,6 +140,24 @@ async def test_deadline_of_a_pipelined_request_starts_after_the_earlier_response
     echo.may_read.set()
 
     assert await echo.statuses() == [200, 408]
+
+
+async def test_limit_closes_a_connection_whose_client_reads_no_responses(echo: Echo) -> None:
+    echo.client.transport.pause_reading()
+    echo.client.send(head(f"content-length: {len(LARGE)}") + LARGE)
+    await until(lambda: echo.transport.get_write_buffer_size() and not echo.connections.tasks)
+    echo.client.send(GET)
+    await until(lambda: echo.connections.tasks)
+
+    assert await echo.admits_another_client()
+
+
+async def test_limit_keeps_a_connection_whose_pipelined_request_is_served(echo: Echo) -> None:
+    echo.may_read.clear()
+    echo.client.send(b"GET /bug HTTP/1.1\r\n\r\n" + GET)
+    await until(lambda: echo.requests)
+
+    assert not await echo.admits_another_client()
 
 
 async def test_stop_waits_for_the_response(echo: Echo) -> None:

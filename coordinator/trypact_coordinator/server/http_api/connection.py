@@ -53,7 +53,8 @@ class Connections:
     """The connections of a server. If there are too many, the longest idle one is closed.
 
     Connections must block neither `/healthz` nor the descriptors that gRPC and the journal need. A
-    connection counts as idle until its request is complete, so slow senders are closed too.
+    connection counts as idle unless the application serves a complete request, so that slow senders
+    and clients that read no responses are closed too.
     """
 
     def __init__(self) -> None:
@@ -319,9 +320,8 @@ class Connection(asyncio.Protocol):
         self._is_receiving = False
         self._cancel_timer()
         request.has_input.set()
-        if not request.is_answered:
-            self._connections.idle.pop(self._transport, None)
-        elif not request.keeps_alive:
+        self._mark_busy_if_served()
+        if request.is_answered and not request.keeps_alive:
             self._close()
 
     # ------------------------------------------------------------ the application
@@ -335,12 +335,17 @@ class Connection(asyncio.Protocol):
     async def _serve(self, request: _Request) -> None:
         try:
             await self._is_writable.wait()
+            self._mark_busy_if_served()
             await self._app(request.scope, self._receive, request.send)
         except asyncio.CancelledError:
             self._close()
             raise
         except Exception:  # a bug; the response has the status 500
             log.exception("an HTTP request has failed", path=request.scope["path"])
+        # A closing connection becomes idle too, because it stays open until its output is sent.
+        if not self.closed.done():
+            self._connections.idle.pop(self._transport, None)
+            self._connections.idle[self._transport] = None
         if not self._is_closing():
             self._respond(request)
         if self._is_closing():
@@ -374,13 +379,16 @@ class Connection(asyncio.Protocol):
         self._transport.write(head if request.scope["method"] == "HEAD" else head + body)
         request.is_answered = True
         self._requests.popleft()
-        self._connections.idle.pop(self._transport, None)
-        self._connections.idle[self._transport] = None
         if _CLOSE in headers:
             self._close()
         self._apply_limits()
 
     # ------------------------------------------------------------ limits
+
+    def _mark_busy_if_served(self) -> None:
+        is_complete = self._requests and self._requests[0] is not self._incomplete
+        if is_complete and self._is_writable.is_set():
+            self._connections.idle.pop(self._transport, None)
 
     def _apply_limits(self) -> None:
         """Pause or resume reading, and start the timer that the connection's state needs."""
