@@ -190,7 +190,7 @@ def run_conformance_suite(urls: tuple[str, ...], output: Format) -> None:
 
     URL names an empty database, which is empty again afterwards. Further URLs name the same
     database on other nodes of a cluster. Exits with 1 if a case fails or is skipped. Needs the
-    extra `testing`.
+    extras `server` and `testing`.
     """
     if missing := [name for name in ("pytest", "pytest_asyncio") if not find_spec(name)]:
         cause = f"it needs {' and '.join(missing)}"
