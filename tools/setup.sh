@@ -81,7 +81,7 @@ info "installing the pinned packages of requirements/$group.txt"
 install "${pinned[@]}" -r "requirements/$group.txt"
 # Compile on all cores, and ignore files that are not valid for this Python, as pip does.
 # The tests compile the modules that they import, which are a small part of all.
-[ "$group" = test ] || "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" || true
+[ "$group" != shop ] || "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" || true
 info "installing trypact and trypact-shop (editable)"
 install --no-deps --no-build-isolation --editable . --editable participants
 touch "$venv/.shop" "$venv/.$group"
