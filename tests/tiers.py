@@ -1,6 +1,6 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
-* `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
+* `soak` (`make soak`): the test has this marker, because it takes too long for each commit.
 * `combinations` (`make soak`): the case repeats a test with another server or driver, and the rule
   of combinations.py has not selected it.
 * `lint` (`make lint`): the test has the marker `reads_repository`, and needs no program.
@@ -40,7 +40,7 @@ MARKERS = {
     "quick": "tier of `make test`; assigned by tests/tiers.py",
     "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
     "combinations": "tier of `make soak` with further servers and drivers; see combinations.py",
-    "soak": "tier of `make soak`: the faults or the load of the test last for minutes",
+    "soak": "tier of `make soak`: takes too long to run for each commit",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",

@@ -103,7 +103,7 @@ def test_cells_take_turns_in_alternating_order() -> None:
 @pytest.mark.linux
 @pytest.mark.parametrize(
     "loads",
-    [ON_MARIADB, pytest.param(LOADS, marks=pytest.mark.soak)],
+    [ON_MARIADB, LOADS],
     ids=["sample", "all"],
 )
 @pytest.mark.postgres
@@ -111,6 +111,7 @@ def test_cells_take_turns_in_alternating_order() -> None:
 @pytest.mark.mysql
 @pytest.mark.go
 @pytest.mark.timeout(600)
+@pytest.mark.soak
 def test_transfer_measures_and_audits_every_load(
     processes: Processes,
     collected: BenchmarkResults,
@@ -182,6 +183,7 @@ def test_reference_of_a_single_client_is_shown_without_a_budget() -> None:
 
 @pytest.mark.linux
 @pytest.mark.postgres
+@pytest.mark.soak
 def test_counts_detect_added_calls_of_the_coordinator(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +265,7 @@ def test_budget_of_an_order_keeps_its_own_baseline(cpu_ms: float, is_missed: boo
 
 
 @pytest.mark.linux
+@pytest.mark.soak
 def test_recovery_closes_all_transactions_after_restart(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -278,6 +281,7 @@ def test_recovery_closes_all_transactions_after_restart(
 
 @pytest.mark.linux
 @pytest.mark.postgres
+@pytest.mark.soak
 def test_coordinators_of_one_journal_are_loaded_together(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,6 +318,7 @@ def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkRe
 
 
 @pytest.mark.linux
+@pytest.mark.soak
 def test_overload_ends_with_five_times_the_capacity(
     processes: Processes, collected: BenchmarkResults
 ) -> None:

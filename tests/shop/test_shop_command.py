@@ -486,6 +486,7 @@ def test_shop_commands_lead_a_return_through_its_review(
 
 
 @pytest.mark.linux
+@pytest.mark.soak
 def test_shop_up_keeps_running_when_a_participant_ends(
     cluster: ShopCluster, tmp_path: Path
 ) -> None:
@@ -635,6 +636,7 @@ def test_shop_up_rejects_one_database_for_all_participants(
 @pytest.mark.processes
 @pytest.mark.postgres
 @pytest.mark.linux
+@pytest.mark.soak
 def test_shop_up_starts_twice_with_its_settings_when_tokens_are_required(
     request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

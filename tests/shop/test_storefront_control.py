@@ -71,6 +71,7 @@ def place_order(buyer: StorefrontUser, query: str = "") -> None:
         buyer.post("/checkout", token=buyer.hidden("token"))
 
 
+@pytest.mark.soak
 def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services(
     addresses: dict[str, str],
 ) -> None:

@@ -16,6 +16,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.support.console import console_of, execute_until_stuck
 from tests.support.harness import Harness, branch, run_harness
+from tests.support.marks import soak_except
 from tests.support.scripted_participant import ok, refuses
 from tests.support.servers.programs import require
 from tests.support.waiting import SECONDS_MAX
@@ -264,7 +265,7 @@ async def test_dotted_name_is_not_broken_within_a_word(
     assert {path: words for path, words in broken.items() if words} == {}
 
 
-@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:
@@ -300,7 +301,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         ), path
 
 
-@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_labels_of_axes_do_not_overlap(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:

@@ -35,7 +35,14 @@ from tests.coordinator.sim.mutants import patch_recovery
 from tests.support.marks import soak_except
 
 CONFIGS = configurations(BRANCHES)
-LARGEST = {"saga in sequence", "all kinds", "reservations that expire"}
+LARGEST = {
+    "saga in sequence",
+    "all kinds",
+    "reservations that expire",
+    "two runs of an initiator",
+    "an added saga step",
+    "budgets",
+}
 
 
 @pytest.mark.parametrize("name", soak_except(CONFIGS, *CONFIGS.keys() - LARGEST))

@@ -26,6 +26,7 @@ def test_coordinators_keep_the_invariants_under_random_faults(first: int):
         run_seed(seed, ClusterSimulation)
 
 
+@pytest.mark.soak
 def test_cluster_simulation_covers_every_fault():
     expected = (
         "partition from 3 networks",

@@ -203,7 +203,7 @@ def test_delayed_message_is_delivered_after_restarts():
     run_scenario(scene)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_delayed_delivery_is_not_kept_in_memory():
     async def scene(setup: Setup) -> None:
         notice = BranchSpec("n", Kind.NOTICE, "shop.do", delay_ms=3_600_000)
@@ -235,7 +235,7 @@ async def keep_confirm_pending(setup: Setup) -> None:
     ).state is State.CONFIRMED
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_pending_confirm_is_called_at_growing_intervals():
     run_scenario(keep_confirm_pending)
 

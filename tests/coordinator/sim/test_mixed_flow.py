@@ -57,12 +57,12 @@ class Flow(Simulation):
 @pytest.mark.parametrize(
     ("charge", "end", "effects"),
     [
-        pytest.param("ok", State.CONFIRMED, CONFIRMED, marks=pytest.mark.soak),
-        pytest.param("pending", State.CONFIRMED, CONFIRMED, marks=pytest.mark.soak),
+        ("ok", State.CONFIRMED, CONFIRMED),
+        ("pending", State.CONFIRMED, CONFIRMED),
         ("refused", State.CANCELLED, CANCELLED),
     ],
 )
-@pytest.mark.long
+@pytest.mark.soak
 def test_mixed_flow_is_atomic(charge: str, end: State, effects: dict[str, set[str]]) -> None:
     for events in itertools.count(1):
         flow = Flow(charge, events)

@@ -227,10 +227,8 @@ def test_calls_that_hang_on_one_row_do_not_slow_the_others() -> None:
     assert load.slowest(lambda each: not each.xid.endswith("0")) < 0.1
 
 
-@pytest.mark.parametrize(
-    ("tenants", "outage"),
-    [(2, is_down), (2, hangs), (200, is_down), pytest.param(200, hangs, marks=pytest.mark.soak)],
-)
+@pytest.mark.parametrize("outage", [is_down, hangs])
+@pytest.mark.parametrize("tenants", [2, pytest.param(200, marks=pytest.mark.soak)])
 def test_outage_of_half_of_the_tenants_does_not_stop_the_others(
     outage: Callable[[], Awaitable[Answer]], tenants: int
 ) -> None:

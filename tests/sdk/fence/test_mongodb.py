@@ -369,6 +369,7 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("client_type", [MongoClient, AsyncMongoClient])
+@pytest.mark.soak
 async def test_participant_confirms_64_orders_of_one_item_and_passes_conformance(
     mongodb_server: ReplicaSet, coordinator: str, client_type: Any
 ) -> None:

@@ -32,6 +32,7 @@ def test_tutorial_in_three_languages_prints_shown_output(
 @pytest.mark.maven
 @pytest.mark.curl
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_spring_tutorial_prints_shown_output(
     mysql_url: str, tmp_path: Path, processes: None
 ) -> None:

@@ -15,6 +15,7 @@ from trypact_shop.v1 import order_pb2
 
 from tests.shop.sim.actions import Purchase, attempt, cancel, receive, refund, ship, submit
 from tests.shop.sim.market import Market, pay
+from tests.support.marks import soak_except
 from tests.support.servers.redis import RedisServer
 
 PLACE = {
@@ -101,13 +102,7 @@ async def has_status_after(
     return order_pb2.OrderStatus.Name(purchase.answers[-1].status) == f"ORDER_STATUS_{status}"
 
 
-@pytest.mark.parametrize(
-    "service",
-    [
-        pytest.param(name, marks=() if name in ("notification", "member") else pytest.mark.long)
-        for name in ENDPOINTS
-    ],
-)
+@pytest.mark.parametrize("service", soak_except(ENDPOINTS, "balance", "member", "notification"))
 async def test_shop_continues_flows_that_do_not_need_a_stopped_service(
     market: Market, service: str
 ) -> None:

@@ -76,7 +76,9 @@ async def confirmed_of(address: str, transfers: list[tuple[str, ...]]) -> list[t
         return [one for one in transfers if await is_confirmed(client, *one)]
 
 
-@pytest.mark.parametrize(("database", "rounds"), [("sqlite", 1), ("postgres", 5)])
+@pytest.mark.parametrize(
+    ("database", "rounds"), [("sqlite", 1), pytest.param("postgres", 5, marks=pytest.mark.soak)]
+)
 def test_transfer_stays_exact_while_each_process_is_killed(
     sandbox: Sandbox, request: pytest.FixtureRequest, database: str, rounds: int
 ) -> None:

@@ -448,11 +448,12 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
     "columns",
     [
         ("Go", "Java", "TypeScript"),
-        pytest.param(("Java", "TypeScript", "Go"), marks=pytest.mark.soak),
-        pytest.param(("TypeScript", "Go", "Java"), marks=pytest.mark.soak),
+        ("Java", "TypeScript", "Go"),
+        ("TypeScript", "Go", "Java"),
     ],
     ids="-".join,
 )
+@pytest.mark.soak
 def test_chain_of_three_languages_survives_a_kill_of_each_link_at_each_step(
     system: System, columns: tuple[str, ...]
 ) -> None:
