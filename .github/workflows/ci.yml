@@ -46,7 +46,8 @@ jobs:
     # The script installs the servers from Debian's packages, which needs root.
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size=2g
+      # Without the privileges, the tests that create a mount namespace would be skipped.
+      options: --init --shm-size=2g --privileged
     steps:
       - uses: actions/checkout@v5
         with:

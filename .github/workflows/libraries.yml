@@ -17,7 +17,8 @@ jobs:
     # The newest Python of `make setup`, because a new library may not support an older Python.
     container:
       image: python:3.14-bookworm
-      options: --init --shm-size=2g
+      # Without the privileges, the tests that create a mount namespace would be skipped.
+      options: --init --shm-size=2g --privileged
     steps:
       - uses: actions/checkout@v5
         with:
