@@ -62,6 +62,10 @@ hypothesis.settings.register_profile(
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("repeatable")
+# The part `properties` of `make soak` searches for new examples with this profile.
+hypothesis.settings.register_profile(
+    "random", hypothesis.settings.get_profile("repeatable"), derandomize=False, print_blob=True
+)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -39,6 +39,7 @@ jobs:
           - shop-simulation
           - model
           - bugs
+          - properties
           - overload
           - memory
     runs-on: ubuntu-latest

@@ -43,6 +43,12 @@ class PytestPart:
         )
 
 
+def properties(extent: Extent) -> None:
+    """Run the property-based tests with new examples; all other runs repeat the same examples."""
+    selection = ("-m", "hypothesis and (quick or extended)")
+    run_pytest(*selection, "--hypothesis-profile=random", is_dry_run=extent.is_dry_run)
+
+
 def overload(extent: Extent) -> None:
     _benchmark("--cases=overload", f"--overload-seconds={extent.overload_seconds}")
 
@@ -93,4 +99,10 @@ SUITES: dict[str, Part] = {
     "model": suites.model,
     "bugs": suites.injected_bugs,
 }
-PARTS: dict[str, Part] = {**PYTEST_PARTS, **SUITES, "overload": overload, "memory": memory}
+PARTS: dict[str, Part] = {
+    **PYTEST_PARTS,
+    **SUITES,
+    "properties": properties,
+    "overload": overload,
+    "memory": memory,
+}
