@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -29,6 +28,7 @@ from tests.support.scripted_participant import (
     retries,
     says,
 )
+from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Proxy
 from tests.support.transport import METADATA, a_call, send
 from tests.timeouts import LONG_MS
@@ -240,11 +240,9 @@ async def test_silent_connection_is_replaced(
 
 
 async def test_refused_connection_is_unknown_at_once(transport: GrpcTransport) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        endpoint = f"127.0.0.1:{taken.getsockname()[1]}"
+    endpoint = free_address()
 
-        answer = await send(transport, endpoint, a_call())
+    answer = await send(transport, endpoint, a_call())
 
     assert answer == Unknown(f"UNAVAILABLE: {endpoint}: Connection refused", Failure.UNREACHABLE)
 
