@@ -42,7 +42,7 @@ PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 .PHONY: test
 # These tests rarely wait, and each further process would collect all tests again.
 test: JOBS = 2
-test: $(TEST_PACKAGES) ## Run the tests that need only Python
+test: $(TEST_PACKAGES) ## Run the fast tests, which need only Python
 	@$(PYTEST) -m quick $(ARGS)
 	@echo "'make test-all' adds the tests with database servers, brokers, a browser"
 	@echo "or Node, the tests that start or kill processes, and the other slow tests."

@@ -49,7 +49,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # takes 40 ms of CPU time. No test verifies a certificate, so this file has only one.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/servers/authority.pem")
 # SQLite waits up to 6 ms for each commit on a disk, and 0.02 ms in memory. So pytest creates the
-# folders of `tmp_path` in memory. A run needs about 20 MB.
+# folders of `tmp_path` in memory. They need about 20 MB in a run.
 MEMORY = Path("/dev/shm")
 if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 1024**3:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY))

@@ -396,7 +396,8 @@ class Environment(Client):
     async def _deliver(self, call: Call, *, crash: bool = False) -> Answer:
         """Deliver a call without faults, and convert its times; see `faults.Deliver`."""
         ahead_us = self._now_us() - clock.now_us()
-        # Only virtual time can make a Try late, so the fence gets no limit that has yet to pass.
+        # The fence compares `not_after` with the real clock, so it gets the value only after
+        # virtual time has passed it.
         is_late = 0 < call.not_after < self._now_us()
         not_after = max(1, call.not_after - ahead_us) if is_late else 0
         endpoint = self._endpoints[call.branch.participant]

@@ -23,8 +23,6 @@ def group(name: str, cells: list[Cell], *markers: str) -> object:
     "cells",
     [
         group("sample", [cell for cell in SAMPLE if "mysql" not in cell.row.programs]),
-        # Apart, because MySQL is missing on more machines than the other servers.
-        group("sample on MySQL", [cell for cell in SAMPLE if "mysql" in cell.row.programs], "soak"),
         *(group(row.name, [c for c in CELLS if c.row is row], "soak") for row in all_rows()),
     ],
 )
