@@ -83,6 +83,8 @@ SETTINGS = RuntimeSettings(
     heartbeat_interval_ms=_FOREVER_MS,
     registry_exchange_interval_ms=_FOREVER_MS,
 )
+# A fence compares a Try's deadline with the real clock, but only virtual time may make it late.
+_REAL_TIME_ALLOWANCE_US = 3_600 * 1_000_000
 
 
 class Environment(Client):
@@ -396,10 +398,9 @@ class Environment(Client):
     async def _deliver(self, call: Call, *, crash: bool = False) -> Answer:
         """Deliver a call without faults, and convert its times; see `faults.Deliver`."""
         ahead_us = self._now_us() - clock.now_us()
-        # The fence compares `not_after` with the real clock, so it gets the value only after
-        # virtual time has passed it.
-        is_late = 0 < call.not_after < self._now_us()
-        not_after = max(1, call.not_after - ahead_us) if is_late else 0
+        not_after = call.not_after and max(1, call.not_after - ahead_us)
+        if call.not_after >= self._now_us():
+            not_after += _REAL_TIME_ALLOWANCE_US
         endpoint = self._endpoints[call.branch.participant]
 
         async def send(*, rehearsal: bool) -> Answer:
