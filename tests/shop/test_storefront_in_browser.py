@@ -213,6 +213,7 @@ def linked_branch(cluster: ShopCluster, entry: Locator) -> tuple[str, str]:
     return branch["action"], branch["kind"]
 
 
+@pytest.mark.soak
 def test_browser_shows_the_points_the_text_and_each_parcel_of_a_split_order(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser
 ) -> None:
@@ -341,6 +342,7 @@ def test_browser_shows_accessible_pages(
 
 
 @pytest.mark.parametrize("callback", ["twice", "lost", "forged"])
+@pytest.mark.soak
 def test_browser_shows_the_payment_when_the_callback_is_faulty(
     open_shop: Open, user: StorefrontUser, goods: Buyer, callback: str
 ) -> None:
@@ -353,6 +355,7 @@ def test_browser_shows_the_payment_when_the_callback_is_faulty(
     goods.wait_for_stock((9, 0, 0))
 
 
+@pytest.mark.soak
 def test_browser_shows_a_refunded_wrong_amount_and_an_unused_payment(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -373,6 +376,7 @@ def test_browser_shows_a_refunded_wrong_amount_and_an_unused_payment(
     expect(payments).not_to_contain_text("Not paid yet")
 
 
+@pytest.mark.soak
 def test_browser_shows_the_refund_of_a_payment_after_the_cancellation(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -490,6 +494,7 @@ def sample_shop(cluster: ShopCluster, tmp_path: Path) -> Iterator[str]:
         yield f"http://{child.endpoint}"
 
 
+@pytest.mark.soak
 def test_browser_switches_between_the_sample_accounts_of_an_appealed_return(
     cluster: ShopCluster, sample_shop: str, open_shop: Open
 ) -> None:

@@ -155,7 +155,7 @@ def test_idle_coordinator_detects_a_newer_owner():
     run_scenario(scene)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_reservation_end_cancels_a_transaction_without_initiator():
     """The reservation ends after 30 minutes, and the deadline would be after a day."""
 
@@ -177,7 +177,7 @@ def test_reservation_end_cancels_a_transaction_without_initiator():
     run_scenario(scene)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_delayed_message_is_delivered_after_restarts():
     """The delay is kept in the journal across three restarts."""
 

@@ -18,6 +18,7 @@ from trypact_coordinator.transport.loopback import EndpointHandler
 from tests.coordinator.sim.one_coordinator import NOTE, PAY, hangs, run
 from tests.coordinator.sim.open_load import SETTINGS, Arrivals, InteractiveArrivals, now, offer
 from tests.coordinator.sim.slow_participants import SlowInstance
+from tests.support.marks import soak_except
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
@@ -106,7 +107,7 @@ def check_isolation(neighbour: str, fault: str, rate: float, seed: int) -> None:
     [[1], pytest.param(range(2, 21), marks=pytest.mark.soak)],
     ids=["one seed", "more seeds"],
 )
-@pytest.mark.parametrize("rate", [0.3, 5], ids=["nearly idle", "busy"])
+@pytest.mark.parametrize("rate", soak_except([0.3, 5], 5), ids=["nearly idle", "busy"])
 @pytest.mark.parametrize("fault", ["down", "hangs", "raises", "slow", "overloaded"])
 @pytest.mark.parametrize(
     "neighbour",

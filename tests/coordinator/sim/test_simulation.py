@@ -19,8 +19,8 @@ CHUNKS = range(1, SEEDS, CHUNK)
     "first",
     [
         CHUNKS[0],
-        *(pytest.param(first, marks=pytest.mark.long) for first in CHUNKS[1:6]),
-        *(pytest.param(first, marks=pytest.mark.soak) for first in CHUNKS[6:]),
+        *(pytest.param(first, marks=pytest.mark.long) for first in CHUNKS[1:3]),
+        *(pytest.param(first, marks=pytest.mark.soak) for first in CHUNKS[3:]),
     ],
 )
 def test_coordinator_keeps_the_invariants_under_random_faults(first: int):

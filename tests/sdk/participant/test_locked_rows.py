@@ -112,10 +112,10 @@ class LockableAccounts:
     ("form", "front"),
     [
         ("statement", "grpc"),
-        ("plain", "http"),
-        ("batch", "http"),
-        ("async", "grpc"),
-        ("marked", "grpc"),
+        pytest.param("plain", "http", marks=pytest.mark.soak),
+        pytest.param("batch", "http", marks=pytest.mark.soak),
+        pytest.param("async", "grpc", marks=pytest.mark.soak),
+        pytest.param("marked", "grpc", marks=pytest.mark.soak),
     ],
 )
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])

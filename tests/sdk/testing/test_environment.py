@@ -318,6 +318,7 @@ async def test_environment_history_is_deterministic_for_a_seed(tmp_path: Path) -
     assert await history("one") == await history("two")
 
 
+@pytest.mark.long
 async def test_assert_atomic_shows_the_timeline_of_an_open_transaction(env: Environment) -> None:
     env.faults("warehouse.reserve", "confirm").then_hang()
     await env.execute("order.submit", [RESERVE], xid="hangs", wait_until="decided")

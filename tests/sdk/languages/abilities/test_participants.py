@@ -471,6 +471,7 @@ async def test_oversized_result_fails_a_try_but_does_not_block_a_step_after_the_
 
 
 @ability("a locked row does not fill the pool", on_mysql=True)
+@pytest.mark.soak
 async def test_other_calls_succeed_while_a_row_is_locked(
     library: Participants, client: trypact.Client
 ) -> None:
