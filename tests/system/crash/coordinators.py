@@ -11,7 +11,6 @@ class Coordinators:
     def __init__(self, journal: str) -> None:
         self.journal = journal
         self.address = free_address()
-        self.environment: dict[str, str] = {}
         self._started: list[ServerProcess] = []
 
     async def start(self, failpoint: str = "") -> ServerProcess:
@@ -20,7 +19,7 @@ class Coordinators:
             start_coordinator,
             self.journal,
             self.address,
-            self.environment | ({"TRYPACT_FAILPOINT": failpoint} if failpoint else {}),
+            {"TRYPACT_FAILPOINT": failpoint} if failpoint else {},
         )
         self._started.append(process)
         return process

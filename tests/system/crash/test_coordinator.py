@@ -145,7 +145,8 @@ async def test_100_transactions_in_flight_settle_after_a_coordinator_crash(
     xids = [f"order-{number}" for number in range(100)]
     # Every fourth order exceeds the balance.
     amounts = [TOTAL + 1 if number % 4 == 3 else 2 for number in range(100)]
-    coordinators.environment["TRYPACT_CALL_TIMEOUT"] = f"{LONG_S}s"
+    # The call timeout keeps its default, because after a crash a Cancel can wait for the timeout
+    # of a Try that may still run. A call that times out is only repeated.
     crashing = await coordinators.start(f"{Failpoint.AFTER_DECISION.value}:20")
     serving = participant_of(account).serve(coordinator=coordinators.address, instance="account-1")
     async with serving, trypact.Client(coordinators.address, request_timeout=LONG_S) as client:
