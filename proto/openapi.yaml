@@ -105,6 +105,9 @@ paths:
               properties:
                 branches: {$ref: "#/components/schemas/BranchIds"}
                 calls: {$ref: "#/components/schemas/CallIds"}
+                failed_calls: {$ref: "#/components/schemas/FailedCallIds"}
+                call_names: {$ref: "#/components/schemas/CallNames"}
+                requires: {$ref: "#/components/schemas/Requires"}
                 run_id: {$ref: "#/components/schemas/RunId"}
                 caller_run_id:
                   type: string
@@ -151,6 +154,9 @@ paths:
               properties:
                 branches: {$ref: "#/components/schemas/BranchIds"}
                 calls: {$ref: "#/components/schemas/CallIds"}
+                failed_calls: {$ref: "#/components/schemas/FailedCallIds"}
+                call_names: {$ref: "#/components/schemas/CallNames"}
+                requires: {$ref: "#/components/schemas/Requires"}
                 run_id: {$ref: "#/components/schemas/RunId"}
                 deliveries: {$ref: "#/components/schemas/Deliveries"}
             example: {branches: [fee]}
@@ -562,12 +568,30 @@ components:
       description: The propagated calls that this run takes for a success.
       maxItems: 256
       items: {$ref: "#/components/schemas/BranchId"}
+    FailedCallIds:
+      type: array
+      description: >-
+        The propagated calls that are not optional, and whose last response was an error. Each
+        prevents the commit.
+      maxItems: 256
+      items: {$ref: "#/components/schemas/BranchId"}
+    CallNames:
+      type: object
+      description: For the id of each call, its name in errors, such as "POST /payments".
+      additionalProperties: {type: string}
+    Requires:
+      type: array
+      description: >-
+        The participants that must each have a tcc or saga branch of this run, at any depth.
+        Otherwise the transaction is cancelled, and the response has the code PARTICIPANT_MISSING.
+      maxItems: 256
+      items: {type: string}
     RunId:
       type: string
       maxLength: 64
       description: >-
         A random id of this execution of the block, which its calls carry in the header trypact-run.
-        Each listed call needs a receipt for it. Without it, as in release 0.3, none is checked.
+        A run that lists calls must send it, because each of them needs a receipt for this id.
     CallSecret:
       type: string
       description: The header trypact-secret of the request that a joined service has received.

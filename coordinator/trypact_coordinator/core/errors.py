@@ -159,8 +159,14 @@ class XidConflict(CallerError):
     reason = "XID_CONFLICT"
 
 
+class ParticipantMissing(CallerError):
+    """A run requires a participant that has no branch in it."""
+
+    reason = "PARTICIPANT_MISSING"
+
+
 class CallNotJoined(CallerError):
-    """A run takes a call for a success, but no service has joined and finished it in this run."""
+    """A call has failed, or no service has joined and finished it in this run."""
 
     reason = "CALL_NOT_JOINED"
 

@@ -135,10 +135,14 @@ class CallEnded(msgspec.Struct, frozen=True, gc=False):
     # The branches of this delivery of the call, and the further calls that it takes for a success.
     branch_ids: tuple[str, ...] = ()
     call_ids: tuple[str, ...] = ()
-    # Identifies this delivery, which is a run of the service's block. Empty in release 0.3.
+    # Identifies this delivery, which is a run of the service's block.
     run_id: str = ""
     # The run that has sent the call. Empty if the call has not named one.
     caller_run_id: str = ""
+    # As in `CommitRequested`.
+    requires: tuple[str, ...] = ()
+    failed_call_ids: tuple[str, ...] = ()
+    call_names: tuple[tuple[str, str], ...] = ()
 
 
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
@@ -148,8 +152,14 @@ class CommitRequested(msgspec.Struct, frozen=True, gc=False):
     # The other branches of the initiator's run, and the calls that it takes for a success.
     branch_ids: tuple[str, ...] = ()
     call_ids: tuple[str, ...] = ()
-    # Identifies the run. Empty in release 0.3, and optional for a run without calls.
+    # Identifies the run. Optional for a run without calls.
     run_id: str = ""
+    # The participants that need a tcc or saga branch of this run.
+    requires: tuple[str, ...] = ()
+    # The calls that are not optional, and whose last response was an error.
+    failed_call_ids: tuple[str, ...] = ()
+    # The ids of calls, with their names for errors.
+    call_names: tuple[tuple[str, str], ...] = ()
 
 
 class RollbackRequested(msgspec.Struct, frozen=True, gc=False):

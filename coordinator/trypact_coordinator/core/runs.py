@@ -1,4 +1,4 @@
-"""The rule that a commit confirms only what its own run has seen.
+"""The rule that a commit confirms only what its own run has seen, and all that the run needs.
 
 A run is one execution of a block: that of the initiator, or that of a service which has joined a
 call. A transaction can have many runs, because a request is repeated after a crash, and proxies
@@ -8,63 +8,83 @@ A response does not show that a service has joined, because a gateway or an erro
 it too. The id of a call does not show which request it was, because the runs may make different
 calls. So each call carries the id of its run, and the service passes that id on when it ends the
 call. The resulting `Receipt` is valid for this run alone. Decision 0026 has the alternatives.
+
+A library cannot list a call that a circuit breaker, a cache or another thread has hidden from it.
+So a run also names the participants that it requires, and each needs a branch (decision 0057).
 """
 
 from collections.abc import Container, Sequence
 
-from trypact_coordinator.core.errors import AlreadyConfirmed, CallNotJoined, XidConflict
-from trypact_coordinator.core.events import CallEnded
+from trypact.protocol.text import shorten
+
+from trypact_coordinator.core.errors import (
+    AlreadyConfirmed,
+    CallNotJoined,
+    ParticipantMissing,
+    XidConflict,
+)
+from trypact_coordinator.core.events import CallEnded, CommitRequested
 from trypact_coordinator.core.sentences import with_state
 from trypact_coordinator.core.topics import as_submitted
-from trypact_coordinator.core.transaction import ANY_RUN, Decision, Receipt, Transaction
+from trypact_coordinator.core.transaction import Decision, Transaction
+
+# The last request of a run.
+Run = CallEnded | CommitRequested
+
+# Limits the names that an error quotes, so that its remedy fits into the reason of a Cancel.
+_QUOTED_BYTES_MAX = 160
+
+_SKIPPED_CALL_CAUSES = (
+    "A fallback or a cache may have replaced the call, its thread or its client may not propagate "
+    "the transaction, or the service may have added no branch"
+)
+_FAILED_CALL_REMEDY = (
+    "Repeat it with the same call id, or declare it optional if the block is complete without it"
+)
+_MISSING_RECEIPT_REMEDY = (
+    "Join the transaction in the called service, or make the call outside of the transaction if it "
+    "changes nothing that a Cancel would have to undo. If the service does join, then a gateway or "
+    "an error handler has responded in its place, it has responded before the end of its block, or "
+    "a proxy has dropped the header `trypact-run`"
+)
 
 
-def receipt_for(ended: CallEnded) -> Receipt | None:
-    """Return the receipt that the end of a call leaves, or None if the call has named no run."""
-    if ended.caller_run_id:
-        return Receipt(ended.call_id, ended.caller_run_id)
-    # A service of release 0.3 does not read the header. A newer one has not received it: either its
-    # caller is of release 0.3 and needs no receipt, or a proxy has dropped it, which must not pass.
-    return None if ended.run_id else Receipt(ended.call_id, ANY_RUN)
-
-
-def require_complete(
-    tx: Transaction,
-    prefix: str,
-    run_id: str,
-    branch_ids: Sequence[str],
-    call_ids: Sequence[str],
-    added: Sequence[str] = (),
-) -> None:
-    """Check that a run has evidence for its calls, and accounts for all branches with its prefix.
+def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> None:
+    """Check that a run has its participants and receipts, and accounts for all of its branches.
 
     Args:
         tx: the transaction.
-        prefix: the id of the run's incoming call and a slash; empty for the initiator.
-        run_id: empty for a run of release 0.3, whose calls need no receipts.
-        branch_ids: the branches that the run has added.
-        call_ids: the calls that the run takes for a success.
+        run: lists the run's branches, calls and required participants.
         added: the deliveries that are added together with this request.
 
-    Raises XidConflict for other branches. For a call without a receipt, it raises CallNotJoined, or
-    AlreadyConfirmed after a Confirm, because the caller must not report that the order has failed.
+    Raises ParticipantMissing, CallNotJoined for a call that has failed or lacks its receipt, and
+    XidConflict for other branches. After a Confirm, AlreadyConfirmed replaces the first two,
+    because the caller must not report that the order has failed.
     """
-    unproven = _first_call_without_receipt(tx, run_id, call_ids)
-    # Checked first, because a call that has not joined is often the cause of the other branches.
-    if unproven is not None and not tx.decided:
-        raise CallNotJoined(
-            f"{_describe(tx, unproven)}. Join the transaction in the called service, or make the "
-            "call outside of the transaction if it changes nothing that a Cancel would have to "
-            "undo. If the service does join, then a gateway or an error handler has responded in "
-            "its place, it has responded before the end of its block, or a proxy has dropped the "
-            "header `trypact-run`"
+    missing = _missing_participants(tx, run)
+    unproven = _first_unproven_call(tx, run)
+    # Checked first, because such a call is often the cause of the other branches.
+    if missing and not tx.decided:
+        cause = (
+            _SKIPPED_CALL_CAUSES
+            if unproven is None
+            else f"Also, {_explain_call(tx, run, unproven)}"
         )
-    _require_same_branches(tx, prefix, branch_ids, call_ids, added)
+        raise ParticipantMissing(f"{_describe_missing(tx, missing)}. {cause}")
+    if unproven is not None and not tx.decided:
+        raise CallNotJoined(_explain_call(tx, run, unproven))
+    prefix = f"{run.call_id}/" if isinstance(run, CallEnded) else ""
+    _require_same_branches(tx, prefix, run.branch_ids, run.call_ids, added)
     # A cancelled transaction stores no receipts. Its runs get the Cancel when they commit.
-    if unproven is not None and tx.decision is Decision.CONFIRM:
+    if tx.decision is Decision.CONFIRM and (missing or unproven is not None):
+        gap = (
+            _describe_missing(tx, missing)
+            if unproven is None
+            else _describe_call(tx, run, unproven)
+        )
         raise AlreadyConfirmed(
-            f"{_describe(tx, unproven)}. An earlier run has confirmed the transaction, but the "
-            "results of this run may be wrong. A service must also join a repeated call"
+            f"{gap}. An earlier run has confirmed the transaction, but the results of this run may "
+            "be wrong. A service must also join a repeated call"
         )
 
 
@@ -75,20 +95,50 @@ def is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
     )
 
 
-def _first_call_without_receipt(
-    tx: Transaction, run_id: str, call_ids: Sequence[str]
-) -> str | None:
-    if not run_id:
-        return None
-    finished = {each.call_id for each in tx.receipts if each.run_id in (run_id, ANY_RUN)}
-    return next((call_id for call_id in call_ids if call_id not in finished), None)
+def _missing_participants(tx: Transaction, run: Run) -> list[str]:
+    """Return the required participants without a tcc or saga branch of the run or of its calls.
+
+    The answer to the Try is not read here, because a recovery can have lost it. No transaction is
+    confirmed before each of its Tries is OK.
+    """
+    if not run.requires:
+        return []
+    own, calls = set(run.branch_ids), set(run.call_ids)
+    tries = (branch.spec for branch in tx.branches if not branch.spec.is_delivery)
+    present = {spec.participant for spec in tries if spec.id in own or is_in_call(spec.id, calls)}
+    return sorted(set(run.requires) - present)
 
 
-def _describe(tx: Transaction, call_id: str) -> str:
+def _first_unproven_call(tx: Transaction, run: Run) -> str | None:
+    """Return a call that has failed or has no receipt for this run.
+
+    A receipt does not save a failed call, because its caller may have paid in another way.
+    """
+    if run.failed_call_ids:
+        return run.failed_call_ids[0]
+    finished = {each.call_id for each in tx.receipts if each.run_id == run.run_id}
+    return next((call_id for call_id in run.call_ids if call_id not in finished), None)
+
+
+def _describe_missing(tx: Transaction, participants: Sequence[str]) -> str:
+    names = shorten(" and ".join(map(repr, participants)), _QUOTED_BYTES_MAX)
+    noun = "participant" if len(participants) == 1 else "participants"
+    return f"transaction {tx.xid} requires the {noun} {names}, but this run has no such branch"
+
+
+def _describe_call(tx: Transaction, run: Run, call_id: str) -> str:
+    name = shorten(dict(run.call_names).get(call_id, call_id), _QUOTED_BYTES_MAX)
+    call = f"the call {name!r} of {with_state(tx)}"
+    if call_id in run.failed_call_ids:
+        return f"{call} has failed"
     return (
-        f"the call {call_id!r} of {with_state(tx)} has a successful response, but no service has "
-        "joined and finished it in this run"
+        f"{call} has a successful response, but no service has joined and finished it in this run"
     )
+
+
+def _explain_call(tx: Transaction, run: Run, call_id: str) -> str:
+    remedy = _FAILED_CALL_REMEDY if call_id in run.failed_call_ids else _MISSING_RECEIPT_REMEDY
+    return f"{_describe_call(tx, run, call_id)}. {remedy}"
 
 
 def _require_same_branches(
@@ -100,22 +150,16 @@ def _require_same_branches(
 ) -> None:
     """Raise XidConflict unless the branches with a prefix are those of the run and of its calls.
 
-    A caller does not see the branches of its calls. They count only if the called service has
-    ended the call, because a service may have stopped between a debit and its credit.
+    A caller does not see the branches of its calls. The EndCall that has left the call's receipt
+    has accounted for them.
     """
     known = [as_submitted(branch.spec).id for branch in tx.branches]
     listed = {*branch_ids, *added}
     calls = set(call_ids)
-    ended = set(tx.ended_calls)
     for other in (id_ for id_ in known if id_.startswith(prefix) and id_ not in listed):
         if not is_in_call(other, calls):
             raise XidConflict(
                 f"{with_state(tx)} has a branch {other!r} of another run or of a failed call"
-            )
-        if not tx.decided and not is_in_call(other, ended):
-            raise XidConflict(
-                f"{with_state(tx)} has a branch {other!r} of a call that its service has not "
-                "completed"
             )
     if missing := sorted(listed.difference(known, added)):
         raise XidConflict(f"{with_state(tx)} has no branch {missing[0]!r}")

@@ -79,6 +79,7 @@ from trypact_coordinator.core.transaction import (
     Doubt,
     Entry,
     EntryKind,
+    Receipt,
     Spec,
     State,
     Transaction,
@@ -217,7 +218,7 @@ def _registered(draft: Draft, event: Registered) -> None:
 
 def _call_ended(draft: Draft, event: CallEnded) -> None:
     tx = draft.tx
-    runs.require_complete(tx, f"{event.call_id}/", event.run_id, event.branch_ids, event.call_ids)
+    runs.require_complete(tx, event)
     if tx.decision is Decision.CANCEL or tx.pruned:
         return
     if event.call_id not in tx.ended_calls:
@@ -228,8 +229,8 @@ def _call_ended(draft: Draft, event: CallEnded) -> None:
         draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
         draft.write_forced()
     # Even after Confirm, because a repeated run needs receipts of its own to get that outcome.
-    receipt = runs.receipt_for(event)
-    if receipt is not None and receipt not in tx.receipts:
+    receipt = Receipt(event.call_id, event.caller_run_id)
+    if event.caller_run_id and receipt not in tx.receipts:
         draft.update(receipts=(*tx.receipts, receipt)[-RECEIPTS_MAX:])
         draft.write_forced()
 
@@ -240,7 +241,7 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
         raise already_cancelled(tx)
     _require_admissible(tx, not_yet_admitted(draft.current(), event.deliveries))
     added = [as_submitted(spec).id for spec in event.deliveries]
-    runs.require_complete(tx, "", event.run_id, event.branch_ids, event.call_ids, added)
+    runs.require_complete(tx, event, added)
     if tx.decided or tx.auto_commit:
         return
     # After a recovery, Tries without a recorded OK are sent again, and the decision waits for them.

@@ -418,12 +418,9 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The evidence that a service has joined a call of one run, and finished it without error."""
 
     call_id: str
-    # The run that has sent the call, or ANY_RUN.
+    # The run that has sent the call. Release 0.4 could store "", which matches no run.
     run_id: str
 
-
-# The run of a receipt from a service of release 0.3, which does not pass on the id of the run.
-ANY_RUN = ""
 
 # Later than every real instant.
 NEVER = 1 << 62

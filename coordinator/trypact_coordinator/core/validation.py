@@ -63,11 +63,11 @@ def check_xid(xid: str) -> None:
     check_id("xid", xid, limits.XID_BYTES_MAX)
 
 
-def check_participant(name: str) -> None:
+def check_participant(name: str, field: str = "participant") -> None:
     """Check a participant's name."""
-    check_size("participant", name, limits.ACTION_HALF_BYTES_MAX)
+    check_size(field, name, limits.ACTION_HALF_BYTES_MAX)
     if not _PARTICIPANT.fullmatch(name):
-        raise InvalidArgument("participant", f"{name!r} is not a name", "a lower-case word")
+        raise InvalidArgument(field, f"{name!r} is not a name", "a lower-case word")
 
 
 def check_topic(field: str, topic: str) -> None:

@@ -143,8 +143,7 @@ def encode_progress(tx: Transaction) -> bytes:
 def _stored_calls(tx: Transaction) -> tuple[str, ...]:
     """Return the ids of the ended calls, followed by each receipt as "CALL RUN".
 
-    A coordinator of release 0.3 would reject a field for the receipts. It keeps these entries, and
-    they match none of its calls, because an id has no spaces.
+    The stored format has no field for receipts. The space marks them, because an id has none.
     """
     return (*tx.ended_calls, *(f"{each.call_id} {each.run_id}" for each in tx.receipts))
 

@@ -9,7 +9,6 @@ from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import begin, freeze, step
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import (
-    ANY_RUN,
     AnswerKind,
     Branch,
     BranchSpec,
@@ -208,7 +207,7 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         settled_at=T0 + 5,
         cancellation=Cancellation(CancelCause.GIVEN_UP, "gone", "ann", "a", 3, *unreachable),
         ended_calls=("pay", "pay/fee"),
-        receipts=(Receipt("pay", "5f1c"), Receipt("pay/fee", ANY_RUN)),
+        receipts=(Receipt("pay", "5f1c"), Receipt("pay/fee", "")),
         former_participants=("mail",),
         doubt=Doubt.NO_EVIDENCE,
         timeline=(

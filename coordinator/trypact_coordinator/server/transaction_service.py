@@ -130,7 +130,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             return initiator_pb2.EndCallResponse()
         ended = wire.ended_call_of(request)
         await self._coordinator.initiators.end_call(xid, ended, _rights(), call.secret)
-        return initiator_pb2.EndCallResponse(receipts_checked=bool(ended.run_id))
+        return initiator_pb2.EndCallResponse(receipts_checked=True)
 
     async def Commit(
         self, request: initiator_pb2.CommitRequest, context: object
@@ -143,7 +143,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             _rights(),
         )
         return initiator_pb2.CommitResponse(
-            outcome=wire.transaction_outcome(tx), receipts_checked=bool(request.run_id)
+            outcome=wire.transaction_outcome(tx), receipts_checked=True
         )
 
     async def Rollback(

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 from trypact.protocol import limits
+from trypact.protocol.version_guard import GUARD_ID, needs_guard
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.comparison import comparable
@@ -31,6 +32,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.core.validation import (
     check_id,
+    check_participant,
     check_range,
     check_size,
     check_xid,
@@ -175,25 +177,41 @@ def joined_call_of(call_id: str, secret: str) -> JoinedCall:
 
 
 def ended_call_of(request: initiator_pb2.EndCallRequest) -> CallEnded:
-    """Convert the branches and calls that an EndCall lists."""
-    for branch_id in request.branch_ids:
-        check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
-    return CallEnded(
-        request.call_id,
-        tuple(request.branch_ids),
-        tuple(request.call_ids),
-        _run_id_of("run_id", request.run_id),
-        _run_id_of("caller_run_id", request.caller_run_id),
-    )
+    """Convert the run that an EndCall describes."""
+    caller_run_id = _run_id_of("caller_run_id", request.caller_run_id)
+    return CallEnded(request.call_id, caller_run_id=caller_run_id, **_run_fields(request))
 
 
 def commit_of(request: initiator_pb2.CommitRequest) -> CommitRequested:
-    """Convert the branches and calls that a Commit lists."""
-    for branch_id in request.branch_ids:
+    """Convert the run that a Commit describes."""
+    return CommitRequested(branch_specs(request.deliveries, "deliveries"), **_run_fields(request))
+
+
+def _run_fields(
+    request: initiator_pb2.EndCallRequest | initiator_pb2.CommitRequest,
+) -> dict[str, Any]:
+    """Check and convert the fields that EndCall and Commit have in common."""
+    branch_ids = tuple(request.branch_ids)
+    if needs_guard(request):
+        if branch_ids[-1:] != (GUARD_ID,):
+            why = "lacks the last entry that `requires` and `failed_call_ids` need"
+            raise InvalidArgument("branch_ids", why, f"the ids, followed by {GUARD_ID!r}")
+        branch_ids = branch_ids[:-1]
+    for branch_id in branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
-    deliveries = branch_specs(request.deliveries, "deliveries")
-    run_id = _run_id_of("run_id", request.run_id)
-    return CommitRequested(deliveries, tuple(request.branch_ids), tuple(request.call_ids), run_id)
+    for participant in request.requires:
+        check_participant(participant, "requires")
+    if request.call_ids and not request.run_id:
+        allowed = "the id of the run, which the libraries send since release 0.4"
+        raise InvalidArgument("run_id", "is missing, although the run has made calls", allowed)
+    return {
+        "branch_ids": branch_ids,
+        "call_ids": tuple(request.call_ids),
+        "run_id": _run_id_of("run_id", request.run_id),
+        "requires": tuple(request.requires),
+        "failed_call_ids": tuple(request.failed_call_ids),
+        "call_names": tuple(request.call_names.items()),
+    }
 
 
 def _run_id_of(field: str, run_id: str) -> str:

@@ -459,6 +459,26 @@ Global___TransactionServiceTryResponse: _TypeAlias = TransactionServiceTryRespon
 class EndCallRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class CallNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     XID_FIELD_NUMBER: _builtins.int
     CALL_ID_FIELD_NUMBER: _builtins.int
     BRANCH_IDS_FIELD_NUMBER: _builtins.int
@@ -467,6 +487,9 @@ class EndCallRequest(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     CALLER_RUN_ID_FIELD_NUMBER: _builtins.int
+    REQUIRES_FIELD_NUMBER: _builtins.int
+    FAILED_CALL_IDS_FIELD_NUMBER: _builtins.int
+    CALL_NAMES_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     call_id: _builtins.str
     """The incoming call. The ids of its branches and of its own calls begin with it and a slash."""
@@ -475,9 +498,7 @@ class EndCallRequest(_message.Message):
     failure: _builtins.str
     """Why the call has failed, at most 1 KiB; empty if it has succeeded."""
     run_id: _builtins.str
-    """A random id of this delivery of the call, as in CommitRequest. Set it even without calls,
-    because a request without it counts as that of release 0.3, whose receipt is valid for any run.
-    """
+    """A random id of this delivery of the call, as in CommitRequest."""
     caller_run_id: _builtins.str
     """The header `trypact-run` of the incoming call: the run for which the receipt is valid."""
     @_builtins.property
@@ -487,6 +508,18 @@ class EndCallRequest(_message.Message):
     @_builtins.property
     def call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its successful calls to further services, as in CommitRequest."""
+
+    @_builtins.property
+    def requires(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in CommitRequest. Only the branches within this call count."""
+
+    @_builtins.property
+    def failed_call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in CommitRequest."""
+
+    @_builtins.property
+    def call_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in CommitRequest."""
 
     def __init__(
         self,
@@ -499,10 +532,13 @@ class EndCallRequest(_message.Message):
         failure: _builtins.str = ...,
         run_id: _builtins.str = ...,
         caller_run_id: _builtins.str = ...,
+        requires: _abc.Iterable[_builtins.str] | None = ...,
+        failed_call_ids: _abc.Iterable[_builtins.str] | None = ...,
+        call_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "caller_run_id", b"caller_run_id", "failure", b"failure", "run_id", b"run_id", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "call_names", b"call_names", "caller_run_id", b"caller_run_id", "failed_call_ids", b"failed_call_ids", "failure", b"failure", "requires", b"requires", "run_id", b"run_id", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -532,17 +568,40 @@ Global___EndCallResponse: _TypeAlias = EndCallResponse  # noqa: Y015
 class CommitRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class CallNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     XID_FIELD_NUMBER: _builtins.int
     DELIVERIES_FIELD_NUMBER: _builtins.int
     WAIT_UNTIL_FIELD_NUMBER: _builtins.int
     BRANCH_IDS_FIELD_NUMBER: _builtins.int
     CALL_IDS_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
+    REQUIRES_FIELD_NUMBER: _builtins.int
+    FAILED_CALL_IDS_FIELD_NUMBER: _builtins.int
+    CALL_NAMES_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     wait_until: Global___WaitUntil.ValueType
     run_id: _builtins.str
     """A random id of this run, which its calls carry in the header `trypact-run`: 1 to 64 visible
-    ASCII characters. Without it, as in release 0.3, a call needs no receipt.
+    ASCII characters. Required if the run has made calls.
     """
     @_builtins.property
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[_transaction_pb2.Branch]:
@@ -558,6 +617,25 @@ class CommitRequest(_message.Message):
         begin with its id and a slash.
         """
 
+    @_builtins.property
+    def requires(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants that must each have a tcc or saga branch of this run, at any depth.
+
+        A coordinator of release 0.4 would ignore this field and the next one. With either of them,
+        `branch_ids` must therefore end with "needs-a-coordinator-of-0.5", which is no branch, so that
+        such a coordinator rejects the request.
+        """
+
+    @_builtins.property
+    def failed_call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The calls that are not optional, and whose last response was an error. Each prevents the
+        commit. If a refusal has already cancelled the transaction, the caller gets that Cancel.
+        """
+
+    @_builtins.property
+    def call_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The id of a call -> its name in errors: "POST /payments"."""
+
     def __init__(
         self,
         *,
@@ -567,10 +645,13 @@ class CommitRequest(_message.Message):
         branch_ids: _abc.Iterable[_builtins.str] | None = ...,
         call_ids: _abc.Iterable[_builtins.str] | None = ...,
         run_id: _builtins.str = ...,
+        requires: _abc.Iterable[_builtins.str] | None = ...,
+        failed_call_ids: _abc.Iterable[_builtins.str] | None = ...,
+        call_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_ids", b"call_ids", "deliveries", b"deliveries", "run_id", b"run_id", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_ids", b"call_ids", "call_names", b"call_names", "deliveries", b"deliveries", "failed_call_ids", b"failed_call_ids", "requires", b"requires", "run_id", b"run_id", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -583,9 +664,7 @@ class CommitResponse(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     RECEIPTS_CHECKED_FIELD_NUMBER: _builtins.int
     receipts_checked: _builtins.bool
-    """The request has a `run_id`, and each of its calls has a receipt. A coordinator of release 0.3
-    ignores that field, and leaves this one false.
-    """
+    """Always true after a success. The SDK of release 0.4 logs a warning without it."""
     @_builtins.property
     def outcome(self) -> _transaction_pb2.TransactionOutcome: ...
     def __init__(

@@ -150,8 +150,8 @@ class TransactionServiceServicer(object):
 
     def EndCall(self, request, context):
         """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
-        Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
-        Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
+        It is checked like a Commit, for the branches and calls within this call. Afterwards the call
+        accepts no more branches. With `failure`, it decides Cancel instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -160,6 +160,7 @@ class TransactionServiceServicer(object):
     def Commit(self, request, context):
         """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
         this run, and the transaction has exactly the listed branches and those of the listed calls.
+        If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

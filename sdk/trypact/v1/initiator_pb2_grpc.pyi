@@ -56,12 +56,13 @@ class TransactionServiceStub:
     """
     EndCall: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]
     """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
-    Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
-    Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
+    It is checked like a Commit, for the branches and calls within this call. Afterwards the call
+    accepts no more branches. With `failure`, it decides Cancel instead.
     """
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
     """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
     this run, and the transaction has exactly the listed branches and those of the listed calls.
+    If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
     """
     Rollback: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]
     """Decides Cancel."""
@@ -112,12 +113,13 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """
     EndCall: _aio.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]  # type: ignore[assignment]
     """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
-    Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
-    Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
+    It is checked like a Commit, for the branches and calls within this call. Afterwards the call
+    accepts no more branches. With `failure`, it decides Cancel instead.
     """
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
     """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
     this run, and the transaction has exactly the listed branches and those of the listed calls.
+    If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
     """
     Rollback: _aio.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]  # type: ignore[assignment]
     """Decides Cancel."""
@@ -195,8 +197,8 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.EndCallResponse, _abc.Awaitable[_initiator_pb2.EndCallResponse]]:
         """Declares that a joined service has finished a call, and leaves a receipt for the caller's run.
-        Rejected unless the call has exactly the listed branches, and each listed call has a receipt.
-        Afterwards the call accepts no more branches. With `failure`, it decides Cancel instead.
+        It is checked like a Commit, for the branches and calls within this call. Afterwards the call
+        accepts no more branches. With `failure`, it decides Cancel instead.
         """
 
     @_abc_1.abstractmethod
@@ -207,6 +209,7 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_initiator_pb2.CommitResponse, _abc.Awaitable[_initiator_pb2.CommitResponse]]:
         """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
         this run, and the transaction has exactly the listed branches and those of the listed calls.
+        If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
         """
 
     @_abc_1.abstractmethod

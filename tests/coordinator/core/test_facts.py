@@ -56,7 +56,7 @@ def with_omitted_call() -> Scenario:
 
     fill_half_of_the_timeline()
     scenario.apply(Registered(CREDIT)).answers(CREDIT.id, Operation.TRY, Ok())
-    scenario.apply(CallEnded("Sell", (CREDIT.id,)))
+    scenario.apply(CallEnded("Sell", (CREDIT.id,), caller_run_id="order"))
     fill_half_of_the_timeline()
     kinds = {entry.kind for entry in scenario.tx.timeline}
     assert kinds == {EntryKind.BEGUN, EntryKind.RESUMED, EntryKind.OMITTED}
@@ -64,7 +64,7 @@ def with_omitted_call() -> Scenario:
 
 
 def test_commit_accepts_ended_call_when_timeline_has_dropped_it() -> None:
-    scenario = with_omitted_call().apply(CommitRequested(call_ids=("Sell",)))
+    scenario = with_omitted_call().apply(CommitRequested(call_ids=("Sell",), run_id="order"))
 
     assert scenario.tx.decision is Decision.CONFIRM
 

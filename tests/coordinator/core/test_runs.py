@@ -6,7 +6,7 @@ from trypact.protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
 from trypact_coordinator.core.errors import CallNotJoined, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, RollbackRequested
 from trypact_coordinator.core.step import step
-from trypact_coordinator.core.transaction import ANY_RUN, Decision, Receipt, Transaction
+from trypact_coordinator.core.transaction import Decision, Receipt, Transaction
 from trypact_coordinator.journal import codec
 from trypact_coordinator.journal.outcome import outcome_of
 
@@ -84,18 +84,16 @@ def test_codec_keeps_ended_calls_and_the_order_of_receipts() -> None:
     scenario = Scenario(interactive=True)
     scenario.apply(ended("call/call-2", "b"))
     scenario.apply(ended("call", "a"))
-    scenario.apply(CallEnded("of-release-0.3"))
     scenario.apply(ended("without-header", ""))
     scenario.apply(ended("call/call-2", "a"))
 
     loaded = stored_and_loaded(scenario.tx)
 
     assert loaded == scenario.tx
-    assert loaded.ended_calls == ("call/call-2", "call", "of-release-0.3", "without-header")
+    assert loaded.ended_calls == ("call/call-2", "call", "without-header")
     assert loaded.receipts == (
         Receipt("call/call-2", "b"),
         Receipt("call", "a"),
-        Receipt("of-release-0.3", ANY_RUN),
         Receipt("call/call-2", "a"),
     )
 

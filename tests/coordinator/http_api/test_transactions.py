@@ -114,17 +114,35 @@ async def test_interactive_transaction_can_be_repeated(
 
 
 async def test_commit_covers_only_listed_and_ended_calls(http: httpx.AsyncClient) -> None:
-    joined, commit = {**RESERVE, "call_id": "c"}, {"branches": [], "calls": ["c"]}
+    joined = {**RESERVE, "call_id": "c"}
+    end = {"branches": ["c/b"], "caller_run_id": "order"}
+    commit = {"branches": [], "calls": ["c"], "run_id": "order"}
     unknown = await http.put("t/branches/c%2Fb", json=joined)
     assert problem(unknown) == problem(await http.get("t")) == (404, "UNKNOWN_TRANSACTION")
 
     await http.put("t", json={"name": "order"})
     assert (await http.put("t/branches/c%2Fb", json=joined)).status_code == 200
-    assert problem(await http.post("t/commit", json=commit)) == (422, "XID_CONFLICT")
+    assert problem(await http.post("t/commit", json=commit)) == (409, "CALL_NOT_JOINED")
     assert problem(await http.post("t/calls/c/end", json={})) == (400, "INVALID_ARGUMENT")
-    assert (await http.post("t/calls/c/end", json={"branches": ["c/b"]})).json() == {"ended": True}
+    assert (await http.post("t/calls/c/end", json=end)).json() == {"ended": True}
     assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
     assert (await http.post("t/commit", json=commit)).json()["state"] == "confirmed"
+
+
+@pytest.mark.parametrize("path", ["t/commit", "t/calls/c/end"])
+async def test_coordinator_cancels_a_run_that_lacks_a_required_participant(
+    http: httpx.AsyncClient, path: str
+) -> None:
+    await http.put("t/branches/c%2Fb", json=RESERVE)
+    run = {"branches": ["c/b"]}
+    for invalid, field in ({"requires": ["account.pay"]}, "requires"), ({"calls": ["d"]}, "run_id"):
+        assert (await http.post(path, json=run | invalid)).json()["detail"].startswith(field)
+
+    rejected = await http.post(path, json=run | {"requires": ["coupon", "account"]})
+
+    assert problem(rejected) == (409, "PARTICIPANT_MISSING")
+    assert "requires the participants 'account' and 'coupon'" in rejected.json()["detail"]
+    assert (await http.get("t")).json()["decision"] == "cancel"
 
 
 async def test_commit_needs_a_receipt_for_its_run_whose_id_is_limited(

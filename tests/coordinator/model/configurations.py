@@ -143,6 +143,7 @@ def joined_calls_models() -> dict[str, JoinedCallsModel]:
     fallback = (Call(BANK, has_fallback=True),)
     chain = service("order", (Call(service("checkout", (Call(BANK),))),))
     shifting_chain = service("order", (Call(service("checkout", warm, cold_without_joining)),))
+    guarded = service("checkout", (Call(STOCK, has_breaker=True),))
     models = {
         "equal runs": JoinedCallsModel(
             chain, runs=2, duplicates=1, has_gateways=False, must_confirm=True
@@ -161,6 +162,15 @@ def joined_calls_models() -> dict[str, JoinedCallsModel]:
         "a chain": JoinedCallsModel(chain, duplicates=1),
         "shifted calls in a chain": JoinedCallsModel(shifting_chain, duplicates=1),
         "repeated runs of a chain": JoinedCallsModel(shifting_chain, runs=2),
+        "a breaker": JoinedCallsModel(
+            service("order", (Reserve("goods"), Call(BANK, has_breaker=True))), runs=2, duplicates=1
+        ),
+        "a breaker in a chain": JoinedCallsModel(
+            service("order", (Reserve("goods"), Call(guarded))), duplicates=1
+        ),
+        "an ignored status": JoinedCallsModel(
+            service("order", (Call(BANK, ignores_status=True),)), runs=2, duplicates=1
+        ),
     }
     return {f"joined calls, {name}": each for name, each in models.items()}
 

@@ -1,7 +1,7 @@
 """A model of services that call services, around the real `step` function and the real codec.
 
-It checks invariant I13 without reading a receipt: a Commit is accepted only if the branches are
-exactly the work of the order, each once. The environment:
+It checks invariants I13 and I14 without reading a receipt: a Commit is accepted only if the
+branches are exactly the work of the order, each once. The environment:
 
 * runs: the initiator's block runs several times, and each delivery of a call starts a run of the
   called service. Each run takes any variant of its block, so that the ids of its calls can shift;
@@ -11,6 +11,7 @@ exactly the work of the order, each once. The environment:
   its request;
 * gateways and error handlers: a caller gets a success or an error at any moment, whatever the
   service has done by then or does afterwards. The service's own response is lost;
+* circuit breakers: a call is skipped, and its run continues without a trace of it;
 * coordinator: it crashes at any moment, and a new one recovers from the last forced record.
 
 Participants answer OK at once and nothing cancels the transaction, because `protocol` covers both.
@@ -24,13 +25,18 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
 from trypact_coordinator.core import step as core
-from trypact_coordinator.core.errors import AlreadyConfirmed, CallerError, CallNotJoined
+from trypact_coordinator.core.errors import (
+    AlreadyConfirmed,
+    CallerError,
+    CallNotJoined,
+    ParticipantMissing,
+)
 from trypact_coordinator.core.events import Answered, Event, Ok, Recovered, Registered
 from trypact_coordinator.core.transaction import BranchSpec, Kind, Spec, State, Transaction
 from trypact_coordinator.journal import codec
 
 from tests.coordinator.model.world import DEADLINE_TICKS, NOW, POLICY, Violation
-from tests.coordinator.sim.services import Call, Reserve, Run, Service, work_of
+from tests.coordinator.sim.services import ACTIONS, Call, Reserve, Run, Service, work_of
 
 
 class Journaled(NamedTuple):
@@ -126,8 +132,11 @@ class JoinedCallsModel:
         match run.steps:
             case (Call(service), *_):
                 yield from self._calls(world, process, service)
+                if run.next_call.has_breaker:
+                    skipped = _with(world, process._replace(run=run.after_skip()))
+                    yield f"a breaker of {run.name} skips {service.name}", skipped
             case (Reserve(work), *_):
-                branch = BranchSpec(run.id_of(work), Kind.TCC, "p.do")
+                branch = BranchSpec(run.id_of(work), Kind.TCC, ACTIONS[work])
                 label = f"{run.name} tries {branch.id}"
                 yield from self._requests(world, process, Registered(branch), label)
             case _:
@@ -182,13 +191,14 @@ class JoinedCallsModel:
     def _check_commit(self, run: Run, durable: Transaction, label: str) -> None:
         work = work_of(durable)
         if work != self.order.work:
-            raise Violation(f"I13: {self.order.work} was confirmed with {work}, when {label}")
+            raise Violation(f"{self._describe_wrong(work)}, when {label}")
         if durable.state not in (State.CONFIRMING, State.CONFIRMED):
             raise Violation(f"I3: the Confirm is not durable, when {label}")
         self.confirmed_runs.add(run.name)
 
     def _check_rejection(self, run: Run, error: CallerError, label: str) -> None:
-        if isinstance(error, CallNotJoined | AlreadyConfirmed) and not run.has_false_success:
+        lacks_evidence = isinstance(error, CallNotJoined | ParticipantMissing | AlreadyConfirmed)
+        if lacks_evidence and run.is_complete:
             raise Violation(f"receipts: {label} and fails, although its services have finished")
         if self.must_confirm:
             raise Violation(f"a valid run is rejected, when {label}: {error}")
@@ -197,7 +207,10 @@ class JoinedCallsModel:
         """Raise Violation if a confirmed transaction has other work than that of the order."""
         tx = world.coordinator.tx
         if tx.state is State.CONFIRMED and work_of(tx) != self.order.work:
-            raise Violation(f"I13: {self.order.work} was confirmed with {work_of(tx)}")
+            raise Violation(self._describe_wrong(work_of(tx)))
+
+    def _describe_wrong(self, work: list[str]) -> str:
+        return f"{self.order.invariant}: {self.order.work} was confirmed with {work}"
 
     def closes(self, world: World) -> bool:
         """Whether all runs end without further faults, with a Confirm if that is required."""

@@ -9,7 +9,7 @@ from tests.coordinator.model.configurations import joined_calls_models
 from tests.coordinator.model.explorer import explore
 from tests.coordinator.model.joined_calls import JoinedCallsModel
 from tests.coordinator.sim import run_bugs
-from tests.coordinator.sim.run_bugs import VALID_RUN_REJECTED, WRONG_WORK
+from tests.coordinator.sim.run_bugs import MISSING_WORK, VALID_RUN_REJECTED, WRONG_WORK
 
 NOT_JOINING = "joined calls, a service that does not join"
 
@@ -42,6 +42,9 @@ BUGS = [
     (run_bugs.cover_unlisted_calls, "lost responses in a chain", WRONG_WORK),
     (run_bugs.check_receipts_only_at_commit, "a chain", WRONG_WORK),
     (run_bugs.reuse_run_id_of_caller, "shifted calls in a chain", WRONG_WORK),
+    (run_bugs.ignore_failed_calls, "an ignored status", WRONG_WORK),
+    (run_bugs.ignore_required_participants, "a breaker", MISSING_WORK),
+    (run_bugs.accept_participant_outside_of_the_call, "a breaker in a chain", MISSING_WORK),
     (run_bugs.write_receipt_lazily, "equal runs", VALID_RUN_REJECTED),
     (run_bugs.keep_one_receipt_for_each_call, "equal runs", VALID_RUN_REJECTED),
     (run_bugs.store_no_receipt_after_confirm, "equal runs", VALID_RUN_REJECTED),

@@ -16,9 +16,10 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
     register                                    + one branch line
-    end-call ID [BRANCH ...] [calls=C,D] [run=ID] [caller=ID]
+    end-call ID [BRANCH ...] [calls=C,D] [run=ID] [caller=ID] [requires=P,Q]
                                                 the ids of the service's run and of the calling run
     commit [branches=A,B] [calls=C,D] [run=ID]  + delivery lines; lists all branches by default
+           [requires=P,Q] [failed=C,D]
     rollback [REASON]                           + delivery lines
     tick 5s                                     advance the clock and fire the timers
     restart [lost-lazy] [down=2s]               recover from the last (forced) record
@@ -181,6 +182,7 @@ def read_end_of_call(call_id: str, words: list[str]) -> CallEnded:
         call_ids=read_ids(options.get("calls", "")),
         run_id=options.get("run", ""),
         caller_run_id=options.get("caller", ""),
+        requires=read_ids(options.get("requires", "")),
     )
 
 
@@ -261,7 +263,7 @@ class Scenario:
                     yield " ".join(filter(None, [*words, entry_detail(self._tx, entry)]))
             case ["receipts"]:
                 for receipt in self._tx.receipts:
-                    yield f"{receipt.call_id} for {receipt.run_id or 'any run'}"
+                    yield f"{receipt.call_id} for {receipt.run_id}"
                 if not self._tx.receipts:
                     yield "none"
             case _:
@@ -314,7 +316,14 @@ class Scenario:
         known = tuple(as_submitted(branch.spec).id for branch in self._tx.branches)
         branch_ids = read_ids(settings["branches"]) if "branches" in settings else known
         call_ids = read_ids(settings.get("calls", ""))
-        return CommitRequested(deliveries, branch_ids, call_ids, settings.get("run", ""))
+        return CommitRequested(
+            deliveries,
+            branch_ids,
+            call_ids,
+            settings.get("run", ""),
+            requires=read_ids(settings.get("requires", "")),
+            failed_call_ids=read_ids(settings.get("failed", "")),
+        )
 
     def _begin(
         self, name: str, options: list[str], branches: tuple[BranchSpec, ...]

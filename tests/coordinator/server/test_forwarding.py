@@ -8,6 +8,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 import trypact
+from trypact.protocol.version_guard import guarded
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 
@@ -41,13 +42,28 @@ async def test_interactive_transaction_continues_at_another_coordinator(pair: Pa
     await pair.driving.begin("17")
     await pair.other.try_(branch("b"), "17")
     await pair.other.try_(branch("sell/c"), "17")
-    end = initiator_pb2.EndCallRequest(xid="17", call_id="sell", branch_ids=["sell/c"])
+    end = initiator_pb2.EndCallRequest(
+        xid="17", call_id="sell", branch_ids=["sell/c"], caller_run_id="order"
+    )
     await pair.other.transactions.EndCall(end)
-    commit = initiator_pb2.CommitRequest(xid="17", branch_ids=["b"], call_ids=["sell"])
+    commit = initiator_pb2.CommitRequest(
+        xid="17", branch_ids=["b"], call_ids=["sell"], run_id="order"
+    )
     outcome = (await pair.other.transactions.Commit(commit)).outcome
 
     assert (outcome.xid, outcome.state) == ("17", CONFIRMED)
     assert pair.driving.participant.count("b", "Try") == 1
+
+
+async def test_forwarded_commit_is_checked_for_its_participants(pair: Pair) -> None:
+    await pair.driving.begin("17")
+    commit = initiator_pb2.CommitRequest(xid="17", requires=["account"])
+
+    # A coordinator of 0.4 would confirm a request without the guard.
+    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
+        await pair.other.transactions.Commit(commit)
+    with refused("FAILED_PRECONDITION", "PARTICIPANT_MISSING"):
+        await pair.other.transactions.Commit(guarded(commit))
 
 
 async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pair: Pair) -> None:

@@ -1,8 +1,9 @@
-"""Orders whose initiator calls services that call further services, with invariant I13.
+"""Orders whose initiator calls services that call further services, with invariants I13 and I14.
 
 The coordinator, its journal and the participants have the faults of other simulations. In addition
 runs stop halfway and are repeated with other calls, calls arrive twice or late, responses are lost,
-and gateways and error handlers respond with a success. The checks never read a receipt.
+circuit breakers skip calls, and gateways and error handlers respond with a success. The checks
+never read a receipt.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from trypact_coordinator.core.errors import (
     CallNotJoined,
     CoordinatorError,
     JournalError,
+    ParticipantMissing,
     TryUnsettled,
     XidConflict,
 )
@@ -42,6 +44,7 @@ from tests.coordinator.sim.cluster import ClusterSimulation
 from tests.coordinator.sim.participants import plan
 from tests.coordinator.sim.process import SETTINGS, Process
 from tests.coordinator.sim.services import (
+    ACTIONS,
     BANK,
     CATALOG,
     OLD_BANK,
@@ -59,7 +62,6 @@ from tests.coordinator.sim.workload import Job
 
 ResultT = TypeVar("ResultT")
 
-_ACTIONS = {"debit": "balance.do", "credit": "member.do", "goods": "inventory.do"}
 # The longest delay of a late call, and the longest pause before a repeated run.
 _LATE_US = 300_000
 _REQUEST_ATTEMPTS = 30
@@ -82,6 +84,9 @@ _ORDERS = (
     service("order", _WITH_FALLBACK),
     service("order", (Call(service("checkout", _WITH_FALLBACK)), Reserve("goods"))),
     service("order", (Reserve("goods"), Call(OLD_BANK))),
+    service("order", (Reserve("goods"), Call(BANK, ignores_status=True))),
+    service("order", (Call(STOCK), Call(service("checkout", (Call(BANK),)), has_breaker=True))),
+    service("order", (Call(STOCK), Call(service("gifts", (Call(STOCK, has_breaker=True),))))),
 )
 
 
@@ -169,12 +174,13 @@ class JoinedCalls(Simulation):
         if tx.decision is not Decision.CONFIRM:
             return False
         self.note(f"{run.name}: {tx.xid} is confirmed")
-        meant = self._orders[tx.xid].work
+        order = self._orders[tx.xid]
         # The oracle checks that exactly the durable branches take effect at the participants.
         durable = self.oracle.durable(tx.xid)
         assert durable is not None
         work = work_of(durable)
-        self.oracle.check(work == meant, "I13", f"{tx.xid} for {meant} was confirmed with {work}")
+        message = f"{tx.xid} for {order.work} was confirmed with {work}"
+        self.oracle.check(work == order.work, order.invariant, message)
         self._confirmed.add(tx.xid)
         return True
 
@@ -193,9 +199,14 @@ class JoinedCalls(Simulation):
             match run.steps:
                 case (Reserve(work), *_):
                     run = await self._try(xid, run, work)
+                case (Call(called, has_breaker=True), *_) if self.faults.happens(0.3):
+                    self.note(f"{run.name}: a breaker skips {called.name}")
+                    run = run.after_skip()
                 case (Call(called), *_):
                     run = await self._call(xid, run, called)
                 case _:
+                    if run.requires and not run.is_complete:
+                        self.may_cancel(xid)
                     return run
 
     def _stops_at_end(self, xid: str, run: Run) -> bool:
@@ -210,7 +221,7 @@ class JoinedCalls(Simulation):
 
     async def _try(self, xid: str, run: Run, work: str) -> Run:
         kind = Kind.SAGA if work == "credit" else Kind.TCC
-        branch = BranchSpec(run.id_of(work), kind, _ACTIONS[work], plan(1))
+        branch = BranchSpec(run.id_of(work), kind, ACTIONS[work], plan(1))
         call = JoinedCall(run.call_id, "") if run.call_id else None
         tried = await self._request(run, lambda to: to.try_branch(xid, None, branch, call=call))
         self.oracle.on_try_result(xid, tried, ())
@@ -308,7 +319,13 @@ class JoinedCalls(Simulation):
             try:
                 process = self.process()
                 reply = await process.call(request(process.coordinator.initiators))
-            except (XidConflict, CallNotJoined, AlreadyCancelled, AlreadyConfirmed) as error:
+            except (
+                XidConflict,
+                CallNotJoined,
+                ParticipantMissing,
+                AlreadyCancelled,
+                AlreadyConfirmed,
+            ) as error:
                 self.note(f"{run.name}: {error.reason}: {error}")
                 if not self._may_be_outdated(process):
                     self._check_rejection(run, error)
@@ -329,8 +346,8 @@ class JoinedCalls(Simulation):
         return process.journal.epoch not in self.store.members
 
     def _check_rejection(self, run: Run, error: CallerError) -> None:
-        lacks_receipt = isinstance(error, CallNotJoined) or "no service has joined" in str(error)
-        is_justified = run.has_false_success or not lacks_receipt
+        lacks_evidence = isinstance(error, CallNotJoined | ParticipantMissing | AlreadyConfirmed)
+        is_justified = not (lacks_evidence and run.is_complete)
         message = f"{run.name} is rejected, although its services have finished"
         self.oracle.check(is_justified, "receipts", message)
 

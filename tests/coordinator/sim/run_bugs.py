@@ -4,24 +4,52 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from trypact_coordinator.core import runs, step
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import CallEnded
-from trypact_coordinator.core.transaction import ANY_RUN, Receipt, Transaction
+from trypact_coordinator.core.transaction import Receipt, Transaction
 
 from tests.coordinator.sim.services import Run
 
-# The messages of the two checks. The first bugs confirm wrong work, the others reject a valid run.
+# The messages of the checks. The first bugs confirm wrong work, the others reject a valid run.
 WRONG_WORK = "I13: .* was confirmed with"
+MISSING_WORK = "I14: .* was confirmed with"
 VALID_RUN_REJECTED = "receipts: .* although its services have finished"
 
 
 def accept_receipt_of_any_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "receipt_for", lambda ended: Receipt(ended.call_id, ANY_RUN))
+    correct = runs._first_unproven_call
+
+    def accepts(tx: Transaction, run: runs.Run) -> str | None:
+        receipts = tuple(Receipt(each.call_id, run.run_id) for each in tx.receipts)
+        return correct(replace(tx, receipts=receipts), run)
+
+    monkeypatch.setattr(runs, "_first_unproven_call", accepts)
 
 
 def accept_call_without_receipt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "_first_call_without_receipt", lambda *arguments: None)
+    monkeypatch.setattr(
+        runs, "_first_unproven_call", lambda tx, run: next(iter(run.failed_call_ids), None)
+    )
+
+
+def ignore_failed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    correct = runs._first_unproven_call
+    monkeypatch.setattr(
+        runs, "_first_unproven_call", lambda tx, run: correct(tx, replace(run, failed_call_ids=()))
+    )
+
+
+def ignore_required_participants(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runs, "_missing_participants", lambda tx, run: [])
+
+
+def accept_participant_outside_of_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    def missing(tx: Transaction, run: runs.Run) -> list[str]:
+        return sorted(set(run.requires) - {branch.spec.participant for branch in tx.branches})
+
+    monkeypatch.setattr(runs, "_missing_participants", missing)
 
 
 def cover_unlisted_calls(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,12 +69,12 @@ def cover_unlisted_calls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check_receipts_only_at_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    correct = runs.require_complete
+    correct = runs._first_unproven_call
 
-    def skips(tx: Transaction, prefix: str, run_id: str, *listed: Any) -> None:
-        correct(tx, prefix, "" if prefix else run_id, *listed)
+    def skips(tx: Transaction, run: runs.Run) -> str | None:
+        return None if isinstance(run, CallEnded) else correct(tx, run)
 
-    monkeypatch.setattr(runs, "require_complete", skips)
+    monkeypatch.setattr(runs, "_first_unproven_call", skips)
 
 
 def reuse_run_id_of_caller(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,14 +1,17 @@
 """Services that call services, and the runs of their blocks, for the model and the simulator.
 
 `Run` does what a library does, without I/O: it numbers its calls and lists the successful ones.
-It also keeps the facts by which invariant I13 is judged, and which the coordinator never receives.
+It also keeps the facts by which invariants I13 and I14 are judged, which no coordinator receives.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
 from trypact_coordinator.core.events import CallEnded, CommitRequested
-from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.transaction import Transaction, participant_of
+
+# Each kind of work has a participant of its own.
+ACTIONS = {"debit": "balance.do", "credit": "member.do", "goods": "inventory.do"}
 
 
 class Reserve(NamedTuple):
@@ -21,8 +24,18 @@ class Call(NamedTuple):
     """A step that calls a service and propagates the transaction."""
 
     service: "Service"
-    # After an error, the caller reserves the service's work itself instead of failing.
+    # The call is optional. After an error, the caller reserves the service's work itself.
     has_fallback: bool = False
+    # The call is not optional, but the caller continues after an error response.
+    ignores_status: bool = False
+    # A circuit breaker can skip the call unseen, so the caller requires the service's participants.
+    has_breaker: bool = False
+
+    @property
+    def requires(self) -> tuple[str, ...]:
+        """The participants that the caller requires before it makes this call."""
+        work = self.service.work if self.has_breaker else ()
+        return tuple(participant_of(ACTIONS[each]) for each in work)
 
 
 Steps = tuple[Reserve | Call, ...]
@@ -47,6 +60,13 @@ class Service:
         for step in self.variants[0]:
             work += step.service.work if isinstance(step, Call) else [step.work]
         return sorted(work)
+
+    @property
+    def invariant(self) -> str:
+        """The invariant that protects its work: I14 if a breaker can hide a call, or else I13."""
+        calls = [step for step in self.variants[0] if isinstance(step, Call)]
+        is_hidden = any(call.has_breaker or call.service.invariant == "I14" for call in calls)
+        return "I14" if is_hidden else "I13"
 
 
 def service(name: str, *variants: Steps, joins: bool = True) -> Service:
@@ -75,7 +95,10 @@ class Run(NamedTuple):
     branch_ids: tuple[str, ...] = ()
     # The calls that it takes for a success.
     call_ids: tuple[str, ...] = ()
+    failed_call_ids: tuple[str, ...] = ()
+    requires: tuple[str, ...] = ()
     calls_made: int = 0
+    has_skipped_call: bool = False
     # Whether one of these successes was not the response of a service that joined and finished.
     has_false_success: bool = False
 
@@ -88,6 +111,18 @@ class Run(NamedTuple):
     def next_call_id(self) -> str:
         """The id of the call that is the next step, which depends only on its position."""
         return self.id_of(f"call-{self.calls_made + 1}" if self.calls_made else "call")
+
+    @property
+    def next_call(self) -> Call:
+        """The next step, which must be a call."""
+        call = self.steps[0]
+        assert isinstance(call, Call)
+        return call
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the service of each call that the run needs has joined and finished."""
+        return not (self.has_false_success or self.has_skipped_call or self.failed_call_ids)
 
     def id_of(self, name: str) -> str:
         """Return the id of a branch or call of this run."""
@@ -106,24 +141,34 @@ class Run(NamedTuple):
         return self._replace(
             steps=self.steps[1:],
             call_ids=(*self.call_ids, self.next_call_id),
+            requires=self.requires + self.next_call.requires,
             calls_made=self.calls_made + 1,
             has_false_success=self.has_false_success or is_false,
         )
 
+    def after_skip(self) -> Self:
+        """Return the run after an open breaker, of which the library has seen nothing."""
+        requires = self.requires + self.next_call.requires
+        return self._replace(steps=self.steps[1:], requires=requires, has_skipped_call=True)
+
     def after_error(self) -> Self | None:
         """Return the run after an error response to its call, or None if the run fails."""
-        call = self.steps[0]
-        assert isinstance(call, Call)
-        if not call.has_fallback:
-            return None
-        fallback = tuple(map(Reserve, call.service.work))
-        return self._replace(steps=fallback + self.steps[1:], calls_made=self.calls_made + 1)
+        call = self.next_call
+        run = self._replace(steps=self.steps[1:], calls_made=self.calls_made + 1)
+        if call.ignores_status:
+            return run._replace(failed_call_ids=(*self.failed_call_ids, self.next_call_id))
+        if call.has_fallback:
+            return run._replace(steps=(*map(Reserve, call.service.work), *run.steps))
+        return None
 
     def last_request(self) -> CallEnded | CommitRequested:
         """Return the EndCall of a joined service, or the Commit of the initiator."""
+        listed = self.branch_ids, self.call_ids, self.id
         if not self.call_id:
-            return CommitRequested((), self.branch_ids, self.call_ids, self.id)
-        return CallEnded(self.call_id, self.branch_ids, self.call_ids, self.id, self.caller_run_id)
+            return CommitRequested((), *listed, self.requires, self.failed_call_ids)
+        return CallEnded(
+            self.call_id, *listed, self.caller_run_id, self.requires, self.failed_call_ids
+        )
 
 
 def work_of(tx: Transaction) -> list[str]:

@@ -7,7 +7,7 @@ import pytest
 from tests.coordinator.sim import run_bugs
 from tests.coordinator.sim.joined_calls import JoinedCalls, JoinedCallsInCluster
 from tests.coordinator.sim.mutants import assert_detected, missing_from_traces
-from tests.coordinator.sim.run_bugs import VALID_RUN_REJECTED, WRONG_WORK
+from tests.coordinator.sim.run_bugs import MISSING_WORK, VALID_RUN_REJECTED, WRONG_WORK
 from tests.coordinator.sim.simulation import run_seed
 
 
@@ -53,6 +53,8 @@ def test_simulation_covers_every_fault_of_a_call() -> None:
         "old bank receives",
         "repeats call",
         "falls back",
+        "a breaker skips",
+        "PARTICIPANT_MISSING",
         "CALL_NOT_JOINED",
         "XID_CONFLICT",
         "crashed after a commit",
@@ -67,6 +69,9 @@ BUGS: dict[Callable[[pytest.MonkeyPatch], None], str] = {
     run_bugs.cover_unlisted_calls: WRONG_WORK,
     run_bugs.check_receipts_only_at_commit: WRONG_WORK,
     run_bugs.reuse_run_id_of_caller: WRONG_WORK,
+    run_bugs.ignore_failed_calls: WRONG_WORK,
+    run_bugs.ignore_required_participants: MISSING_WORK,
+    run_bugs.accept_participant_outside_of_the_call: MISSING_WORK,
     run_bugs.write_receipt_lazily: VALID_RUN_REJECTED,
     run_bugs.keep_one_receipt_for_each_call: VALID_RUN_REJECTED,
     run_bugs.store_no_receipt_after_confirm: VALID_RUN_REJECTED,

@@ -8,14 +8,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 
-import structlog
 from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
+from trypact.protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     InvalidArgument,
     LimitExceeded,
+    ParticipantMissing,
     UnknownBranch,
     UnknownTransaction,
 )
@@ -29,7 +30,7 @@ from trypact_coordinator.core.events import (
     Reported,
     RollbackRequested,
 )
-from trypact_coordinator.core.policy import SECOND, Policy
+from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.scopes import INITIATOR, UNRESTRICTED, JoinedCall, Rights
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
@@ -61,18 +62,6 @@ from trypact_coordinator.runtime.transactions.wait_conditions import (
     exists,
     settled_or_conflicting,
     tried,
-)
-
-log = structlog.get_logger(__name__)
-
-_WARNING_INTERVAL_US = 3600 * SECOND
-_UNCHECKED_INITIATOR = (
-    "an initiator has committed without a run id, so the coordinator cannot check that the "
-    "services which it has called have joined"
-)
-_UNCHECKED_SERVICE = (
-    "a service has ended a call without a run id, so the coordinator cannot check which run has "
-    "sent the call, nor that the services which it has called have joined"
 )
 
 
@@ -112,8 +101,6 @@ class Initiators:
         self._tokens = tokens
         self._clock = clock
         self._policy = policy
-        # A problem and the name of a token -> the earliest instant of its next warning.
-        self._next_warning_at: dict[tuple[str, str], int] = {}
 
     async def execute(
         self,
@@ -210,13 +197,10 @@ class Initiators:
     ) -> None:
         """Record that a call is complete, with a receipt for the run that has sent it.
 
-        Raises XidConflict if the call has other branches, and CallNotJoined if one of its own calls
-        has no receipt.
+        Raises ParticipantMissing, CallNotJoined and XidConflict as `commit` does.
         """
-        tx = await self.get(xid, rights, JoinedCall(ended.call_id, secret))
-        await self._driver.initiator_request(xid, ended)
-        if not ended.run_id:
-            self._warn_of_missing_run_id(_UNCHECKED_SERVICE, tx.xid, rights)
+        await self.get(xid, rights, JoinedCall(ended.call_id, secret))
+        await self._end_run(xid, ended, rights.name)
 
     async def fail_call(self, xid: str, call: JoinedCall, reason: str, rights: Rights) -> None:
         """Decide Cancel, because a joined service has failed. Raises AlreadyConfirmed."""
@@ -231,16 +215,23 @@ class Initiators:
 
         Raises AlreadyCancelled, CallNotJoined unless each call of the run has a receipt,
         XidConflict unless the transaction has exactly the branches of the run and of its calls, or
-        TryUnsettled unless every Try is OK.
+        TryUnsettled unless every Try is OK. If a required participant has no branch, it decides
+        Cancel and raises ParticipantMissing.
         """
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, run.deliveries, rights)
         branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
-        request = CommitRequested(new, branch_ids, run.call_ids, run.run_id)
-        await self._driver.initiator_request(xid, request)
-        if run.call_ids and not run.run_id:
-            self._warn_of_missing_run_id(_UNCHECKED_INITIATOR, xid, rights)
+        await self._end_run(xid, replace(run, deliveries=new, branch_ids=branch_ids))
         return await self._driver.wait(xid, CONDITION_FOR[until])
+
+    async def _end_run(self, xid: str, run: CallEnded | CommitRequested, actor: str = "") -> None:
+        """Process the last request of a run, and decide Cancel if the run lacks a participant."""
+        try:
+            await self._driver.initiator_request(xid, run)
+        except ParticipantMissing as missing:
+            rollback = RollbackRequested(shorten(str(missing)), actor=actor)
+            await self._driver.initiator_request(xid, rollback)
+            raise
 
     async def rollback(
         self,
@@ -283,14 +274,6 @@ class Initiators:
         """Check the caller before a request. The owner never changes, so this is no race."""
         if not rights.is_unrestricted:
             await self.get(xid, rights)
-
-    def _warn_of_missing_run_id(self, problem: str, xid: str, rights: Rights) -> None:
-        """Log what cannot be checked for a service of release 0.3, once an hour for each token."""
-        now = self._clock.now()
-        if now >= self._next_warning_at.get((problem, rights.name), 0):
-            self._next_warning_at[problem, rights.name] = now + _WARNING_INTERVAL_US
-            remedy = "upgrade the library of this service to 0.4, or send `run_id` yourself"
-            log.warning(problem, xid=xid, service=rights.name, remedy=remedy)
 
     async def _find(self, xid: str) -> Transaction:
         check_xid(xid)

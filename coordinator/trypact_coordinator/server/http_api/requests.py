@@ -12,6 +12,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 from trypact.protocol.ids import default_branch_id
 from trypact.protocol.limits import ACTIONS_MAX, BRANCHES_MAX, INSTANCE_BYTES_MAX
+from trypact.protocol.version_guard import guarded
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
@@ -153,7 +154,14 @@ _TRANSACTION = _object(
 )
 _IDS = _array(_text)
 _TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES, "call_id": _text, "secret": _text})
-_RUN_FIELDS = {"branches": _IDS, "calls": _IDS, "run_id": _text}
+_RUN_FIELDS = {
+    "branches": _IDS,
+    "calls": _IDS,
+    "failed_calls": _IDS,
+    "call_names": _texts,
+    "requires": _IDS,
+    "run_id": _text,
+}
 _END_CALL = _object({**_RUN_FIELDS, "caller_run_id": _text, "secret": _text, "failure": _text})
 _COMMIT = _object({**_RUN_FIELDS, "deliveries": _BRANCHES}, "branches")
 _ROLLBACK = _object({"reason": _text, "deliveries": _BRANCHES})
@@ -201,6 +209,12 @@ def _deliveries(fields: dict[str, Any], taken: Iterable[str] = ()) -> Any:
     return _with_defaults(fields.pop("deliveries", []), Kind.MESSAGE, taken)
 
 
+def _run_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a run's last request under their names in gRPC."""
+    names = {"branches": "branch_ids", "calls": "call_ids", "failed_calls": "failed_call_ids"}
+    return {names.get(name, name): value for name, value in fields.items()}
+
+
 # The following functions get the parsed body and the ids in the path. They raise InvalidArgument.
 
 
@@ -232,22 +246,15 @@ def end_call(body: Any, xid: str, call_id: str) -> initiator_pb2.EndCallRequest:
     fields = _END_CALL(body, "")
     if "branches" not in fields and not fields.get("failure"):
         raise InvalidArgument("branches, failure", "are both missing", "one of them")
-    branch_ids, call_ids = fields.pop("branches", ()), fields.pop("calls", ())
-    return initiator_pb2.EndCallRequest(
-        xid=xid, call_id=call_id, branch_ids=branch_ids, call_ids=call_ids, **fields
-    )
+    return guarded(initiator_pb2.EndCallRequest(xid=xid, call_id=call_id, **_run_fields(fields)))
 
 
 def commit(body: Any, xid: str) -> initiator_pb2.CommitRequest:
     """Return the request that decides Confirm."""
     fields = _COMMIT(body, "")
-    ids = fields["branches"]
-    return initiator_pb2.CommitRequest(
-        xid=xid,
-        branch_ids=ids,
-        call_ids=fields.get("calls"),
-        run_id=fields.get("run_id"),
-        deliveries=_deliveries(fields, ids),
+    deliveries = _deliveries(fields, fields["branches"])
+    return guarded(
+        initiator_pb2.CommitRequest(xid=xid, deliveries=deliveries, **_run_fields(fields))
     )
 
 
