@@ -65,7 +65,7 @@ async def main() -> None:
                 "/theatre.BoxOffice/Reserve", Int32Value.SerializeToString, Int32Value.FromString
             )
             print(f"alone: {(await call(Int32Value(value=7)).code()).name}")
-            async with client.transaction("evening") as tx:
+            async with client.transaction("evening", requires=["theatre"]) as tx:
                 print(f"in a transaction: seat {(await call(Int32Value(value=7))).value}")
         (branch,) = tx.outcome.branches
         print(f"{tx.outcome.state}, with branch {branch.id}")

@@ -1,26 +1,26 @@
 """An existing HTTP service as a participant: a request joins the caller's transaction.
 
-With `trypact dev` in another terminal:
+It needs FastAPI, uvicorn and httpx. With `trypact dev` in another terminal:
 
     $ uvicorn joining_http:app --port 8000 &
     $ python joining_http.py localhost:8000
     in a transaction: seat 7
-    confirmed, with branch reserve/hold
+    confirmed, with branch call/hold
     refused: there is no such seat
 """
 
-import json
 import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from http.client import HTTPConnection
 
 import fastapi
+import httpx
 import trypact
 from fastapi.middleware.trustedhost import TrustedHostMiddleware
 from sqlalchemy import Connection
 from trypact import Call
+from trypact.contrib.httpx import propagate
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
@@ -69,32 +69,18 @@ async def reserve(number: int, request: fastapi.Request) -> str:
 # ---------------------------------------------------------------- its caller
 
 
-class Refused(Exception):
-    """The service refused the request."""
-
-
-def reserve_seat(tx: trypact.SyncTransaction, number: int) -> str:
-    call = tx.outgoing("theatre/reserve")
-    service = HTTPConnection(sys.argv[1])
-    service.request("POST", f"/seats/{number}/reserve", headers=call.headers)
-    response = service.getresponse()
-    call.set_status(response.status)
-    body = json.load(response)
-    if response.status != 200:
-        raise Refused(body["detail"])
-    return str(body)
-
-
 def main() -> None:
-    with trypact.SyncClient(COORDINATOR) as initiator:
-        with initiator.transaction("evening") as tx:
-            print(f"in a transaction: {reserve_seat(tx, 7)}")
+    service = f"http://{sys.argv[1]}"
+    http = propagate(httpx.Client(base_url=service, timeout=30), to=[service])
+    with http, trypact.SyncClient(COORDINATOR) as initiator:
+        with initiator.transaction("evening", requires=["theatre"]) as tx:
+            print(f"in a transaction: {http.post('/seats/7/reserve').json()}")
         print(f"{tx.outcome.state}, with branch {tx.outcome.branches[0].id}")
         try:
-            with initiator.transaction("evening") as tx:
-                reserve_seat(tx, 10)
-        except Refused as error:
-            print(f"refused: {error}")
+            with initiator.transaction("evening", requires=["theatre"]):
+                http.post("/seats/10/reserve")
+        except trypact.TransactionCancelled as error:
+            print(f"refused: {error.reason}")
 
 
 if __name__ == "__main__":

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from trypact.client.async_client import Client
     from trypact.client.branches import Branch, message, notice, saga, tcc
     from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
-    from trypact.client.outgoing_call import OutgoingCall, call_id, outside
+    from trypact.client.outgoing_call import OutgoingCall, call_id, optional, outside
     from trypact.client.sync_client import SyncClient
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
     from trypact.client.transaction import JoinedTransaction, Transaction
@@ -107,6 +107,7 @@ __all__ = [
     "message",
     "new_xid",
     "notice",
+    "optional",
     "outside",
     "saga",
     "shares_commit",
@@ -123,7 +124,7 @@ __getattr__ = lazy_exports(
         "client.async_client": ["Client"],
         "client.branches": ["Branch", "message", "notice", "saga", "tcc"],
         "client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
-        "client.outgoing_call": ["OutgoingCall", "call_id", "outside"],
+        "client.outgoing_call": ["OutgoingCall", "call_id", "optional", "outside"],
         "client.sync_client": ["SyncClient"],
         "client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
         "client.transaction": ["JoinedTransaction", "Transaction"],

@@ -25,6 +25,7 @@
     │   ├── UnknownBranch
     │   ├── XidConflict
     │   │   └── BranchConflict
+    │   ├── ParticipantMissing
     │   ├── CallNotJoined
     │   ├── AlreadyConfirmed
     │   ├── AlreadyCancelled
@@ -95,6 +96,7 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "ParticipantError",
+    "ParticipantMissing",
     "ParticipantUnavailable",
     "PayloadError",
     "PivotSent",
@@ -399,18 +401,33 @@ class BranchConflict(XidConflict):
     code = "BRANCH_CONFLICT"
 
 
+class ParticipantMissing(RequestRefused):
+    """A block requires a participant that has no tcc or saga branch in this run.
+
+    Usually its call has failed, was replaced by a fallback, or ran on a thread without the
+    transaction. The coordinator has cancelled the transaction.
+
+    >>> async with client.transaction("order", xid="order-57", requires=["account"]) as tx:
+    ...     held = await tx.try_("inventory.reserve", {"pieces": 1})
+    Traceback (most recent call last):
+    trypact.errors.ParticipantMissing: transaction order-57 requires the participant 'account', ...
+    """
+
+    code = "PARTICIPANT_MISSING"
+
+
 class CallNotJoined(RequestRefused):
-    """A propagating call has succeeded, but no service has joined and finished it in this run.
+    """A propagating call has failed, or no service has joined and finished it in this run.
 
-    Either the called service must join the transaction, or the call belongs inside
-    `trypact.outside()`. If the service does join, a gateway or an error handler has responded in
-    its place. The block rolls the transaction back.
+    A call that may fail belongs inside `trypact.optional()`, and a call to a service that does not
+    join inside `trypact.outside()`. If the service does join, a gateway or an error handler has
+    responded in its place. The block rolls the transaction back.
 
-    >>> async with client.transaction("order", xid="order-23") as tx:
+    >>> async with client.transaction("order", xid="order-23", requires=[]) as tx:
     ...     call = await tx.outgoing("prices/get")
     ...     call.set_status(200)
     Traceback (most recent call last):
-    trypact.errors.CallNotJoined: the call 'get' of transaction order-23 (trying) has a ...
+    trypact.errors.CallNotJoined: the call 'prices/get' of transaction order-23 (trying) has a ...
     """
 
     code = "CALL_NOT_JOINED"

@@ -226,7 +226,7 @@ async def test_services_with_other_tokens_join_through_nested_calls(
             services.token("shop"),
             trypact.SyncClient(services.world.endpoint) as shop,
             grpc.intercept_channel(plain, SyncClientInterceptor()) as channel,
-            shop.transaction("order", xid="17"),
+            shop.transaction("order", xid="17", requires=[]),
         ):
             stub(channel, "Sell")(amount(10))
 
@@ -234,7 +234,7 @@ async def test_services_with_other_tokens_join_through_nested_calls(
         async with (
             services.client("shop") as shop,
             calling(address, "Sell") as sell,
-            shop.transaction("order", xid="17"),
+            shop.transaction("order", xid="17", requires=[]),
         ):
             await sell(amount(10))
 
@@ -249,9 +249,9 @@ async def test_services_with_other_tokens_join_through_nested_calls(
 
 async def test_secret_of_a_call_opens_no_other_call_or_transaction(services: Services) -> None:
     async with services.client("shop") as shop:
-        async with shop.transaction("order", xid="18") as earlier:
+        async with shop.transaction("order", xid="18", requires=[]) as earlier:
             await earlier.try_("bank.freeze", {"amount": 1})
-        async with shop.transaction("order", xid="17") as tx:
+        async with shop.transaction("order", xid="17", requires=[]) as tx:
             await tx.try_("bank.freeze", {"amount": 1})
             call = await tx.outgoing("sell")
             call.set_status(403)
@@ -272,7 +272,7 @@ async def test_joined_service_cancels_by_failing_and_reads_only_its_own_results(
 ) -> None:
     async with services.client("shop") as shop:
         with pytest.raises(errors.TransactionCancelled, match="in call sell: KeyError"):
-            async with shop.transaction("order", xid="17") as tx:
+            async with shop.transaction("order", xid="17", requires=[]) as tx:
                 await tx.try_("bank.freeze", {"amount": 1})
                 call = await tx.outgoing("sell")
                 async with services.client("seller") as seller:

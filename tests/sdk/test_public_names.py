@@ -16,8 +16,8 @@ NAMES = [
     "SyncTransaction", "Transaction", "TransactionCancelled", "TransactionFailed",
     "TrypactError", "WaitUntil", "batch_handler", "call_id",
     "counter", "errors", "fence", "instrumentation",
-    "joins", "message", "new_xid", "notice", "outside", "saga", "shares_commit", "statement",
-    "tcc",
+    "joins", "message", "new_xid", "notice", "optional", "outside", "saga", "shares_commit",
+    "statement", "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.
 NOT_IMPORTED = {

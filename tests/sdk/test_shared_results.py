@@ -97,7 +97,7 @@ async def test_message_after_a_cancel_lacks_the_refused_step(agency: Agency) -> 
 
 
 async def test_interactive_step_shares_its_result(agency: Agency) -> None:
-    async with Environment([agency.participant]) as env, env.transaction("trip") as tx:
+    async with Environment([agency.participant]) as env, env.transaction("trip", requires=[]) as tx:
         await tx.try_("agency.step", 7, kind="saga", id="flight", share_result=True)
         await tx.try_("agency.step", kind="saga", id="pay", after=["flight"])
 
@@ -109,7 +109,7 @@ async def test_joined_service_finds_a_result_by_its_own_id(
 ) -> None:
     async with agency.participant.serve(coordinator=world.endpoint, grace=0.1) as server:
         await server.wait_registered()
-        async with client.transaction("trip") as tx:
+        async with client.transaction("trip", requires=[]) as tx:
             await tx.try_("agency.step", 1, kind="saga", id="flight", share_result=True)
             outgoing = await tx.outgoing("agency/book")
             async with client.joined(outgoing.headers.items()) as joined:

@@ -7,7 +7,7 @@ all runs with the same xid share one transaction.
 
 import logging
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Generic, TypedDict, TypeVar
@@ -20,6 +20,7 @@ from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
 from trypact.client._own_participants import admission
 from trypact.client._propagation import (
+    DECLARATION_REMEDY,
     TransactionContext,
     bind_transaction,
     current_transaction,
@@ -39,6 +40,7 @@ from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.outcome import BranchOutcome, Outcome
 from trypact.payload import decode
 from trypact.protocol.text import shorten
+from trypact.protocol.version_guard import guarded
 from trypact.v1 import initiator_pb2
 
 logger = logging.getLogger("trypact.client")
@@ -50,9 +52,6 @@ BranchIdT = TypeVar("BranchIdT")
 # How long an exception may be delayed by the rollback. If the coordinator does not answer within
 # this time, the transaction's deadline cancels it.
 ROLLBACK_TIMEOUT_S = 5.0
-
-# Acquired for the warning about an old coordinator and never released, so that it is logged once.
-_warned_of_old_coordinator = threading.Lock()
 
 
 class TryOptions(TypedDict, total=False):
@@ -69,7 +68,11 @@ class TryOptions(TypedDict, total=False):
 class BranchRegistrar:
     """Registers branches in a transaction and calls their Try. Base of all transaction blocks."""
 
-    def __init__(self, rpc_client: RpcClient, context: TransactionContext) -> None:
+    def __init__(
+        self, rpc_client: RpcClient, context: TransactionContext, requires: Iterable[str] | None
+    ) -> None:
+        if requires is not None:
+            context.require(requires)
         self._rpc_client = rpc_client
         self._context = context
         self._outcome: Outcome | None = None
@@ -114,6 +117,15 @@ class BranchRegistrar:
     def xid(self) -> str:
         """The transaction's id."""
         return self._context.xid
+
+    def require(self, *participants: str) -> None:
+        """Add participants to the block's `requires`, such as one that only some orders need.
+
+        Call it before, and outside of, any circuit breaker or thread that could skip the call.
+        Raises InvalidRequest outside of the block.
+        """
+        self._require_open("require")
+        self._context.require(participants)
 
     def _try(
         self,
@@ -227,21 +239,10 @@ class BranchRegistrar:
 
     def _unsettled_error(self) -> errors.TryUnsettled | None:
         """Return the error for Tries and calls without a result; None if there are none."""
-        if not self._context.unsettled:
+        reasons = self._context.obstacles()
+        if not reasons:
             return None
-        reasons = self._context.describe_unsettled()
         return errors.TryUnsettled(f"this run of transaction {self.xid} cannot commit: {reasons}")
-
-    def _warn_unless_checked(self, reply: Any) -> None:
-        """Log a warning if the coordinator has accepted the run's calls without receipts."""
-        is_unchecked = self._context.call_ids and not reply.receipts_checked
-        if is_unchecked and _warned_of_old_coordinator.acquire(blocking=False):
-            logger.warning(
-                "the coordinator at %s cannot check that the services which transaction %s has "
-                "called have joined it; upgrade the coordinator to 0.4",
-                self._rpc_client.endpoint,
-                self.xid,
-            )
 
     @property
     def _rollback_timeout(self) -> float:
@@ -259,8 +260,10 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         wait_until: WaitUntil | str | None,
         observer: TransactionObserver | None = None,
         is_independent: bool = False,
+        requires: Iterable[str] | None = None,
     ) -> None:
-        super().__init__(rpc_client, TransactionContext(begin.xid, begin=self._begin_now))
+        context = TransactionContext(begin.xid, begin=self._begin_now, lacks_declaration=True)
+        super().__init__(rpc_client, context, requires)
         self._begin = begin
         self._xid_is_new = xid_is_new
         self._observer = observer
@@ -433,28 +436,34 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             begin = initiator_pb2.BeginRequest(begin=self._begin)
             yield from self._call_and_begin(_rpc.BEGIN, begin)
 
+    def _empty_block_error(self) -> errors.InvalidRequest | None:
+        """Return the error for a block that may have lost all its calls; None for any other."""
+        if self._context.branch_ids or not self._context.lacks_declaration:
+            return None
+        return errors.InvalidRequest(
+            f"the block of transaction {self.xid} has ended without a branch, so a fallback or "
+            f"another thread may have hidden its calls; {DECLARATION_REMEDY}"
+        )
+
     def _commit(self, admit: RpcSteps[None]) -> RpcSteps[None]:
-        """Send Commit. Does nothing for a block without branches and deliveries."""
-        if unsettled := self._unsettled_error():
-            yield from self._rollback(str(unsettled))
-            raise unsettled
-        if not self._begun and not self._deliveries:
+        """Send Commit. Does nothing for an empty block that requires no participant."""
+        if failure := self._unsettled_error() or self._empty_block_error():
+            yield from self._rollback(str(failure))
+            raise failure
+        if not (self._begun or self._deliveries or self._context.requires):
             return
         warn_of_open_transaction(self._begin.name)
-        call_ids = self._context.call_ids
         request = initiator_pb2.CommitRequest(
             xid=self.xid,
             deliveries=[to_wire(branch) for branch in self._deliveries],
             wait_until=self._wait_until,
-            branch_ids=self._context.branch_ids,
-            call_ids=call_ids,
-            run_id=self._context.run_id if call_ids else "",
+            **self._context.report(),
         )
         try:
             yield from admit
             yield from self._ensure_begun()
             outcome = yield from self._rpc_client.call_for_outcome(
-                _rpc.COMMIT, request, self.xid, on_reply=self._warn_unless_checked
+                _rpc.COMMIT, guarded(request), self.xid
             )
         except errors.AlreadyCancelled as error:
             raise (yield from self._cancellation_error(error)) from error
@@ -506,8 +515,10 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
 class JoinedTransactionBase(BranchRegistrar):
     """Another initiator's transaction in the block of a called service."""
 
-    def __init__(self, rpc_client: RpcClient, context: TransactionContext) -> None:
-        super().__init__(rpc_client, context)
+    def __init__(
+        self, rpc_client: RpcClient, context: TransactionContext, requires: Iterable[str]
+    ) -> None:
+        super().__init__(rpc_client, context, requires)
         self._has_branches = False
         # Otherwise the server's interceptor ends the call, which can have further blocks.
         self._ends_call = context is not current_transaction()
@@ -547,8 +558,9 @@ class JoinedTransactionBase(BranchRegistrar):
                 self._context.end = self._end_call_now
             return
         self._context.has_failed = True
-        # Its calls count too, because an initiator of release 0.3 commits without a receipt.
-        if self._has_branches or self._context.call_ids:
+        # Its successful calls count too, because their services may have added branches.
+        calls = list(self._context.calls.values())
+        if self._has_branches or any(call.has_succeeded for call in calls):
             yield from self._cancel(describe_exit(error) if error is not None else str(failure))
         if error is None:
             raise failure
@@ -560,7 +572,7 @@ class JoinedTransactionBase(BranchRegistrar):
     def _end_call(self) -> RpcSteps[None]:
         """Send EndCall, which leaves the receipt that the caller needs to commit.
 
-        Raises XidConflict or CallNotJoined, and then cancels the transaction.
+        Raises ParticipantMissing, CallNotJoined or XidConflict, and the transaction is cancelled.
         """
         context = self._context
         if context.has_failed:
@@ -569,20 +581,17 @@ class JoinedTransactionBase(BranchRegistrar):
         request = initiator_pb2.EndCallRequest(
             xid=self.xid,
             call_id=context.call_id,
-            branch_ids=context.branch_ids,
-            call_ids=context.call_ids,
             secret=context.secret,
-            run_id=context.run_id,
             caller_run_id=context.caller_run_id,
+            **context.report(),
         )
         try:
-            reply = yield from self._rpc_client.call_for_branch(
-                _rpc.END_CALL, request, self._get_request
+            yield from self._rpc_client.call_for_branch(
+                _rpc.END_CALL, guarded(request), self._get_request
             )
         except (errors.XidConflict, errors.CallNotJoined) as rejection:
             yield from self._cancel(str(rejection))
             raise
-        self._warn_unless_checked(reply)
 
     def _cancel(self, reason: str) -> RpcSteps[None]:
         """End the call with a failure, which cancels the transaction. Errors are only logged."""

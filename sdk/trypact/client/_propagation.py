@@ -12,17 +12,18 @@ import base64
 import hashlib
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from trypact.client.branches import Branch, with_ids
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
 from trypact.instrumentation import Context, bound, current
 from trypact.protocol.call_secrets import derive_secret
 from trypact.protocol.ids import free_id
+from trypact.protocol.text import shorten
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"
@@ -41,6 +42,65 @@ CALL_ID_BYTES_MAX = 56
 Metadata = Iterable[tuple[str, str | bytes]]
 
 
+DECLARATION_REMEDY = (
+    "declare the participants that the block needs, as in `client.transaction(name, "
+    'requires=["account"])`, or pass `requires=[]` if it needs none'
+)
+
+
+@dataclass(eq=False)
+class CallState:
+    """An outgoing call, with the result of its last request."""
+
+    id: str
+    # For errors: "POST /payments".
+    name: str
+    is_optional: bool
+    # An HTTP number or a gRPC name; None while the last request has no response.
+    status: int | str | None = None
+    # The last request over a synchronous gRPC channel. Its callbacks would be too late, because
+    # gRPC runs them after the caller has its result.
+    future: Any = None
+    # The URL of the last request of a propagating HTTP client.
+    url: str = field(default="", repr=False)
+
+    @property
+    def last_status(self) -> int | str | None:
+        """The status that was recorded, or that the future has by now."""
+        future = self.future
+        return future.code().name if future is not None and future.done() else self.status
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the last request has had a successful response."""
+        return self.last_status == "OK" or self.last_status in range(200, 400)
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether the service may or may not have done the work."""
+        status = self.last_status
+        if isinstance(status, str):
+            return status in _AMBIGUOUS_STATUSES
+        # A proxy may send 408 while the server still works on the request.
+        return status not in range(200, 500) or status == 408
+
+    @contextmanager
+    def reading_body(self) -> Iterator[None]:
+        """Remove the status if the body breaks off, because the caller then sees an error."""
+        try:
+            yield
+        except GeneratorExit:
+            # The caller does not need the rest of the body.
+            raise
+        except BaseException:
+            self.status = None
+            raise
+
+    def __str__(self) -> str:
+        is_error = self.last_status and not self.has_succeeded
+        return f"{self.name} ({self.last_status})" if is_error else self.name
+
+
 @dataclass(eq=False)
 class TransactionContext:
     """One run: the part of a transaction that the initiator's block or one incoming call adds.
@@ -53,6 +113,11 @@ class TransactionContext:
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
         branch_ids: the branches that this block or call has added.
+        requires: the participants that need a branch of this run.
+        lacks_declaration: the initiator's block has declared nothing, not even an empty list.
+        unsettled: the id of each branch without a result, and of each call that this library has
+            rejected -> the reason. They prevent a commit.
+        calls: the outgoing calls by their ids.
         end: ends the incoming call at the coordinator; None if no block has joined it.
         has_failed: a block of the incoming call has failed, so that the call must leave no receipt.
         has_ended: the run makes no more calls. Tasks that it has started still inherit it.
@@ -64,6 +129,10 @@ class TransactionContext:
     caller_run_id: str = ""
     begin: Callable[[], Any] | None = None
     branch_ids: list[str] = field(default_factory=list)
+    requires: set[str] = field(default_factory=set)
+    lacks_declaration: bool = False
+    unsettled: dict[str, str] = field(default_factory=dict)
+    calls: dict[str, CallState] = field(default_factory=dict)
     end: Callable[[], Any] | None = None
     has_failed: bool = False
     has_ended: bool = False
@@ -71,10 +140,6 @@ class TransactionContext:
     _ids: set[str] = field(default_factory=set)
     # The ids that the user has given to calls -> the name of the called method.
     _explicit_calls: dict[str, str] = field(default_factory=dict)
-    _successful_calls: set[str] = field(default_factory=set)
-    _unsettled: dict[str, str] = field(default_factory=dict)
-    # Synchronous calls that were in flight at the last look.
-    _pending_calls: list[tuple[str, Any]] = field(default_factory=list)
     # Several threads may add branches to one block.
     _ids_lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -85,29 +150,45 @@ class TransactionContext:
             self._run_id = self._run_id or secrets.token_hex(_RUN_ID_RANDOM_BYTES)
             return self._run_id
 
-    @property
-    def unsettled(self) -> dict[str, str]:
-        """Branch and call ids without a known result -> the reason. They prevent a commit."""
-        calls, self._pending_calls = self._pending_calls, []
-        for call_id, call in calls:
-            self.track_call(call_id, call)
-        return self._unsettled
+    def require(self, participants: Iterable[str]) -> None:
+        """Declare participants. Raises InvalidRequest unless they are a collection of strings."""
+        names = list(participants)
+        if isinstance(participants, str) or not all(isinstance(name, str) for name in names):
+            raise InvalidRequest(
+                f"requires: is {participants!r}; allowed: names of participants, as in "
+                '`requires=["account"]` or `tx.require("account")`'
+            )
+        self.requires.update(names)
+        self.lacks_declaration = False
 
-    @property
-    def call_ids(self) -> list[str]:
-        """The successful calls, whose ids are the prefixes of the branches that they added."""
-        return sorted(self._successful_calls)
-
-    def describe_unsettled(self) -> str:
-        """Return the reasons that prevent a commit, with the remedy for a call."""
-        unsettled = self.unsettled
-        reasons = "; ".join(unsettled.values())
-        if set(unsettled).issubset(self.branch_ids):
-            return reasons
-        return (
-            f"{reasons}. A call needs the status of a response. To repeat a call that has had "
-            "none, or a status such as 502, make its requests inside one `trypact.call_id(...)`"
+    def obstacles(self) -> str:
+        """Return the reasons for which the run cannot request a commit; "" if there are none."""
+        calls = [call for call in list(self.calls.values()) if call.id not in self.unsettled]
+        ambiguous = [call for call in calls if call.is_ambiguous and not call.is_optional]
+        reasons = list(self.unsettled.values())
+        reasons += [f"the call '{call}' has no definite status" for call in ambiguous]
+        remedy = (
+            ". A call needs the status of a response. To repeat a call that has had none, or a "
+            "status such as 502, make its requests inside one `trypact.call_id(...)`. If the block "
+            "is complete without the call, make it inside `trypact.optional()`"
         )
+        return "; ".join(reasons) + (remedy if ambiguous else "")
+
+    def report(self) -> dict[str, Any]:
+        """Return the fields with which Commit or EndCall describes this run.
+
+        An optional call that has failed is omitted, so the coordinator rejects any branch of it.
+        """
+        calls = [c for c in list(self.calls.values()) if c.has_succeeded or not c.is_optional]
+        successful = {call.id for call in calls if call.has_succeeded}
+        return {
+            "branch_ids": self.branch_ids,
+            "requires": sorted(self.requires),
+            "call_ids": sorted(successful),
+            "failed_call_ids": [call.id for call in calls if call.id not in successful],
+            "call_names": {call.id: shorten(str(call)) for call in calls},
+            "run_id": self.run_id if calls or self.call_id else "",
+        }
 
     @property
     def _prefix(self) -> str:
@@ -135,12 +216,17 @@ class TransactionContext:
             self._ids.remove(branch_id)
             self.branch_ids.remove(branch_id)
 
-    def register_call(self, method: str, explicit_id: str = "") -> str:
-        """Return the id of an outgoing call, which is unsettled until it has a status.
+    def register_call(
+        self, method: str, explicit_id: str = "", *, name: str = "", is_optional: bool = False
+    ) -> CallState:
+        """Return an outgoing call without a status. Errors show its `name`, or else its method.
 
         Calls with the same `explicit_id` are one call and its repetitions. Raises InvalidRequest if
-        that id belongs to another call, if the run has ended, or if calls are nested too deeply.
+        that id belongs to another call, if the block has no declaration or has ended, or if calls
+        are nested too deeply.
         """
+        name = name or method
+        self._require_open(name)
         with self._ids_lock:
             if explicit_id:
                 call_id = self._claim_explicit_id(method, explicit_id)
@@ -151,21 +237,35 @@ class TransactionContext:
             call_id = self._prefix + _digest(call_id)
         if len(call_id) > CALL_ID_BYTES_MAX:
             raise InvalidRequest(
-                f"the call of {method} in transaction {self.xid} is nested too deeply; allowed: a "
+                f"the call of {name} in transaction {self.xid} is nested too deeply; allowed: a "
                 f"call id of at most {CALL_ID_BYTES_MAX} bytes, not {call_id!r}"
             )
-        self.start_request(call_id, method)
-        return call_id
+        if self.lacks_declaration:
+            self.reject_call(
+                call_id,
+                f"the call {name!r} cannot propagate transaction {self.xid}; {DECLARATION_REMEDY}",
+            )
+        call = self.calls.setdefault(call_id, CallState(call_id, name, is_optional))
+        call.is_optional &= is_optional
+        self.start_request(call)
+        return call
 
-    def start_request(self, call_id: str, method: str) -> None:
-        """Mark a call as unsettled, before its first request or a repetition is sent."""
+    def reject_call(self, call_id: str, reason: str) -> NoReturn:
+        """Raise InvalidRequest, and prevent the commit even if a fallback hides that error."""
+        self.unsettled[call_id] = reason
+        raise InvalidRequest(reason)
+
+    def start_request(self, call: CallState) -> None:
+        """Remove the status of a call, before its first request or a repetition is sent."""
+        self._require_open(call.name)
+        call.status = call.future = None
+
+    def _require_open(self, name: str) -> None:
         if self.has_ended:
             raise InvalidRequest(
-                f"transaction {self.xid}: its block has ended; make the call of {method} inside "
+                f"transaction {self.xid}: its block has ended; make the call of {name} inside "
                 "the block, or inside `trypact.outside()` if it needs no transaction"
             )
-        of_method = f" of {method}" if "/" in method else ""
-        self.unsettled[call_id] = f"the call {call_id!r}{of_method} has no definite status"
 
     def _claim_explicit_id(self, method: str, explicit_id: str) -> str:
         call_id = f"{self._prefix}{explicit_id}"
@@ -185,34 +285,6 @@ class TransactionContext:
             headers[SECRET_KEY] = derive_secret(self.secret, call_id.removeprefix(self._prefix))
         return headers
 
-    def track_call(self, call_id: str, call: Any) -> None:
-        """Record the status of a synchronous call, now or when `unsettled` is read.
-
-        The call's callbacks are too late: gRPC runs them after the caller has its result.
-        """
-        if call.done():
-            self.set_call_status(call_id, call.code().name)
-        else:
-            self._pending_calls.append((call_id, call))
-
-    def set_call_status(self, call_id: str, status: str | int) -> None:
-        """Record the status of a call, a gRPC name or an HTTP number. The last status counts."""
-        if _is_ambiguous(status):
-            reason = self._unsettled.get(
-                call_id, f"a repetition of the call {call_id!r} has no definite status"
-            )
-            self._unsettled[call_id] = f"{reason} ({status})"
-        else:
-            self._unsettled.pop(call_id, None)
-            if status == "OK" or (isinstance(status, int) and status < 400):
-                self._successful_calls.add(call_id)
-            else:
-                self._successful_calls.discard(call_id)
-
-    def has_succeeded(self, call_id: str) -> bool:
-        """Return whether the last request of a call has had a successful response."""
-        return call_id not in self.unsettled and call_id in self._successful_calls
-
     def is_same_call(self, other: "TransactionContext | None") -> bool:
         """Return whether another context belongs to the same incoming call."""
         return other is not None and (other.xid, other.call_id) == (self.xid, self.call_id)
@@ -221,14 +293,6 @@ class TransactionContext:
 def _digest(call_id: str) -> str:
     digest = hashlib.blake2b(call_id.encode()).digest()
     return base64.b64encode(digest, b"._")[:_DIGEST_BYTES].decode()
-
-
-def _is_ambiguous(status: str | int) -> bool:
-    """Return whether a call with this status may or may not have run."""
-    if isinstance(status, str):
-        return status in _AMBIGUOUS_STATUSES
-    # A proxy may send 408 while the server still works on the request.
-    return not 200 <= status < 500 or status == 408
 
 
 # Statuses that gRPC itself sets for calls that may have run: RESOURCE_EXHAUSTED, for example, if
@@ -251,8 +315,8 @@ class ExplicitId:
     """The id that one `call_id` context gives to its calls."""
 
     value: str
-    # The full id, once a call of this context has taken it.
-    taken: str = ""
+    # The call, once this context has made a request.
+    call: CallState | None = None
 
 
 class Scope(NamedTuple):
@@ -262,6 +326,7 @@ class Scope(NamedTuple):
     explicit_id: ExplicitId | None = None
     # Inside `outside`, where even a handler may call through a propagating client.
     is_outside: bool = False
+    is_optional: bool = False
 
 
 _NO_SCOPE = Scope()
@@ -326,6 +391,12 @@ def extract(metadata: Metadata | None) -> TransactionContext | None:
         )
     secret = str(found.get(SECRET_KEY, ""))
     return TransactionContext(str(xid), str(call_id), secret, str(found.get(RUN_ID_KEY, "")))
+
+
+def remove_headers(headers: MutableMapping[str, Any]) -> None:
+    """Remove the headers of any transaction from those of an outgoing request."""
+    for name in [name for name in headers if name.lower() in KEYS]:
+        del headers[name]
 
 
 def reject_in_handler() -> None:

@@ -268,19 +268,16 @@ class RpcClient:
         request: Message,
         xid: str,
         request_timeout: float | None = None,
-        on_reply: Callable[[Any], None] | None = None,
     ) -> RpcSteps[Outcome]:
         """Send a request that may decide a transaction, and return its outcome.
 
         After a timeout, a decided transaction is returned although it is not settled. Raises
         OutcomeUnknown unless the coordinator has certainly rejected the request, or a new xid was
-        never sent. `on_reply` receives a successful response, for its other fields.
+        never sent.
         """
         started_at = self.clock()
         reply = yield from self._send(rpc, request, request_timeout)
         if not isinstance(reply, RpcFailure):
-            if on_reply is not None:
-                on_reply(reply)
             try:
                 return outcome_of(reply.outcome)
             except errors.CoordinatorFault as unreadable:

@@ -1,7 +1,7 @@
 """The asyncio client."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self, TypeVar, cast
 
@@ -149,6 +149,7 @@ class Client:
         self,
         name: str,
         *,
+        requires: Iterable[str] | None = None,
         xid: str | None = None,
         timeout: float | None = None,
         labels: Mapping[str, str] | None = None,
@@ -161,12 +162,17 @@ class Client:
 
         The end of the block commits it. An exception in the block, or the task's cancellation,
         rolls it back. Nothing is sent before the first Try, propagating call or message for a
-        Cancel. The arguments have the same meaning as in `execute`.
+        Cancel. The other arguments have the same meaning as in `execute`.
+
+        `requires` names the participants that must each get a tcc or saga branch in this run, from
+        the block or from a service that it calls. Otherwise the transaction is cancelled, and the
+        block raises ParticipantMissing. A block that propagates a call, or may end without a
+        branch, raises InvalidRequest without this declaration. The list may be empty.
 
         A block with the same xid and the same Tries can run again, in any process and even at the
         same time. It gets the stored results, continues an undecided transaction, and ends with the
         same outcome. A run with different Tries raises XidConflict. A run that has called a service
-        successfully raises CallNotJoined unless that service has joined.
+        raises CallNotJoined unless that service has joined and finished the call.
         """
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return Transaction(
@@ -176,11 +182,14 @@ class Client:
             wait_until,
             self._observer,
             independent,
+            requires,
             run=self._run,
             run_shielded=self._run_shielded,
         )
 
-    def joined(self, metadata: Metadata | None = None) -> JoinedTransaction:
+    def joined(
+        self, metadata: Metadata | None = None, *, requires: Iterable[str] = ()
+    ) -> JoinedTransaction:
         """Join the transaction of an incoming call: `async with client.joined() as tx`.
 
         `tx.try_` adds branches. The end of the block does not commit, because only the initiator
@@ -192,13 +201,14 @@ class Client:
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
                 behind `trypact.contrib.interceptors.ServerInterceptor` or `trypact.joins`.
+            requires: the participants that need a branch within this call; see `transaction`.
 
         Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
         unless it adds the same branches as the first call.
         """
         context = require_incoming(metadata)
         return JoinedTransaction(
-            self._rpc_client, context, run=self._run, run_shielded=self._run_shielded
+            self._rpc_client, context, requires, run=self._run, run_shielded=self._run_shielded
         )
 
     async def get(self, xid: str) -> Outcome:

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Self, TypeVar, cast
 
 import grpc
@@ -129,6 +129,7 @@ class SyncClient:
         self,
         name: str,
         *,
+        requires: Iterable[str] | None = None,
         xid: str | None = None,
         timeout: float | None = None,
         labels: Mapping[str, str] | None = None,
@@ -146,12 +147,17 @@ class SyncClient:
             wait_until,
             self._observer,
             independent,
+            requires,
             run=self._run,
         )
 
-    def joined(self, metadata: Metadata | None = None) -> SyncJoinedTransaction:
+    def joined(
+        self, metadata: Metadata | None = None, *, requires: Iterable[str] = ()
+    ) -> SyncJoinedTransaction:
         """Join the transaction of an incoming call; see `Client.joined`."""
-        return SyncJoinedTransaction(self._rpc_client, require_incoming(metadata), run=self._run)
+        return SyncJoinedTransaction(
+            self._rpc_client, require_incoming(metadata), requires, run=self._run
+        )
 
     def get(self, xid: str) -> Outcome:
         """Return the current state of a transaction; see `Client.get`."""

@@ -86,8 +86,8 @@ class _Block(BranchRegistrar):
     async def outgoing(self, name: str) -> OutgoingCall:
         """Begin a call to a service that joins this transaction, as `OutgoingCall.begin` does.
 
-        Pass the response's status to `set_status`; the block does not commit without it. gRPC
-        channels with `trypact.contrib.interceptors.ClientInterceptor` do both automatically.
+        Pass the response's status to `set_status`; the block does not commit without it. The
+        modules of `trypact.contrib` do both automatically for gRPC, httpx and requests.
 
             call = await tx.outgoing("inventory/reserve")
             response = await http.post(url, json=request, headers=call.headers)

@@ -7,11 +7,10 @@
     server = grpc.server(executor, interceptors=[SyncServerInterceptor()])
 
 Inside a transaction's block, the client interceptors add the metadata of an `OutgoingCall` to unary
-calls. The block commits only if the service of each successful call has joined, so make other calls
-inside `trypact.outside()`. After UNAVAILABLE, DEADLINE_EXCEEDED and other ambiguous statuses it
-does not commit, unless the call is repeated successfully inside the same `trypact.call_id(...)`.
-Calls outside of a block carry no transaction, and in a participant's handler they raise
-NoTransaction.
+calls. The block commits only if the service of each call has joined, so make other calls inside
+`trypact.outside()`. After an error it does not commit, unless the call is repeated successfully
+inside the same `trypact.call_id(...)`, or is made inside `trypact.optional()`. Calls outside of a
+block carry no transaction, and in a participant's handler they raise NoTransaction.
 """
 
 import asyncio

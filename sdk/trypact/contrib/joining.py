@@ -192,8 +192,7 @@ def _end_of_call(transaction: TransactionContext | None, context: Any) -> Callab
     if transaction is None:
         return None
     transaction.has_ended = True
-    if transaction.unsettled:
-        reasons = transaction.describe_unsettled()
+    if reasons := transaction.obstacles():
         raise TryUnsettled(
             f"call {transaction.call_id} of transaction {transaction.xid}: {reasons}"
         )

@@ -109,7 +109,7 @@ async def test_logging_context_is_bound_during_client_transactions(world: World)
     ) as client:
         await client.execute("order", [tcc("bank.freeze", freeze(1))], xid="one")
         assert instrumentation.current() is None
-        async with client.transaction("trip", xid="three"):
+        async with client.transaction("trip", xid="three", requires=[]):
             assert instrumentation.current() == instrumentation.Context("three")
     await asyncio.to_thread(work)
 

@@ -200,7 +200,7 @@ async def test_task_of_a_block_can_start_a_transaction_after_the_block(
         await ended.wait()
         return await client.execute("fee", [trypact.tcc("bank.freeze", freeze(1))])
 
-    async with client.transaction("order"):
+    async with client.transaction("order", requires=[]):
         task = asyncio.create_task(follow_up())
     ended.set()
 
@@ -274,7 +274,7 @@ async def test_interactive_block_cancelled_during_try_is_rolled_back(
 
 
 async def test_interactive_empty_block_starts_no_transaction(client: trypact.Client) -> None:
-    async with client.transaction("order", xid="17") as tx:
+    async with client.transaction("order", xid="17", requires=[]) as tx:
         pass
 
     with pytest.raises(errors.NotDecided):
@@ -285,7 +285,7 @@ async def test_interactive_empty_block_starts_no_transaction(client: trypact.Cli
 async def test_interactive_methods_are_rejected_outside_the_block(
     world: World, client: trypact.Client
 ) -> None:
-    tx = client.transaction("order", xid="17")
+    tx = client.transaction("order", xid="17", requires=[])
     with pytest.raises(errors.InvalidRequest, match="17: its block has not begun"):
         await tx.try_("bank.freeze", freeze(1))
     async with tx:

@@ -62,7 +62,7 @@ async def sell_without_interceptor(seller: str) -> AsyncIterator[Any]:
 async def test_joined_grpc_call_is_a_confirmed_branch(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
-    async with client.transaction("order") as tx:
+    async with client.transaction("order", requires=[]) as tx:
         first = await sell(amount(30))
         await tx.try_("bank.freeze", {"amount": 1})
         await sell(amount(5))
@@ -77,7 +77,7 @@ async def test_joined_branches_are_rolled_back_with_the_block(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     with pytest.raises(KeyError):
-        async with client.transaction("order", xid="17"):
+        async with client.transaction("order", xid="17", requires=[]):
             await sell(amount(30))
             raise KeyError("price")
 
@@ -89,7 +89,7 @@ async def test_joined_call_returns_refusal_as_status_and_cancels(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        async with client.transaction("order", xid="17"):
+        async with client.transaction("order", xid="17", requires=[]):
             await sell(amount(500))
 
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
@@ -100,7 +100,7 @@ async def test_joined_call_returns_refusal_as_status_and_cancels(
 async def test_joined_call_repeated_with_its_id_is_the_same_branch(
     world: World, client: trypact.Client, sell: Any
 ) -> None:
-    async with client.transaction("order") as tx:
+    async with client.transaction("order", requires=[]) as tx:
         answers = []
         for _ in range(2):
             with trypact.call_id("first"):
@@ -115,7 +115,7 @@ async def test_joined_call_repeated_with_other_content_is_rejected(
     client: trypact.Client, sell: Any
 ) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="BRANCH_CONFLICT"):
-        async with client.transaction("order"):
+        async with client.transaction("order", requires=[]):
             for cents in (30, 31):
                 with trypact.call_id("first"):
                     await sell(amount(cents))
@@ -125,7 +125,7 @@ async def test_second_call_after_a_success_in_one_call_id_context_prevents_the_c
     world: World, client: trypact.Client, sell: Any
 ) -> None:
     with pytest.raises(errors.TryUnsettled):
-        async with client.transaction("order", xid="17"):
+        async with client.transaction("order", xid="17", requires=[]):
             with trypact.call_id("first"):
                 await sell(amount(30))
                 with pytest.raises(errors.InvalidRequest, match="a context and an id for each"):
@@ -148,7 +148,7 @@ async def test_method_that_calls_a_joining_method_twice_adds_two_branches(
     async with (
         serving(Sell=sell_two) as address,
         calling(address, "Sell") as call,
-        client.transaction("order"),
+        client.transaction("order", requires=[]),
     ):
         await call(amount(10))
 
@@ -161,7 +161,7 @@ async def test_method_that_calls_a_joining_method_twice_adds_two_branches(
 async def test_joining_unknown_or_confirmed_xid_is_rejected(
     client: trypact.Client, sell: Any, sell_without_interceptor: Any, xid: str, reason: str
 ) -> None:
-    async with client.transaction("order", xid="confirmed"):
+    async with client.transaction("order", xid="confirmed", requires=[]):
         await sell(amount(1))
 
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -207,7 +207,7 @@ async def test_client_joined_adds_several_branches(world: World, client: trypact
     async with (
         serving(Sell=sell) as address,
         calling(address, "Sell") as call,
-        client.transaction("order", xid="17") as tx,
+        client.transaction("order", xid="17", requires=[]) as tx,
     ):
         here = instrumentation.current()
         await call(amount(30))
@@ -231,7 +231,7 @@ async def test_exception_in_joined_block_cancels_the_transaction(
 
     async with serving(Sell=sell) as address, calling(address, "Sell") as call:
         with pytest.raises(trypact.TransactionCancelled) as caught:
-            async with client.transaction("order"):
+            async with client.transaction("order", requires=[]):
                 await call(amount(30))
 
     assert caught.value.reason == "in call Sell: KeyError: 'price'"
@@ -249,7 +249,7 @@ async def test_transaction_propagates_through_several_services(
     async with (
         serving(Order=pass_on) as address,
         calling(address, "Order") as order,
-        client.transaction("order") as tx,
+        client.transaction("order", requires=[]) as tx,
     ):
         await order(amount(30))
         await order(amount(5))
@@ -278,7 +278,7 @@ async def test_method_leaves_no_receipt_unless_it_has_joined_and_finished(
 
     async with serving(Order=pass_on) as address, grpc.aio.insecure_channel(address) as channel:
         with pytest.raises((errors.CallNotJoined, errors.TransactionCancelled)):
-            async with client.transaction("order", xid="17"):
+            async with client.transaction("order", xid="17", requires=[]):
                 call = await trypact.OutgoingCall.begin("Order")
                 # A gateway reports every response as a success.
                 await stub(channel, "Order")(amount(30), metadata=(*call.headers.items(),)).code()
@@ -299,7 +299,7 @@ async def test_interceptor_keeps_repeated_keys_of_other_metadata(client: trypact
     async with (
         serving(Look=look) as address,
         calling(address, "Look") as call,
-        client.transaction("order"),
+        client.transaction("order", requires=[]),
     ):
         await call(amount(1), metadata=(("shop", "north"), ("shop", "south")))
 
@@ -317,8 +317,8 @@ async def test_block_with_unanswered_call_is_rolled_back(
         return await asyncio.Future()
 
     async with serving(Sell=hang) as address, calling(address, "Sell") as call:
-        with pytest.raises(errors.TryUnsettled, match=r"the call 'Sell' of /seller\.Seller/Sell"):
-            async with client.transaction("order", xid="17") as tx:
+        with pytest.raises(errors.TryUnsettled, match=r"the call '/seller\.Seller/Sell"):
+            async with client.transaction("order", xid="17", requires=[]) as tx:
                 await tx.try_("bank.freeze", {"amount": 1})
                 with pytest.raises(grpc.aio.AioRpcError):
                     await call(amount(1), timeout=2.0)
@@ -341,8 +341,8 @@ async def test_block_with_oversized_response_is_rolled_back(
         serving(Sell=sell) as address,
         grpc.aio.insecure_channel(address, options=few_bytes, interceptors=interceptors) as channel,
     ):
-        with pytest.raises(errors.TryUnsettled, match=r"the call 'Sell'.*RESOURCE_EXHAUSTED"):
-            async with client.transaction("order", xid="17"):
+        with pytest.raises(errors.TryUnsettled, match=r"Seller/Sell.*RESOURCE_EXHAUSTED"):
+            async with client.transaction("order", xid="17", requires=[]):
                 with pytest.raises(grpc.aio.AioRpcError, match="larger than max"):
                     await stub(channel, "Sell")(amount(30))
 
@@ -366,7 +366,7 @@ async def test_unanswered_nested_call_rolls_back_the_first_block(
 
         async with serving(Order=ignore_error) as address, calling(address, "Order") as order:
             with pytest.raises(errors.TryUnsettled):
-                async with client.transaction("order"):
+                async with client.transaction("order", requires=[]):
                     with pytest.raises(grpc.aio.AioRpcError, match="TRY_UNSETTLED"):
                         await order(amount(1))
 
@@ -380,7 +380,7 @@ async def test_call_after_the_end_of_its_block_starts_nothing(
         await ended.wait()
         await sell(amount(1))
 
-    async with client.transaction("order", xid="17"):
+    async with client.transaction("order", xid="17", requires=[]):
         late_call = asyncio.create_task(call_late())
     ended.set()
 
@@ -389,7 +389,7 @@ async def test_call_after_the_end_of_its_block_starts_nothing(
     assert world.bank.account == (100, 0)
 
 
-async def test_call_with_not_found_status_allows_commit(
+async def test_optional_call_with_not_found_status_allows_commit(
     world: World, client: trypact.Client
 ) -> None:
     async def missing(request: Struct, servicer: Any) -> Struct:
@@ -399,9 +399,9 @@ async def test_call_with_not_found_status_allows_commit(
     async with (
         serving(Find=missing) as address,
         calling(address, "Find") as find,
-        client.transaction("order") as tx,
+        client.transaction("order", requires=[]) as tx,
     ):
-        with pytest.raises(grpc.aio.AioRpcError, match="no such thing"):
+        with trypact.optional(), pytest.raises(grpc.aio.AioRpcError, match="no such thing"):
             await find(amount(1))
         await tx.try_("bank.freeze", {"amount": 1})
 
@@ -447,7 +447,7 @@ async def test_sync_services_join_the_transaction(world: World) -> None:
             ):
                 assert sells(amount(1))["amount"] == -1
                 for _run in range(2):
-                    with client.transaction("order", xid="17") as tx:
+                    with client.transaction("order", xid="17", requires=[]) as tx:
                         assert sells(amount(30))["frozen"] == 30
                         takes_fee.future(amount(2)).result()
                 assert [b.id for b in tx.outcome.branches] == ["Sell/freeze", "Fee/freeze"]
@@ -466,7 +466,7 @@ async def test_call_from_a_thread_pool_is_rejected_unless_it_has_the_context(wor
                 serving_on_threads(Sell=sell) as address,
                 calling_synchronously(address, "Sell") as sells,
                 futures.ThreadPoolExecutor(1) as pool,
-                client.transaction("order"),
+                client.transaction("order", requires=[]),
             ):
                 with pytest.raises(grpc.RpcError, match=r"NO_TRANSACTION.*copy_context"):
                     pool.submit(sells, amount(1)).result()
@@ -501,7 +501,7 @@ async def test_sync_call_is_settled_before_slow_callbacks_end(
             grpc.insecure_channel(address) as channel,
         ):
             sell = stub(grpc.intercept_channel(channel, SyncClientInterceptor(), blocked), "Sell")
-            with client.transaction("order") as tx:
+            with client.transaction("order", requires=[]) as tx:
                 sell.future(amount(1)).result()
             blocked.released.set()
             assert tx.outcome.confirmed
@@ -522,8 +522,8 @@ async def test_sync_block_with_unanswered_future_is_rolled_back(
             calling_synchronously(address, "Sell") as sell,
         ):
             with (
-                pytest.raises(errors.TryUnsettled, match="the call 'Sell' of"),
-                client.transaction("order"),
+                pytest.raises(errors.TryUnsettled, match="Seller/Sell' has no"),
+                client.transaction("order", requires=[]),
             ):
                 sell.future(amount(1))
             answered.set()
@@ -538,7 +538,7 @@ async def test_sync_call_in_an_async_block_is_rejected(
         calling_synchronously("127.0.0.1:1", "Sell") as call,
         pytest.raises(errors.InvalidRequest, match="opened by a Client"),
     ):
-        async with client.transaction("order"):
+        async with client.transaction("order", requires=[]):
             call(amount(1))
 
 
@@ -568,7 +568,7 @@ def test_joins_rejects_invalid_arguments(
 async def test_client_joined_requires_an_incoming_transaction(client: trypact.Client) -> None:
     with pytest.raises(trypact.NoTransaction):
         client.joined()
-    async with client.transaction("order"):
+    async with client.transaction("order", requires=[]):
         with pytest.raises(errors.InvalidRequest, match="use its try_"):
             client.joined()
 

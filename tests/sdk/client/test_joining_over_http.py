@@ -21,7 +21,7 @@ def sell(client: trypact.SyncClient) -> Any:
 
 async def test_joined_http_call_is_a_confirmed_branch(world: World, client: trypact.Client) -> None:
     with serving(world, sell=sell) as seller:
-        async with client.transaction("order") as tx:
+        async with client.transaction("order", requires=[]) as tx:
             for amount in (30, 5):
                 call = await tx.outgoing("seller/sell")
                 call.set_status(
@@ -40,7 +40,7 @@ async def test_joined_http_branches_are_rolled_back_with_the_block(
 ) -> None:
     with serving(world, sell=sell) as seller:
         with pytest.raises(KeyError):
-            async with client.transaction("order", xid="17") as tx:
+            async with client.transaction("order", xid="17", requires=[]) as tx:
                 call = await tx.outgoing("sell")
                 call.set_status(await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers))
                 raise KeyError("price")
@@ -53,9 +53,9 @@ async def test_block_with_http_call_without_status_is_rolled_back(
     world: World, client: trypact.Client
 ) -> None:
     with serving(world, sell=sell) as seller:
-        reason = "the call 'sell' of seller/sell has no definite status. .*trypact.call_id"
+        reason = "the call 'seller/sell' has no definite status. .*trypact.call_id"
         with pytest.raises(errors.TryUnsettled, match=reason):
-            async with client.transaction("order", xid="17") as tx:
+            async with client.transaction("order", xid="17", requires=[]) as tx:
                 call = await tx.outgoing("seller/sell")
                 assert await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers) == 200
 
@@ -75,7 +75,7 @@ async def test_http_call_leaves_no_receipt_when_an_error_handler_hides_the_failu
                 return {"error": "no price"}
 
     with serving(world, sell=behind_middleware) as seller, pytest.raises(errors.CallNotJoined):
-        async with client.transaction("order", xid="17") as tx:
+        async with client.transaction("order", xid="17", requires=[]) as tx:
             await tx.try_("bank.freeze", {"amount": 1})
             call = await tx.outgoing("sell")
             call.set_status(await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers))
@@ -87,7 +87,7 @@ async def test_repeated_run_raises_already_confirmed_when_its_service_does_not_j
     world: World, client: trypact.Client
 ) -> None:
     async def order(url: str) -> None:
-        async with client.transaction("order", xid="17") as tx:
+        async with client.transaction("order", xid="17", requires=[]) as tx:
             call = await tx.outgoing("sell")
             call.set_status(await asyncio.to_thread(post, url, 30, call.headers))
 
@@ -109,7 +109,7 @@ async def test_http_call_can_be_repeated_with_its_headers(
         return ("gateway timeout", 504) if next(failing) else sold
 
     with serving(world, sell=sell_and_fail) as seller:
-        async with client.transaction("order") as tx:
+        async with client.transaction("order", requires=[]) as tx:
             call = await tx.outgoing("sell")
             for answer in (504, 200):
                 status = await asyncio.to_thread(post, f"{seller}/sell", 30, call.headers)
@@ -141,12 +141,15 @@ async def test_sync_services_propagate_transactions_over_http(
                 serving(world, order=order, forget=forget) as office,
                 trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client,
             ):
-                with client.transaction("order") as tx:
+                with client.transaction("order", requires=[]) as tx:
                     call = tx.outgoing("office/order")
                     call.set_status(post(f"{office}/order", 30, call.headers))
                 assert [branch.id for branch in tx.outcome.branches] == ["order/sell/freeze"]
 
-                with pytest.raises(errors.TryUnsettled), client.transaction("order") as tx:
+                with (
+                    pytest.raises(errors.TryUnsettled),
+                    client.transaction("order", requires=[]) as tx,
+                ):
                     call = tx.outgoing("office/forget")
                     call.set_status(post(f"{office}/forget", 30, call.headers))
 
@@ -155,7 +158,7 @@ async def test_sync_services_propagate_transactions_over_http(
 
 
 async def test_outgoing_http_call_is_rejected_outside_the_block(client: trypact.Client) -> None:
-    block = client.transaction("order", xid="17")
+    block = client.transaction("order", xid="17", requires=[])
     with pytest.raises(errors.InvalidRequest, match="has not begun; use sell inside"):
         await block.outgoing("sell")
     async with block as tx:

@@ -157,7 +157,7 @@ async def run_block(client: Any, action: Callable[[Any], Any], joins: bool) -> N
     if isinstance(client, trypact.SyncClient):
 
         def run() -> None:
-            with client.transaction("order", xid=XID) as tx:
+            with client.transaction("order", xid=XID, requires=[]) as tx:
                 if joins:
                     with client.joined(tx.outgoing("stock/reserve").headers.items()) as joined:
                         action(joined)
@@ -165,7 +165,7 @@ async def run_block(client: Any, action: Callable[[Any], Any], joins: bool) -> N
 
         await asyncio.to_thread(run)
         return
-    async with client.transaction("order", xid=XID) as tx:
+    async with client.transaction("order", xid=XID, requires=[]) as tx:
         if joins:
             call = await tx.outgoing("stock/reserve")
             async with client.joined(call.headers.items()) as joined:

@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import grpc
 import pytest
 import trypact
 from trypact import errors, tcc
@@ -27,18 +28,18 @@ def test_propagation_gives_calls_and_branches_unique_ids() -> None:
     transaction = TransactionContext("17")
 
     assert transaction.with_id(tcc("stock.reserve")).id == "reserve"
-    assert [transaction.register_call(RESERVE) for _ in range(3)] == [
+    assert [transaction.register_call(RESERVE).id for _ in range(3)] == [
         "Reserve",
         "Reserve-2",
         "Reserve-3",
     ]
     assert (
-        transaction.register_call(RESERVE, "first")
-        == transaction.register_call(RESERVE, "first")
+        transaction.register_call(RESERVE, "first").id
+        == transaction.register_call(RESERVE, "first").id
         == "first"
     )
-    assert transaction.register_call(RESERVE, "Reserve-4") == "Reserve-4"
-    assert transaction.register_call(RESERVE) == "Reserve-5"
+    assert transaction.register_call(RESERVE, "Reserve-4").id == "Reserve-4"
+    assert transaction.register_call(RESERVE).id == "Reserve-5"
 
 
 def test_propagation_prefixes_ids_with_the_call_id() -> None:
@@ -47,8 +48,8 @@ def test_propagation_prefixes_ids_with_the_call_id() -> None:
 
     assert (one.id, two.id, two.after) == ("Reserve/hold", "Reserve/hold-2", ("Reserve/hold",))
     assert incoming.with_id(tcc("a.hold", id="fee")).id == "Reserve/fee"
-    assert incoming.register_call(RESERVE) == "Reserve/Reserve"
-    assert incoming.register_call(RESERVE, "first") == "Reserve/first"
+    assert incoming.register_call(RESERVE).id == "Reserve/Reserve"
+    assert incoming.register_call(RESERVE, "first").id == "Reserve/first"
 
 
 def test_propagation_rejects_duplicate_branch_id() -> None:
@@ -60,16 +61,16 @@ def test_propagation_rejects_duplicate_branch_id() -> None:
 
 
 def test_propagation_shortens_ids_of_deeply_nested_calls() -> None:
-    ids = [TransactionContext("17").register_call("x" * 32)]
+    ids = [TransactionContext("17").register_call("x" * 32).id]
     for _ in range(3):
-        ids.append(TransactionContext("17", ids[-1]).register_call(RESERVE))
+        ids.append(TransactionContext("17", ids[-1]).register_call(RESERVE).id)
         named = TransactionContext("17", ids[-1]).with_id(tcc(f"a.{'v' * 64}"))
         assert named.id.startswith(f"{ids[-1]}/")
         assert ids[-1].startswith(f"{ids[-2]}/")
         assert len(named.id) <= BRANCH_ID_BYTES_MAX
 
     # Another process derives the same ids.
-    assert TransactionContext("17", ids[-2]).register_call(RESERVE) == ids[-1]
+    assert TransactionContext("17", ids[-2]).register_call(RESERVE).id == ids[-1]
     with pytest.raises(errors.InvalidRequest, match=f"too deeply.* {CALL_ID_BYTES_MAX} bytes"):
         TransactionContext("17", ids[-1]).register_call(RESERVE)
 
@@ -101,16 +102,14 @@ def test_propagation_ignores_the_case_of_header_names() -> None:
 
 def test_call_is_settled_by_an_unambiguous_grpc_status() -> None:
     transaction = TransactionContext("17")
-    first = transaction.register_call(RESERVE)
-    transaction.set_call_status(first, "UNAVAILABLE")
+    call = OutgoingCall(transaction, RESERVE)
+    call.set_status(grpc.StatusCode.UNAVAILABLE)
 
-    assert transaction.unsettled == {
-        first: "the call 'Reserve' of /shop.Inventory/Reserve has no definite status (UNAVAILABLE)"
-    }
-    transaction.set_call_status(first, "NOT_FOUND")
-    assert transaction.unsettled == {}
-    transaction.set_call_status(first, "UNAVAILABLE")  # of the same call, sent twice at once
-    assert list(transaction.unsettled) == [first]
+    assert f"the call '{RESERVE} (UNAVAILABLE)' has no definite status" in transaction.obstacles()
+    call.set_status(grpc.StatusCode.NOT_FOUND)
+    assert not transaction.obstacles()
+    call.set_status(grpc.StatusCode.UNAVAILABLE)  # of the same call, sent twice at once
+    assert transaction.obstacles()
 
 
 @pytest.mark.parametrize("status", [200, 204, 303, 400, 404, 409, 429, 499])
@@ -118,7 +117,7 @@ def test_http_call_is_settled_by_an_unambiguous_status(status: int) -> None:
     transaction = TransactionContext("17")
     OutgoingCall(transaction, "inventory/reserve").set_status(status)
 
-    assert transaction.unsettled == {}
+    assert not transaction.obstacles()
 
 
 @pytest.mark.parametrize("status", [0, 100, 408, 500, 502, 503, 504, 599, 999])
@@ -127,10 +126,9 @@ def test_http_call_is_not_settled_by_an_ambiguous_status(status: int) -> None:
     call = OutgoingCall(transaction, "inventory/reserve")
     call.set_status(status)
 
-    reason = f"the call 'reserve' of inventory/reserve has no definite status ({status})"
-    assert transaction.unsettled == {"reserve": reason}
+    assert "the call 'inventory/reserve" in transaction.obstacles()
     call.set_status(200)
-    assert transaction.unsettled == {}
+    assert not transaction.obstacles()
 
 
 def test_http_call_rejects_a_status_that_is_not_a_number() -> None:
@@ -140,7 +138,7 @@ def test_http_call_rejects_a_status_that_is_not_a_number() -> None:
         with pytest.raises(TypeError):
             call.set_status(response)
 
-    assert list(transaction.unsettled) == ["reserve"]
+    assert "the call 'reserve' has no definite status" in transaction.obstacles()
 
 
 def test_http_call_id_has_the_prefix_of_the_incoming_call() -> None:
@@ -175,21 +173,13 @@ def test_call_replaces_copied_headers_in_any_case_and_removes_them_outside() -> 
         assert headers == {"Accept": "*/*", **(inside.headers if call is inside else {})}
 
 
-def test_call_with_an_id_in_a_header_fails_and_stays_unsettled() -> None:
-    transaction = TransactionContext("17")
-    with pytest.raises(errors.InvalidRequest, match=r"inside `trypact\.call_id"):
-        OutgoingCall(transaction, "reserve").write_headers({"Trypact-Call": "mine"})
-
-    assert list(transaction.unsettled) == ["reserve"]
-
-
 def test_call_needs_a_new_status_when_its_headers_are_written_again() -> None:
     transaction = TransactionContext("17")
     call = OutgoingCall(transaction, "debit")
     call.set_status(307)
     call.write_headers({})
 
-    assert list(transaction.unsettled) == ["debit"]
+    assert "the call 'debit' has no definite status" in transaction.obstacles()
     transaction.has_ended = True
     with pytest.raises(errors.InvalidRequest, match="its block has ended"):
         call.write_headers({})
@@ -201,7 +191,32 @@ def test_call_is_no_success_when_its_last_status_is_an_error() -> None:
     call.set_status(307)
     call.set_status(404)
 
-    assert (transaction.call_ids, transaction.unsettled) == ([], {})
+    report = transaction.report()
+    assert (report["call_ids"], report["failed_call_ids"]) == ([], ["coupon"])
+
+
+def test_call_is_optional_only_if_all_its_requests_are() -> None:
+    transaction = TransactionContext("17")
+    with bind_transaction(transaction), trypact.call_id("debit"):
+        OutgoingCall.begin_sync().set_status(429)
+        with trypact.optional():
+            OutgoingCall.begin_sync().set_status(429)
+
+    assert transaction.report()["failed_call_ids"] == ["debit"]
+
+
+def test_optional_context_does_not_apply_in_an_inner_block() -> None:
+    transaction = TransactionContext("17")
+    with trypact.optional(), bind_transaction(transaction):
+        OutgoingCall.begin_sync()
+
+    assert transaction.obstacles()
+
+
+@pytest.mark.parametrize("participants", ["account", [["account"]]])
+def test_declaration_must_be_a_collection_of_names(participants: Any) -> None:
+    with pytest.raises(errors.InvalidRequest, match=r"requires: is .*; allowed: "):
+        TransactionContext("17").require(participants)
 
 
 def test_explicit_call_id_applies_in_a_worker_without_the_context_of_the_block() -> None:

@@ -80,7 +80,7 @@ async def closed(client: trypact.Client) -> None:
 @contextlib.asynccontextmanager
 async def undecided_run(client: trypact.Client) -> AsyncIterator[trypact.Transaction]:
     """Yield a run that never ends, as if its process had died."""
-    tx = client.transaction("order", xid=XID)
+    tx = client.transaction("order", xid=XID, requires=[])
     await tx.__aenter__()
     yield tx
     tx._exit_stack.close()
@@ -411,7 +411,7 @@ async def sell(
 
 async def buy(client: trypact.Client, sell: Sell, *calls: list[int]) -> list[bool]:
     """Run a block that makes parallel calls and ignores their errors."""
-    async with client.transaction("order", xid=XID) as tx:
+    async with client.transaction("order", xid=XID, requires=[]) as tx:
         return await asyncio.gather(*(sell(tx, amounts) for amounts in calls))
 
 
@@ -459,7 +459,7 @@ async def test_joined_refusal_is_repeated_in_the_same_call(
 ) -> None:
     for _ in range(2):
         with pytest.raises(trypact.TransactionCancelled, match="TOO_LITTLE"):
-            async with client.transaction("order", xid=XID) as tx:
+            async with client.transaction("order", xid=XID, requires=[]) as tx:
                 assert [await sell(tx, [30]), await sell(tx, [500])] == [True, False]
         await closed(client)
 
@@ -477,7 +477,7 @@ async def test_commit_covers_deeply_nested_calls(
         outgoing.set_status(200)
 
     for _ in range(2):
-        async with client.transaction("order", xid=XID) as tx:
+        async with client.transaction("order", xid=XID, requires=[]) as tx:
             await call(tx, 3)
 
     assert world.bank.account == (96, 0)
@@ -497,7 +497,7 @@ async def test_joined_conflict_cancels_when_the_service_hides_it(
         await sell(earlier, 30)
 
     with pytest.raises(trypact.TransactionCancelled, match="BranchConflict"):
-        async with client.transaction("order", xid=XID) as tx:
+        async with client.transaction("order", xid=XID, requires=[]) as tx:
             await sell(tx, 31)
     await closed(client)
     assert world.bank.account == (100, 0)
@@ -524,7 +524,7 @@ async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
     world: World, client: trypact.Client
 ) -> None:
     with pytest.raises(errors.CallNotJoined, match="the call 'transfer'"):
-        async with client.transaction("order", xid=XID) as tx:
+        async with client.transaction("order", xid=XID, requires=[]) as tx:
             call = await tx.outgoing("transfer")
             async with stopped(client, call.headers) as joined:
                 await joined.try_("bank.freeze", {"amount": 30})
@@ -539,7 +539,7 @@ async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
 async def test_commit_confirms_no_branch_that_a_concurrent_run_adds_to_its_call(
     world: World, client: trypact.Client, call_id: str
 ) -> None:
-    async with client.transaction("order", xid=XID) as tx:
+    async with client.transaction("order", xid=XID, requires=[]) as tx:
         async with served(client, tx, "sell") as joined:
             await joined.try_("bank.freeze", {"amount": 30})
         async with stopped(client, {"trypact-xid": XID, "trypact-call": call_id}) as other:
@@ -563,7 +563,7 @@ async def test_run_confirms_no_nested_call_that_an_earlier_run_has_left(
         await sell(earlier, "PayWithBalance")
 
     with pytest.raises(errors.XidConflict):
-        async with client.transaction("order", xid=XID) as tx:
+        async with client.transaction("order", xid=XID, requires=[]) as tx:
             await sell(tx, "PayWithCoins")
 
     assert (await client.wait(XID)).cancelled
@@ -573,7 +573,7 @@ async def test_run_confirms_no_nested_call_that_an_earlier_run_has_left(
 async def test_call_stays_ended_after_a_restart(
     world: World, client: trypact.Client, sell: Sell
 ) -> None:
-    async with client.transaction("order", xid=XID) as tx:
+    async with client.transaction("order", xid=XID, requires=[]) as tx:
         assert await sell(tx, [30, 5])
         await world.stop()
         await world.start()

@@ -76,7 +76,7 @@ async def buy(coordinator: str, service: str, xid: str) -> None:
     async with (
         trypact.Client(coordinator) as client,
         calling(service) as take,
-        client.transaction("purchase", xid=xid, timeout=5.0),
+        client.transaction("purchase", xid=xid, timeout=5.0, requires=[]),
     ):
         await take(Move(1))
         os.kill(os.getpid(), signal.SIGKILL)

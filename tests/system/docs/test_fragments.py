@@ -6,6 +6,7 @@ The test provides these objects, runs the unchanged fragment and checks its effe
 
 import ast
 import asyncio
+import contextlib
 import inspect
 import json
 import logging
@@ -30,6 +31,7 @@ from pymongo import MongoClient
 from pymongo.client_session import ClientSession
 from redis import Redis
 from redis.asyncio import Redis as AsyncRedis
+from requests import Session as RequestsSession
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -542,37 +544,45 @@ async def test_existing_services_page_grpc_fragments_run(rows: SqlAlchemyFence) 
         await names["channel"].close()
 
 
-class Http:
-    """An HTTP client whose requests run the service fragment of the page."""
-
-    def __init__(self, service: str, names: dict[str, Any], status_code: int = 200) -> None:
-        self.service = service
-        self.names = names
-        self.status_code = status_code
-
-    async def post(self, url: str, json: Any, headers: dict[str, str]) -> Any:
-        self.headers = {key.title(): value for key, value in headers.items()}
-        await run(self.service, {**self.names, "request": self, "order": json})
-        return self
-
-    def raise_for_status(self) -> None:
-        """Accept any status, so that the end of the block has to judge it."""
-
-
 async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) -> None:
-    calling, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
-    participant = trypact.Participant("inventory", fence=rows)
-    participant.tcc("reserve")(Anything)
+    page = "docs/how-to/existing-services.md"
+    (ordering,) = fragments(page, "An order with two services")
+    (requiring,) = fragments(page, "Required participants")
+    with_requests, joining = fragments(page, "Over HTTP")
+    (optional,) = fragments(page, "Optional calls")
+    (by_hand,) = fragments(page, "Other clients")
+    participants = [trypact.Participant(name, fence=rows) for name in ("inventory", "account")]
+    for participant in participants:
+        participant.tcc("reserve")(Anything)
+    limited: set[str] = set()
 
-    async with Environment([participant]) as env:
-        names = {**NAMES, "client": env, "url": "https://inventory/reserve", "order": {}}
-        names["http"] = Http(joining, names)
-        await run(calling, names)
+    async def serve(request: httpx.Request) -> httpx.Response:
+        if request.url.host in limited:
+            return httpx.Response(429)
+        await run(joining.replace("inventory", request.url.host), {**names, "request": request})
+        return httpx.Response(200)
+
+    async with Environment(participants) as env:
+        plain_client = partial(httpx.AsyncClient, transport=httpx.MockTransport(serve))
+        names = {**NAMES, "client": env, "order": {"cents": 5}, "contextlib": contextlib}
+        names["httpx"] = SimpleNamespace(
+            AsyncClient=plain_client, TransportError=httpx.TransportError
+        )
+        for fragment in ordering, requiring, optional:
+            await run(fragment, names)
+            assert actions(names["tx"]) == ["inventory.reserve", "account.reserve"]
+
+        limited.add("account")
+        for fragment in ordering, requiring:
+            with pytest.raises(trypact.errors.ParticipantMissing, match="'account', but this run"):
+                await run(fragment, names)
+        await run(optional, names)
+        assert actions(names["tx"]) == ["inventory.reserve"]
+
+        names["http"] = plain_client()
+        await run(by_hand, names)
         assert [branch.id for branch in names["tx"].outcome.branches] == ["reserve/reserve"]
-
-        names["http"] = Http(joining, names, status_code=504)
-        with pytest.raises(trypact.errors.TryUnsettled):
-            await run(calling, names)
+    await run(with_requests, {"requests": SimpleNamespace(Session=RequestsSession)})
 
 
 @asynccontextmanager
@@ -619,36 +629,13 @@ async def test_existing_services_page_lookup_fragment_commits(rows: SqlAlchemyFe
 async def test_existing_services_page_repeated_call_reserves_once(rows: SqlAlchemyFence) -> None:
     (repeating,) = fragments("docs/how-to/existing-services.md", "Calls that fail")
 
-    async with joining_inventory(rows) as names, names["client"].transaction("order") as tx:
+    async with (
+        joining_inventory(rows) as names,
+        names["client"].transaction("order", requires=["inventory"]) as tx,
+    ):
         await run(repeating, names | {"request": generated.ReserveRequest(sku="lost")})
 
     assert [branch.id for branch in tx.outcome.branches] == ["stock/reserve"]
-
-
-async def test_existing_services_page_hooks_propagate_through_a_redirect(
-    rows: SqlAlchemyFence,
-) -> None:
-    (hooks,) = fragments("docs/how-to/existing-services.md", "Other clients")
-    participant = trypact.Participant("inventory", fence=rows)
-    participant.tcc("reserve")(Anything)
-
-    async with Environment([participant]) as env:
-
-        async def serve(request: httpx.Request) -> httpx.Response:
-            if request.url.path == "/old":
-                return httpx.Response(307, headers={"location": "/reserve"})
-            async with env.joined(request.headers.items()) as joined:
-                await joined.try_("inventory.reserve")
-            return httpx.Response(200)
-
-        client_class = partial(httpx.AsyncClient, transport=httpx.MockTransport(serve))
-        names = {**NAMES, "httpx": SimpleNamespace(AsyncClient=client_class)}
-        await run(hooks, names)
-        async with names["http"] as http, env.transaction("order") as tx:
-            for path in ("old", "reserve"):
-                await http.post(f"http://inventory/{path}", follow_redirects=True)
-
-    assert [branch.id for branch in tx.outcome.branches] == ["call/reserve", "call-2/reserve"]
 
 
 def actions(tx: trypact.Transaction) -> list[str]:

@@ -1,7 +1,4 @@
-"""Services of a release and of the working tree call each other during a rolling upgrade.
-
-Release 0.3 has no run ids, so the working tree logs which calls it cannot check.
-"""
+"""Services of a release and of the working tree call each other during a rolling upgrade."""
 
 import asyncio
 import itertools
@@ -12,6 +9,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+import trypact
 from trypact.fence import sqlite_engine
 
 from tests.support.repository import ROOT
@@ -77,29 +75,17 @@ async def test_new_coordinator_checks_chains_with_services_of_the_last_release(
             assert "no service has joined" in response.text
 
 
-async def test_new_coordinator_confirms_chains_of_both_versions_and_logs_what_it_cannot_check(
-    release_0_3: Path, tmp_path: Path
+async def test_coordinator_of_0_4_rejects_a_declaration_that_it_cannot_check(
+    release: Path, tmp_path: Path
 ) -> None:
-    async with chains_of(ROOT, release_0_3, tmp_path) as chains:
-        await confirm_each_mix_of_versions_twice(chains)
-        # A new caller is protected at once, whatever the version of the service that does not join.
-        for version in ("old", "new"):
-            response = await chains.order(f"plain-{version}", "new/start", f"{version}/plain")
-            assert "no service has joined" in response.text
-        # An old caller keeps its calls to services that do not join.
-        assert (await chains.order("unchecked", "old/start", "new/plain")).status_code == 200
+    async with (
+        chains_of(release, release, tmp_path) as chains,
+        trypact.Client(chains.address) as client,
+    ):
+        for xid, paths in {"commit": ["new/start"], "end": ["old/start", "new/join"]}.items():
+            assert (await chains.order(xid, *paths)).status_code == 409
+            outcome = await client.wait(xid)
+            assert outcome.cancelled
+            assert "needs-a-coordinator-of-0.5" in outcome.reason
 
-        for warning in ("an initiator has committed", "a service has ended a call"):
-            chains.coordinator.wait_for(f"{warning} without a run id, so the coordinator cannot")
-            assert chains.coordinator.output.count(warning) == 1
-        assert "cannot check" not in chains.links["new"].output
-
-
-async def test_new_services_log_what_an_old_coordinator_cannot_check(
-    release_0_3: Path, tmp_path: Path
-) -> None:
-    async with chains_of(release_0_3, release_0_3, tmp_path) as chains:
-        await confirm_each_mix_of_versions_twice(chains)
-
-        chains.links["new"].wait_for("cannot check that the services .* upgrade the coordinator")
-        assert chains.links["new"].output.count("upgrade the coordinator") == 1
+        assert chains.bank.account == (100, 0)

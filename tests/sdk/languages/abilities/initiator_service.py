@@ -20,6 +20,7 @@ import httpx
 import trypact
 from sqlalchemy import text
 from trypact.client._own_participants import own_participants
+from trypact.contrib.httpx import propagate
 from trypact.contrib.interceptors import SyncClientInterceptor, SyncServerInterceptor
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 from trypact.inbox import Inbox
@@ -33,7 +34,7 @@ NOT_COPIED = ("host", "connection", "content-", "transfer-encoding", "accept-enc
 incoming_headers: ContextVar[list[tuple[str, str]]] = ContextVar("incoming_headers")
 app = flask.Flask(__name__)
 client = trypact.SyncClient(sys.argv[1])
-http = httpx.Client(timeout=None)
+transport = httpx.HTTPTransport()
 engine = postgresql_engine(os.environ["DATABASE_URL"], pool_size=20)
 shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
 wallet = trypact.Participant("wallet", fence=SqlAlchemyFence(engine))
@@ -65,7 +66,7 @@ def run() -> Any:
         branches = [getattr(trypact, each.pop("kind"))(**each) for each in start["branches"]]
         client.execute(start["name"], branches, **options)
         return "null"
-    with client.transaction(start["name"], **options) as tx:
+    with client.transaction(start["name"], requires=start.get("requires"), **options) as tx:
         results = perform(tx, script["steps"])
     perform(None, script.get("after", ()))
     return results
@@ -134,6 +135,11 @@ def perform_step(tx: Any, step: Any) -> Any:
             return tx.try_(**step["branch"])
         case "send":
             getattr(tx, step["branch"].pop("kind"))(**step["branch"])
+        case "require":
+            tx.require(step["participant"])
+        case "call" if step.get("thread"):
+            with ThreadPoolExecutor(1) as pool:
+                return pool.submit(call, step).result()
         case "call":
             return call(step)
         case "nest":
@@ -153,18 +159,28 @@ def call(step: Any) -> Any:
     with ExitStack() as scopes:
         if step.get("outside"):
             scopes.enter_context(trypact.outside())
+        if step.get("optional"):
+            scopes.enter_context(trypact.optional())
         if "id" in step:
             scopes.enter_context(trypact.call_id(step["id"]))
-        headers = dict(incoming_headers.get()) if step.get("copy") else {}
+        headers = dict(incoming_headers.get([])) if step.get("copy") else {}
         send = call_over_http if step["url"].startswith("http") else call_over_grpc
         return send(step, headers)
 
 
 def call_over_http(step: Any, headers: dict[str, str]) -> Any:
-    outgoing = trypact.OutgoingCall.begin_sync()
-    outgoing.write_headers(headers)
-    response = http.post(step["url"], json={"steps": step["steps"]}, headers=headers)
-    outgoing.set_status(response.status_code)
+    http = httpx.Client(transport=transport, timeout=None)
+    request = http.build_request(
+        "POST", step["url"], json={"steps": step["steps"]}, headers=headers
+    )
+    if step.get("via") == "entry":
+        outgoing = trypact.OutgoingCall.begin_sync(description=f"POST {request.url.path}")
+        outgoing.write_headers(request.headers)
+        response = http.send(request)
+        outgoing.set_status(response.status_code)
+    else:
+        service = "http://other.invalid" if step.get("foreign") else request.url.join("/")
+        response = propagate(http, to=[service]).send(request)
     if response.is_error:
         raise RuntimeError(response.text)
     return response.json()
@@ -248,6 +264,10 @@ if __name__ == "__main__":
     server.add_insecure_port(sys.argv[2])
     server.start()
     routes = DispatcherMiddleware(app, {"/trypact": shop.wsgi(), "/wallet": wallet.wsgi()})
+    for number in range(2, 8):
+        further = trypact.Participant(f"wallet{number}", fence=SqlAlchemyFence(engine))
+        further.tcc("pay")(Pay)
+        routes.mounts[f"/{further.name}"] = further.wsgi()
     # The participants stand for other services, and share this process only to save its start. The
     # server has no limit for its threads, so the scripts can wait for them.
     own_participants.clear()

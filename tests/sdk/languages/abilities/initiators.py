@@ -49,6 +49,8 @@ TABLES = (
     ),
 )
 ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
+# The peer also serves `pay` for these participants, each under the path of its name.
+FURTHER_WALLETS = tuple(f"wallet{number}" for number in range(2, 8))
 FAIL: Step = {"do": "fail"}
 # For a called service in Python: as its only step, it responds with a success without joining.
 NOT_JOIN: Step = {"do": "not-join"}
@@ -59,8 +61,13 @@ _keys = count()
 
 
 def script(*steps: Step, after: tuple[Step, ...] = (), **start: object) -> dict[str, Any]:
-    """Return a transaction, whose xid is the attempt of its `key`. `after` follows the commit."""
-    start = {"name": "checkout", "timeout_ms": 600_000, **start}
+    """Return a transaction, whose xid is the attempt of its `key`. `after` follows the commit.
+
+    A block requires no participant by default. With `requires=None` it has no declaration.
+    """
+    start = {"name": "checkout", "timeout_ms": 600_000, "requires": [], **start}
+    if "branches" in start or start["requires"] is None:
+        del start["requires"]
     return {"key": f"key-{next(_keys)}", "start": start, "steps": steps, "after": after}
 
 
@@ -74,12 +81,20 @@ def send(action: str = "wallet.note", kind: str = "message", **fields: object) -
     return {"do": "send", "branch": {"action": action, "kind": kind, "payload": 0, **fields}}
 
 
+def requiring(participant: str) -> Step:
+    """Adds a participant to those that the block requires."""
+    return {"do": "require", "participant": participant}
+
+
 def call(url: str, *steps: Step, **fields: object) -> Step:
     """A propagating call of a service that joins and runs the steps.
 
     Fields:
         id: names the call.
         outside: makes the call outside of the transaction.
+        optional: declares that the call may fail.
+        thread: makes the call on a thread, or with a context, that has no transaction.
+        foreign: uses a client that propagates only to another service.
         copy: first copies the headers of the caller's own incoming request, as tracing code does.
         via: "entry" uses a plain client with the library's public entry.
     """
@@ -101,6 +116,7 @@ class Gate(ThreadingHTTPServer):
     `POST /503` responds with that status. `POST /MODE/URL` forwards the request, with a fault:
 
     * `lossy` drops the first response for each call.
+    * `challenging` responds with 401 to the first request of each call.
     * `answering` responds with 200 in place of the service, as a gateway does with its error page.
     * `hiding` always responds with 200, even if the service is down.
     * `cutting` closes the connection in the middle of the response's body.
@@ -152,6 +168,9 @@ class _GateHandler(BaseHTTPRequestHandler):
         mode, _, url = self.path[1:].partition("/")
         if not url or mode == "answering":
             self._respond(200 if url else int(mode), b"[]")
+            return
+        if mode == "challenging" and not is_repeated:
+            self._respond(401, b"[]")
             return
         forward = partial(self._forward, url, body, self._with_fault(mode, headers))
         if mode == "twice":

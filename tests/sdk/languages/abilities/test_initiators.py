@@ -19,6 +19,7 @@ from tests.sdk.languages.abilities.initiators import (
     ignoring,
     order,
     pay,
+    requiring,
     run_system,
     script,
     send,
@@ -180,6 +181,78 @@ def propagation(system: System, service: Initiator) -> None:
     check(service, twice, [[5], [5]], {"call/pay": "confirm"})
 
 
+@ability("a block commits only with the participants that it requires")
+def required_participants(system: System, service: Initiator) -> None:
+    peer, here = peer_of(service), service.join
+    debit, missing = call(peer, pay()), "requires the participant 'wallet'"
+    check(service, script(pay(), requires=["wallet"]), [5], {"pay": "confirm"})
+    deep = script(call(peer, debit), requires=["wallet"])
+    check(service, deep, [[[5]]], {"call/call/pay": "confirm"})
+    lost = ignoring(debit | {"thread": True})
+    for steps in [], [lost], [call(peer)], [send()]:
+        check(service, script(*steps, requires=["wallet"]), missing, {})
+    coupon = script(pay(), requiring("coupon"), requires=["wallet"])
+    check(service, coupon, "requires the participant 'coupon'", {"pay": "cancel"})
+    # For a joined service, only the branches within its call count.
+    joined = script(call(here, requiring("wallet"), debit))
+    check(system.peer, joined, [[None, [5]]], {"call/call/pay": "confirm"})
+    without_debit = ignoring(call(here, requiring("wallet"), lost))
+    check(system.peer, script(pay(), without_debit), missing, {"pay": "cancel"})
+
+
+@ability("a block without a declaration cannot propagate, or end without a branch")
+def undeclared_blocks(system: System, service: Initiator) -> None:
+    debit, remedy = call(peer_of(service), pay()), "declare the participants"
+    for step in debit, ignoring(debit), ignoring(debit | {"optional": True}):
+        check(service, script(pay(), step, requires=None), remedy, {"pay": "cancel"})
+    check(service, script(ignoring(debit | {"thread": True}), requires=None), remedy, {})
+    check(service, script(pay(), requires=None), [5], {"pay": "confirm"})
+    check(service, script(send(), requires=None), [None], {"note": "confirm"})
+    late = script(requiring("wallet"), debit, requires=None)
+    check(service, late, [None, [5]], {"call/pay": "confirm"})
+    check(service, script(requires=[]), [], {})
+
+
+@ability("a failed call prevents the commit, unless it is optional or repeated")
+def failed_calls(system: System, service: Initiator) -> None:
+    peer, gate = peer_of(service), system.gate
+    if service.is_grpc:
+        unavailable = call(free_address())
+        rejected = {"/Script/call (FAILED_PRECONDITION)": call(peer, pay() | {"do": "nest"})}
+    else:
+        unavailable = call(f"{gate.url}/503")
+        rejected = {f"POST /{n} ({n})": call(f"{gate.url}/{n}") for n in (401, 403, 404, 429)}
+    for name, step in rejected.items():
+        check(service, script(pay(), ignoring(step)), name, {"pay": "cancel"})
+        joined = ignoring(call(service.join, pay(), ignoring(step)))
+        check(system.peer, script(joined), name, {"call/pay": "cancel"})
+    for step in unavailable, *rejected.values():
+        optional = ignoring(step | {"optional": True})
+        check(service, script(pay(), optional), [5, None], {"pay": "confirm"})
+    # The customer gets the reason of a refusal, even if the block has ignored the response.
+    refused = script(ignoring(call(peer, pay(-1))), requires=["wallet"])
+    check(service, refused, "no_money", {})
+    unproven = call(peer, NOT_JOIN, optional=True)
+    check(service, script(pay(), unproven), BOTH_REMEDIES, {"pay": "cancel"})
+    if not service.is_grpc:
+        check(service, script(ignoring(unavailable)), "POST /503", {})
+        check(service, script(unproven), "'POST /join'", {})
+        login = call(gate.through("challenging", peer), pay(), id="debit")
+        check(service, script(ignoring(login), login), [None, [5]], {"debit/pay": "confirm"})
+        cut = ignoring(call(gate.through("cutting", peer), pay(), optional=True))
+        check(service, script(cut, pay()), "failed call", {"call/pay": "cancel", "pay": "cancel"})
+
+
+@ability("an HTTP client propagates only to the services that it is given")
+def other_services(system: System, service: Initiator) -> None:
+    issuer = call(f"{system.gate.url}/200", foreign=True, copy=True)
+    check(service, script(issuer, pay(), requires=None), [[], 5], {"pay": "confirm"})
+    joined = script(call(service.join, issuer, call(system.peer.join, pay())))
+    check(system.peer, joined, [[[], [5]]], {"call/call/pay": "confirm"})
+    for headers in system.gate.headers[-2:]:
+        assert not [name for name in headers if name.startswith("trypact-")]
+
+
 @ability("a call without a definite response prevents the commit")
 def ambiguous_calls(system: System, service: Initiator) -> None:
     failing = [f"{system.gate.url}/{status}" for status in (408, 500, 504)]
@@ -187,8 +260,6 @@ def ambiguous_calls(system: System, service: Initiator) -> None:
     for url in [free_address()] if service.is_grpc else [f"http://{free_address()}", *failing]:
         check(service, script(pay(), ignoring(call(url))), "cannot commit", {"pay": "cancel"})
     if not service.is_grpc:
-        missing = ignoring(call(f"{system.gate.url}/404"))
-        check(service, script(pay(), missing), [5, None], {"pay": "confirm"})
         # The caller sees an error after the status 200, and pays in another way.
         for fields in {}, {"via": "entry"}:
             cut = ignoring(call(system.gate.through("cutting", system.peer.join), pay(), **fields))
@@ -262,9 +333,9 @@ def forged_headers(system: System, service: Initiator) -> None:
     debit = call(peer, pay(), copy=True)
     both = dict.fromkeys(["call/call/pay", "call/call-2/pay"], "confirm")
     check(system.peer, script(call(here, debit, debit)), [[[5], [5]]], both)
-    chosen = script(pay(), ignoring(debit), ignoring(debit))
-    assert "cannot commit" in service.run(chosen, **{"trypact-call": "mine"})
-    assert system.rows(chosen["key"]) == {"pay": "cancel"}
+    chosen = script(debit, debit)
+    assert service.run(chosen, **{"trypact-call": "mine"}) == [[5], [5]]
+    assert system.rows(chosen["key"]) == {"call/pay": "confirm", "call-2/pay": "confirm"}
     guessed = script(debit, debit)
     response = service.run(guessed, **(forged | {"trypact-xid": guessed["key"]}))
     paid = list(system.rows(guessed["key"]).values())

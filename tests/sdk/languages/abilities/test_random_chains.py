@@ -3,6 +3,7 @@
 Each order is a tree of services that make payments, and one of its callers is the focus. The first
 run waits at a pause in the focus while services are killed. The second run then differs from it in
 that service: it makes a further call, has another order of steps, or meets a faulty proxy.
+Or it loses a call and continues, as behind a circuit breaker.
 """
 
 import random
@@ -17,6 +18,7 @@ import pytest
 
 from tests.sdk.languages.abilities.initiators import (
     FAIL,
+    FURTHER_WALLETS,
     NOT_JOIN,
     Initiator,
     Step,
@@ -24,6 +26,7 @@ from tests.sdk.languages.abilities.initiators import (
     call,
     ignoring,
     pay,
+    requiring,
     run_system,
     script,
 )
@@ -41,11 +44,20 @@ pytestmark = [
 COLUMNS = ("Python, HTTP", "Go", "Java", "TypeScript")
 ORDERS_IN_A_ROUND = 30
 DEPTH_MAX = 2
+PARTICIPANTS = ("wallet", *FURTHER_WALLETS)
 # The modes of `Gate`.
 PROXY_FAULTS = ("answering", "hiding", "cutting", "twice", "lossy", "copying", "stripping")
 # A lookup that does not join shifts the ids of the later calls, which is hardest to detect.
 LOOKUPS = ("joined lookup", "outside lookup", *["lookup that does not join"] * 4)
-VARIATIONS = (*PROXY_FAULTS, *LOOKUPS, "other order of steps", "other payments", "error")
+LOST_CALLS = ("skipped call", "call with a 4xx", "call on another thread")
+VARIATIONS = (
+    *PROXY_FAULTS,
+    *LOOKUPS,
+    *LOST_CALLS,
+    "other order of steps",
+    "other payments",
+    "error",
+)
 
 
 @dataclass(eq=False)
@@ -56,6 +68,12 @@ class Work:
     # Only a few amounts occur, so that two calls which are taken for one go unnoticed by the fence.
     cents: list[int]
     calls: list["Work"]
+    # No other part of the tree has it, because a second call to a participant can be lost unseen.
+    participant: str
+
+    def participants(self) -> list[str]:
+        below = [name for each in self.calls for name in each.participants()]
+        return [self.participant, *below] if self.cents else below
 
     def all_cents(self) -> Counter[int]:
         return sum((each.all_cents() for each in self.calls), Counter(self.cents))
@@ -121,28 +139,42 @@ class Customers:
         if variation == "other payments":
             work = self._work_of(work.service, depth=0)
         pause = self._system.gate.pause | {"url": f"{self._system.gate.url}/{order.key}"}
+        # Either the initiator requires all participants, or each caller one for each of its calls.
+        is_declared_at_start = self._random.random() < 0.5
 
         def steps_of(part: Work) -> list[Step]:
-            steps = [pay(cents, id=f"pay-{index}") for index, cents in enumerate(part.cents)]
+            action = f"{part.participant}.pay"
+            steps = [
+                pay(cents, id=f"pay-{index}", action=action)
+                for index, cents in enumerate(part.cents)
+            ]
             steps += [self._call(part, called, steps_of(called)) for called in part.calls]
             if part is order.focus:
                 self._vary(steps, variation)
                 if pauses:
                     # Mostly at the end, where the run leaves the most behind.
                     steps.insert(min(self._random.randint(0, 3 * len(steps)), len(steps)), pause)
+            if not is_declared_at_start:
+                steps[:0] = [requiring(called.participants()[0]) for called in part.calls]
             return steps
 
-        body = script(*steps_of(work)) | {"key": order.key}
+        requires = work.participants() if is_declared_at_start else None
+        body = script(*steps_of(work), requires=requires) | {"key": order.key}
         order.runs.append(Run(work, body, self._system.submit(work.service, body)))
         return order.runs[-1]
 
-    def _work_of(self, service: Initiator, depth: int) -> Work:
+    def _work_of(self, service: Initiator, depth: int, position: int = 0) -> Work:
         """Return random work. An initiator calls a service, and each last service pays."""
         draw = self._random
         calls = 0 if depth == DEPTH_MAX else draw.randint(0 if depth else 1, 2)
         cents = draw.choices([1, 2], k=draw.randint(0 if calls else 1, 2))
         called = draw.choices(self._services, k=calls)
-        return Work(service, cents, [self._work_of(each, depth + 1) for each in called])
+        # The positions are those of a binary heap.
+        below = [
+            self._work_of(each, depth + 1, 2 * position + number)
+            for number, each in enumerate(called, 1)
+        ]
+        return Work(service, cents, below, PARTICIPANTS[position])
 
     def _call(self, caller: Work, called: Work, steps: list[Step]) -> Step:
         """Return a call, half of which copy the caller's headers. Python calls Python over gRPC."""
@@ -162,6 +194,13 @@ class Customers:
         }
         if variation in inserted:
             steps.insert(index, inserted[variation])
+        elif variation == "skipped call":
+            del steps[index]
+        elif variation == "call with a 4xx":
+            status = self._random.choice((401, 403, 404, 429))
+            steps[index] = ignoring(call(f"{self._system.gate.url}/{status}"))
+        elif variation == "call on another thread":
+            steps[index] = ignoring(steps[index] | {"thread": True})
         elif variation == "other order of steps":
             self._random.shuffle(steps)
         elif variation in PROXY_FAULTS and steps[index]["url"].startswith("http"):
@@ -174,6 +213,8 @@ class Customers:
 @pytest.fixture
 def system(tmp_path: Path, postgres_url: str) -> Iterator[System]:
     with run_system(tmp_path, postgres_url) as running:
+        for name in FURTHER_WALLETS:
+            running.add(name, f"{running.peer.url}/{name}", "pay:tcc")
         yield running
 
 
@@ -234,6 +275,12 @@ def test_random_chains_pay_exactly_what_the_customer_was_told(system: System, se
             run = customers.start(order)
             assert run.was_confirmed, run.response.result()
         judge(system, order)
+    # No earlier run has left branches here, which would reveal the lost call by themselves.
+    for number, variation in enumerate(LOST_CALLS):
+        for order in customers.new_orders(f"lost{number}", 2 * len(services)):
+            run = customers.start(order, variation)
+            assert not run.was_confirmed, run.body
+            judge(system, order)
     shuffled = random.Random(seed).sample(services, len(services))
     for number, victims in enumerate([[], shuffled[:2], shuffled[2:]]):
         orders = customers.new_orders(f"round{number}", ORDERS_IN_A_ROUND)

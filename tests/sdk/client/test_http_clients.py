@@ -1,0 +1,223 @@
+"""The propagating clients for httpx and requests, judged by the bank's account."""
+
+import asyncio
+from collections.abc import AsyncIterator, Generator
+from contextlib import nullcontext, suppress
+from typing import Any
+
+import flask
+import httpx
+import pytest
+import pytest_asyncio
+import requests
+import trypact
+import trypact.contrib.httpx
+import trypact.contrib.requests
+from trypact import errors
+from trypact.client._propagation import TransactionContext, bind_transaction
+
+from tests.sdk.client.http_seller import serving
+from tests.support.waiting import SECONDS_MAX
+from tests.support.world import World
+
+
+def pay(client: trypact.SyncClient) -> Any:
+    with client.joined(flask.request.headers.items()) as tx:
+        tx.try_("bank.freeze", {"amount": 1})
+    return "paid"
+
+
+def pay_with_token(client: trypact.SyncClient) -> Any:
+    return pay(client) if "authorization" in flask.request.headers else ("expired", 401)
+
+
+def pay_and_break_off(client: trypact.SyncClient) -> Any:
+    return flask.Response(iter([pay(client)]), headers={"content-length": "100"})
+
+
+def issue_token(client: trypact.SyncClient) -> Any:
+    assert "trypact" not in str(flask.request.headers).lower()
+    return "token"
+
+
+def pay_and_leave(client: trypact.SyncClient) -> Any:
+    pay(client)
+    return flask.redirect("/token", 307)
+
+
+VIEWS: dict[str, Any] = {
+    "shop/pay": pay,
+    "shop/guarded": pay_with_token,
+    "shop/broken": pay_and_break_off,
+    "shop/leaving": pay_and_leave,
+    "shop/moved": lambda client: flask.redirect("/shop/pay", 307),
+    "shop/limited": lambda client: ("slow down", 429),
+    "token": issue_token,
+}
+
+
+class TokenRefresh(httpx.Auth):
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+        if (yield request).status_code == 401:
+            (yield httpx.Request("POST", request.url.join("/token"))).raise_for_status()
+            request.headers["authorization"] = "Bearer token"
+            yield request
+
+
+class Buyer:
+    """Places orders through one library, and ignores all statuses and broken responses.
+
+    It builds one request for each distinct path, so a repeated path sends the same object again.
+    """
+
+    def __init__(self, library: str, url: str, endpoint: str) -> None:
+        self._library = library
+        self._url = url
+        self._endpoint = endpoint
+        self._services = [f"{url}/shop"]
+        self._httpx_options: dict[str, Any] = {
+            "auth": TokenRefresh(),
+            "base_url": url,
+            "follow_redirects": True,
+            "timeout": SECONDS_MAX,
+            # Loading the certificate authorities would take longer than the test.
+            "verify": False,
+        }
+        self.statuses: list[int] = []
+
+    async def order(self, *paths: str, optional: str = "") -> None:
+        scopes = [(p, trypact.optional if p == optional else nullcontext) for p in paths]
+        if self._library == "async httpx":
+            await self._order_async(scopes)
+        else:
+            await asyncio.to_thread(self._order_sync, scopes)
+
+    async def _order_async(self, scopes: list[tuple[str, Any]]) -> None:
+        http = httpx.AsyncClient(**self._httpx_options)
+        trypact.contrib.httpx.propagate(http, to=self._services)
+        built = {path: http.build_request("POST", path) for path, _ in scopes}
+        client = trypact.Client(self._endpoint, request_timeout=SECONDS_MAX)
+        async with http, client, client.transaction("order", xid="17", requires=["bank"]):
+            for path, scope in scopes:
+                with scope(), suppress(httpx.TransportError):
+                    self.statuses.append((await http.send(built[path])).status_code)
+
+    def _order_sync(self, scopes: list[tuple[str, Any]]) -> None:
+        http, built = self._sync_client([path for path, _ in scopes])
+        client = trypact.SyncClient(self._endpoint, request_timeout=SECONDS_MAX)
+        with http, client, client.transaction("order", xid="17", requires=["bank"]):
+            for path, scope in scopes:
+                with scope(), suppress(httpx.TransportError, requests.RequestException):
+                    response = http.send(built[path])
+                    assert response.content
+                    self.statuses.append(response.status_code)
+
+    def _sync_client(self, paths: list[str]) -> tuple[Any, dict[str, Any]]:
+        if self._library == "httpx":
+            http = httpx.Client(**self._httpx_options)
+            trypact.contrib.httpx.propagate(http, to=self._services)
+            return http, {path: http.build_request("POST", path) for path in paths}
+        session = trypact.contrib.requests.propagate(requests.Session(), to=self._services)
+        session.stream = self._library == "streaming requests"
+
+        def refresh_token(response: requests.Response, **options: Any) -> requests.Response:
+            if response.status_code != 401:
+                return response
+            response.close()
+            session.post(f"{self._url}/token", stream=False).raise_for_status()
+            repeated = response.request.copy()
+            repeated.headers["authorization"] = "Bearer token"
+            return session.send(repeated, **options)
+
+        session.hooks["response"].append(refresh_token)
+        unprepared = {path: requests.Request("POST", self._url + path) for path in paths}
+        return session, {path: session.prepare_request(unprepared[path]) for path in paths}
+
+
+@pytest_asyncio.fixture(params=["httpx", "async httpx", "requests", "streaming requests"])
+async def buyer(request: pytest.FixtureRequest, world: World) -> AsyncIterator[Buyer]:
+    with serving(world, **VIEWS) as url:
+        yield Buyer(request.param, url, world.endpoint)
+
+
+async def test_http_client_pays_once_for_each_call_through_redirects_and_logins(
+    world: World, buyer: Buyer
+) -> None:
+    paying = ["/shop/pay", "/shop/moved", "/shop/guarded", "/shop/leaving"] * 2
+
+    await buyer.order(*paying, "/token", "/shop/limited", optional="/shop/limited")
+
+    assert buyer.statuses == [200] * (len(paying) + 1) + [429]
+    assert world.bank.account == (100 - len(paying), 0)
+
+
+@pytest.mark.parametrize(
+    ("paths", "error", "message"),
+    [
+        (["/token"], errors.ParticipantMissing, "requires the participant 'bank'"),
+        (["/shop/pay", "/shop/limited?key=1"], errors.CallNotJoined, "'POST /shop/limited (429)'"),
+        (["/shop/broken", "/shop/pay"], errors.TryUnsettled, "'POST /shop/broken'"),
+    ],
+    ids=["skipped", "rejected", "broken"],
+)
+async def test_http_client_cancels_an_order_that_lacks_a_call(
+    world: World,
+    client: trypact.Client,
+    buyer: Buyer,
+    paths: list[str],
+    error: type[Exception],
+    message: str,
+) -> None:
+    with pytest.raises(error) as raised:
+        await buyer.order(*paths)
+
+    assert message in str(raised.value)
+    assert (await client.wait("17")).cancelled
+    assert world.bank.account == (100, 0)
+
+
+def offline_client() -> httpx.Client:
+    return httpx.Client(transport=httpx.MockTransport(lambda request: httpx.Response(200)))
+
+
+@pytest.mark.parametrize(
+    ("url", "is_propagated"),
+    [
+        ("https://gateway/account", True),
+        ("https://user@GATEWAY:443/account/debit?cents=5", True),
+        ("https://gateway/accounting", False),
+        ("https://gateway/account/../token", False),
+        ("http://gateway/account", False),
+        ("https://gateway:8443/account", False),
+        ("https://gateway.example.com/account", False),
+        ("https://gateway@example.com/account", False),
+    ],
+)
+def test_http_client_propagates_only_below_a_base_url(url: str, is_propagated: bool) -> None:
+    http = trypact.contrib.httpx.propagate(offline_client(), to=["https://Gateway/account/"])
+
+    with bind_transaction(TransactionContext("17")):
+        sent = http.post(url, headers={"Trypact-Xid": "copied"}).request.headers
+
+    assert sent.get("trypact-xid") == ("17" if is_propagated else None)
+
+
+@pytest.mark.parametrize(
+    "services",
+    [[], "http://account", ["account:8000"], ["http://*.shop"], ["http://a?b"], ["http://a:b"]],
+    ids=str,
+)
+def test_http_client_rejects_services_that_are_no_base_urls(services: Any) -> None:
+    with pytest.raises(errors.InvalidRequest, match="allowed: a list of base URLs"):
+        trypact.contrib.httpx.propagate(offline_client(), to=services)
+
+
+def test_http_client_rejects_a_second_list_of_services() -> None:
+    clients: dict[Any, Any] = {
+        trypact.contrib.httpx: offline_client(),
+        trypact.contrib.requests: requests.Session(),
+    }
+    for module, http in clients.items():
+        module.propagate(http, to=["http://account"])
+        with pytest.raises(errors.InvalidRequest, match="already propagates"):
+            module.propagate(http, to=["http://storage"])
