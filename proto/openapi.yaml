@@ -75,6 +75,7 @@ paths:
                 properties:
                   result: {$ref: "#/components/schemas/Value"}
                   result_base64: {$ref: "#/components/schemas/ResultBase64"}
+                  secret: {$ref: "#/components/schemas/Secret"}
         "202": {$ref: "#/components/responses/Open"}
         "409": {$ref: "#/components/responses/Cancelled"}
         "422": {$ref: "#/components/responses/OtherContent"}
@@ -592,6 +593,9 @@ components:
       description: >-
         A random id of this execution of the block, which its calls carry in the header trypact-run.
         A run that lists calls must send it, because each of them needs a receipt for this id.
+    Secret:
+      type: string
+      description: Lets services join. Only the start of a transaction with a token returns it.
     CallSecret:
       type: string
       description: The header trypact-secret of the request that a joined service has received.
@@ -608,24 +612,36 @@ components:
       format: int64
       minimum: 0
       description: The time after which a failing Try or notice is given up.
+    Name: {type: string, minLength: 1, maxLength: 128}
+    TimeoutMs:
+      type: integer
+      format: int64
+      minimum: 0
+      description: An undecided transaction is cancelled after this time.
 
+    Begin:
+      type: object
+      description: Starts the transaction together with a branch. Not allowed with a call_id.
+      additionalProperties: false
+      required: [name]
+      properties:
+        name: {$ref: "#/components/schemas/Name"}
+        timeout_ms: {$ref: "#/components/schemas/TimeoutMs"}
+        labels: {$ref: "#/components/schemas/Texts"}
+        metadata: {$ref: "#/components/schemas/Texts"}
     Start:
       type: object
       additionalProperties: false
       required: [name]
       properties:
-        name: {type: string, minLength: 1, maxLength: 128}
+        name: {$ref: "#/components/schemas/Name"}
         branches:
           type: array
           minItems: 1
           maxItems: 256
           items: {$ref: "#/components/schemas/Branch"}
         deliveries: {$ref: "#/components/schemas/Deliveries"}
-        timeout_ms:
-          type: integer
-          format: int64
-          minimum: 0
-          description: An undecided transaction is cancelled after this time.
+        timeout_ms: {$ref: "#/components/schemas/TimeoutMs"}
         labels: {$ref: "#/components/schemas/Texts"}
         metadata: {$ref: "#/components/schemas/Texts"}
     Branch:
@@ -666,6 +682,7 @@ components:
         retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
         share_result: {$ref: "#/components/schemas/ShareResult"}
         deliveries: {$ref: "#/components/schemas/Deliveries"}
+        begin: {$ref: "#/components/schemas/Begin"}
         call_id: {$ref: "#/components/schemas/BranchId"}
         secret: {$ref: "#/components/schemas/CallSecret"}
 
@@ -683,9 +700,7 @@ components:
         branches:
           type: array
           items: {$ref: "#/components/schemas/BranchOutcome"}
-        secret:
-          type: string
-          description: Lets services join. Only the start of a transaction with a token returns it.
+        secret: {$ref: "#/components/schemas/Secret"}
     BranchOutcome:
       type: object
       required: [id, kind, action, state, result, reason]

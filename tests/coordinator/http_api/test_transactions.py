@@ -89,24 +89,60 @@ async def test_request_repeats_one_of_the_python_sdk(
     assert len(calls(harness)) == 4
 
 
-@pytest.mark.parametrize("is_explicit", [False, True])
+async def test_branch_with_begin_starts_its_transaction_in_the_same_record(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    _, token = await harness.coordinator.tokens.create("shop", ["initiator"], "test")
+    trace = f"00-{'a' * 32}-{'b' * 16}-01"
+    http.headers.update({"authorization": f"Bearer {token}", "traceparent": trace})
+    begin = {"name": "order", "timeout_ms": 90_000, "labels": {"a": "b"}, "metadata": {"c": "d"}}
+    body = {**RESERVE, "begin": begin}
+
+    first = (await http.put("t/branches/b", json=body)).json()
+
+    assert harness.coordinator.stats.batch_records.count == 1
+    call = harness.participant.calls[0][1].call
+    assert (call.trace_parent, dict(call.metadata)) == (trace, {"c": "d"})
+    assert first == {"result": None, "secret": (await http.put("t", json=begin)).json()["secret"]}
+    assert (await http.put("t/branches/b", json=body)).json() == first
+    assert (await http.put("t/branches/c", json=RESERVE)).json() == {"result": None}
+
+
+async def test_branch_is_not_added_when_its_begin_is_rejected(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    await http.put("t", json={"name": "order"})
+
+    other = await http.put("t/branches/b", json={**RESERVE, "begin": {"name": "refund"}})
+    unnamed = await http.put("t/branches/b", json={**RESERVE, "begin": {}})
+    joined = {**RESERVE, "call_id": "c", "begin": {"name": "order"}}
+
+    assert problem(other) == (422, "XID_CONFLICT")
+    assert unnamed.json()["detail"].startswith("begin.name: is missing")
+    assert problem(await http.put("new/branches/c%2Fb", json=joined)) == (400, "INVALID_ARGUMENT")
+    assert calls(harness) == []
+
+
+@pytest.mark.parametrize("started_by", ["branch", "begin", "request"])
 async def test_interactive_transaction_can_be_repeated(
-    harness: Harness, http: httpx.AsyncClient, is_explicit: bool
+    harness: Harness, http: httpx.AsyncClient, started_by: str
 ) -> None:
     harness.participant.on("fee", "Try", ok(b'{"cents":10}'))
     commit = {"branches": ["fee", "stock"], "deliveries": [{"action": "inventory.tell"}]}
+    begin = {"name": "order", "metadata": {"a": "b"}}
+    body = {**RESERVE, "begin": begin if started_by == "begin" else None}
 
     for _ in range(2):
-        if is_explicit:
-            begun = await http.put("t-2", json={"name": "order", "metadata": {"a": "b"}})
+        if started_by == "request":
+            begun = await http.put("t-2", json=begin)
             assert begun.status_code == 200
         ids = ("fee", "stock", "fee")
-        tried = await asyncio.gather(*(http.put(f"t-2/branches/{i}", json=RESERVE) for i in ids))
+        tried = await asyncio.gather(*(http.put(f"t-2/branches/{i}", json=body) for i in ids))
         committed = await http.post("t-2/commit", json=commit)
 
         assert [each.json()["result"] for each in tried] == [{"cents": 10}, None, {"cents": 10}]
         assert (committed.status_code, committed.json()["state"]) == (200, "confirmed")
-    assert committed.json()["name"] == ("order" if is_explicit else "interactive")
+    assert committed.json()["name"] == ("interactive" if started_by == "branch" else "order")
     assert calls(harness).count(("Try", "fee")) == 1
     assert problem(await http.post("t-2/rollback")) == (409, "ALREADY_CONFIRMED")
     other = await http.put("t-2/branches/fee", json={**RESERVE, "payload": 1})

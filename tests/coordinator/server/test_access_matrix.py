@@ -266,6 +266,8 @@ def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | 
         case "Try":
             sent = as_json(fields["branch"])
             branch_id = quote(sent.pop("id"), safe="")
+            if "begin" in fields:
+                sent["begin"] = {"name": "test"}
             request = "PUT", f"{path}/branches/{branch_id}", sent | deliveries | joined
         case "Commit":
             request = "POST", f"{path}/commit", {"branches": fields["branch_ids"], **deliveries}

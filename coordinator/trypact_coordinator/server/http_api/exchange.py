@@ -24,8 +24,8 @@ from trypact_coordinator.server.http_api.responses import Problem, Response
 # Together they are below 30 s, the shortest of the usual timeouts of proxies.
 WAIT_SECONDS = 20
 STATE_SECONDS = 8
-# The name of a transaction that its first branch starts. It does not depend on the branch, so that
-# concurrent requests start the same transaction.
+# The name of a transaction that a branch without `begin` starts. It does not depend on the branch,
+# so that concurrent requests start the same transaction.
 IMPLICIT_NAME = "interactive"
 # The delay of the first heartbeat. It is short, because that heartbeat proves that the process has
 # received its call key.
@@ -117,14 +117,14 @@ class Exchange:
         self._joined = {"call_id": request.call_id, "secret": request.secret}
         try:
             async with asyncio.timeout(self._wait_seconds()):
-                branch = (await self._try_or_start(request)).branch
+                reply = await self._try_or_start(request)
         except TimeoutError:
             return responses.transaction(await self._state(request.xid), 202)
         except Problem as problem:
             raise await self._explained(problem, request.xid) from None
-        if branch.state == transaction_pb2.BRANCH_STATE_REFUSED:
+        if reply.branch.state == transaction_pb2.BRANCH_STATE_REFUSED:
             raise responses.cancellation(await self._state(request.xid))
-        return responses.result(branch)
+        return responses.result(reply.branch, reply.secret)
 
     async def end_call(self, request: Any) -> Response:
         """End the incoming call of a joined service; with a failure, decide Cancel."""
@@ -196,7 +196,10 @@ class Exchange:
         return responses.deregistration()
 
     async def _try_or_start(self, request: Any) -> Any:
-        """Call Try, with a description of the transaction only if the transaction is unknown."""
+        """Call Try. A request without `begin` gets a default one if its transaction is unknown."""
+        if request.HasField("begin"):
+            request.begin.trace_parent = self._trace_parent()
+            return await self._call("Try", request)
         try:
             return await self._call("Try", request)
         except Problem as problem:

@@ -141,19 +141,18 @@ _BRANCH_FIELDS = {
     "retry_for_ms": _integer(64),
 }
 _BRANCHES = _array(_object({"id": _text, **_BRANCH_FIELDS}))
-_TRANSACTION = _object(
+_BEGIN_FIELDS = {"name": _text, "timeout_ms": _integer(64), "labels": _texts, "metadata": _texts}
+_TRANSACTION = _object({**_BEGIN_FIELDS, "branches": _BRANCHES, "deliveries": _BRANCHES}, "name")
+_TRY = _object(
     {
-        "name": _text,
-        "branches": _BRANCHES,
+        **_BRANCH_FIELDS,
+        "begin": _object(_BEGIN_FIELDS, "name"),
         "deliveries": _BRANCHES,
-        "timeout_ms": _integer(64),
-        "labels": _texts,
-        "metadata": _texts,
-    },
-    "name",
+        "call_id": _text,
+        "secret": _text,
+    }
 )
 _IDS = _array(_text)
-_TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES, "call_id": _text, "secret": _text})
 _RUN_FIELDS = {
     "branches": _IDS,
     "calls": _IDS,
@@ -231,13 +230,14 @@ def start(body: Any, xid: str) -> initiator_pb2.ExecuteRequest | initiator_pb2.B
 
 
 def try_branch(body: Any, xid: str, branch_id: str) -> initiator_pb2.TransactionServiceTryRequest:
-    """Return the request that adds a branch to an existing transaction."""
+    """Return the request that adds a branch, and with `begin` also starts the transaction."""
     fields = _TRY(body, "")
+    begin: Any = {"xid": xid, **fields.pop("begin")} if "begin" in fields else None
     deliveries = _deliveries(fields, (branch_id,))
     call = {name: fields.pop(name, "") for name in ("call_id", "secret")}
     branch: Any = {"id": branch_id, "kind": Kind.TCC.value, **fields}
     return initiator_pb2.TransactionServiceTryRequest(
-        xid=xid, branch=branch, deliveries=deliveries, **call
+        xid=xid, begin=begin, branch=branch, deliveries=deliveries, **call
     )
 
 

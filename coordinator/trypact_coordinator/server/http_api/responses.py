@@ -132,7 +132,7 @@ def transaction(
     outcome: transaction_pb2.TransactionOutcome, status: int = 200, secret: str = ""
 ) -> Response:
     """Return the response with the state of a transaction, and its secret if there is one."""
-    return Response(status, _encode(_transaction(outcome) | ({"secret": secret} if secret else {})))
+    return Response(status, _encode(_transaction(outcome) | _secret(secret)))
 
 
 def ended_call() -> Response:
@@ -140,9 +140,9 @@ def ended_call() -> Response:
     return Response(200, _encode({"ended": True}))
 
 
-def result(branch: transaction_pb2.BranchOutcome) -> Response:
-    """Return the response with the result of a Try."""
-    return Response(200, _encode(_result(branch.result)))
+def result(branch: transaction_pb2.BranchOutcome, secret: str) -> Response:
+    """Return the response with the result of a Try, and the secret if there is one."""
+    return Response(200, _encode(_result(branch.result) | _secret(secret)))
 
 
 def cancelled_delivery(cancelled: bool) -> Response:
@@ -200,6 +200,10 @@ def _transaction(outcome: transaction_pb2.TransactionOutcome) -> dict[str, objec
             for branch in outcome.branches
         ],
     }
+
+
+def _secret(secret: str) -> dict[str, object]:
+    return {"secret": secret} if secret else {}
 
 
 def _result(data: bytes) -> dict[str, object]:
