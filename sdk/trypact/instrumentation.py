@@ -12,7 +12,7 @@
 The context is only for logging and error messages. It is never sent, and does not affect
 transactions.
 
-    >>> async with client.transaction("order", xid="order-18"):
+    >>> async with client.transaction("order", xid="order-18", requires=[]):
     ...     print(instrumentation.current().xid)
     order-18
 

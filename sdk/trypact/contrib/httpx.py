@@ -33,6 +33,7 @@ def propagate(client: ClientT, *, to: Iterable[str | httpx.URL]) -> ClientT:
     Raises InvalidRequest if `to` has no URL or an invalid one, or if the client already
     propagates. A request can then raise the errors of `trypact.OutgoingCall.begin`.
 
+    >>> import httpx
     >>> http = propagate(httpx.Client(timeout=10), to=["http://account:8000"])
     >>> http.close()
     """

@@ -32,6 +32,7 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
     Raises InvalidRequest if `to` has no URL or an invalid one, or if the session already
     propagates. A request can then raise the errors of `trypact.OutgoingCall.begin`.
 
+    >>> import requests
     >>> http = propagate(requests.Session(), to=["http://account:8000"])
     >>> http.close()
     """

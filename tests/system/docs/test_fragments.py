@@ -545,12 +545,11 @@ async def test_existing_services_page_grpc_fragments_run(rows: SqlAlchemyFence) 
 
 
 async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) -> None:
-    page = "docs/how-to/existing-services.md"
-    (ordering,) = fragments(page, "An order with two services")
-    (requiring,) = fragments(page, "Required participants")
-    with_requests, joining = fragments(page, "Over HTTP")
-    (optional,) = fragments(page, "Optional calls")
-    (by_hand,) = fragments(page, "Other clients")
+    (ordering,) = fragments("docs/how-to/existing-services.md", "An order with two services")
+    (requiring,) = fragments("docs/how-to/existing-services.md", "Required participants")
+    with_requests, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
+    (optional,) = fragments("docs/how-to/existing-services.md", "Optional calls")
+    (by_hand,) = fragments("docs/how-to/existing-services.md", "Other clients")
     participants = [trypact.Participant(name, fence=rows) for name in ("inventory", "account")]
     for participant in participants:
         participant.tcc("reserve")(Anything)
