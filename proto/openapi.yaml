@@ -259,8 +259,8 @@ paths:
                   cancels_declined:
                     type: boolean
                     description: >-
-                      True since release 0.4: a Cancel follows the refusal of a pending Try,
-                      unless its call had no_cancel. Release 0.2 sends no such Cancel.
+                      Always true: a Cancel follows the refusal of a pending Try,
+                      unless its call had no_cancel.
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 

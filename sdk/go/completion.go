@@ -28,9 +28,6 @@ var errNotUndone = errors.New("trypact: the Try stays pending, because its refus
 	"its writes: no Cancel follows a pivot or a step after it; allowed: an effect that undoes " +
 	"these writes, or that does nothing if there are none")
 
-const oldCoordinator = "trypact: the branch may keep its reservation: the coordinator is older " +
-	"than this service, and before 0.3 it sends no Cancel to a declined Try; upgrade it"
-
 // Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
 // nil, in the same local transaction. The Cancel of a refused Try undoes its writes, so effect runs
 // with a refusal only if no Cancel follows: for a pivot, and for any operation but Try. The Try of
@@ -75,7 +72,7 @@ func (p *Participant[Tx]) Complete(
 	if err != nil {
 		return err
 	}
-	p.report(ctx, key, answer, isDeclined)
+	p.report(ctx, key, answer)
 	return nil
 }
 
@@ -115,20 +112,13 @@ func runEffect(ctx context.Context, conn Conn, effect func() error) error {
 	})
 }
 
-func (p *Participant[Tx]) report(ctx context.Context, key Key, answer completion, isDeclined bool) {
+func (p *Participant[Tx]) report(ctx context.Context, key Key, answer completion) {
 	ctx, cancel := context.WithTimeout(ctx, briefTimeout)
 	defer cancel()
 	answer.Operation = key.Operation
 	path := branchPath(key.BranchID) + "/report"
-	body, err := p.Client.send(ctx, http.MethodPost, key.Xid, path, answer, "accepted")
+	_, err := p.Client.send(ctx, http.MethodPost, key.Xid, path, answer, "accepted")
 	if err != nil {
 		p.Logger.Warn("trypact: a report has failed", "xid", key.Xid, "error", err)
-		return
-	}
-	var reply struct {
-		CancelsDeclined bool `json:"cancels_declined"`
-	}
-	if isDeclined && (json.Unmarshal(body, &reply) != nil || !reply.CancelsDeclined) {
-		p.Logger.Warn(oldCoordinator, "xid", key.Xid, "branch_id", key.BranchID)
 	}
 }

@@ -203,9 +203,6 @@ func (r *registration) fail(err error) {
 			// A thief of a revoked token may have the key too.
 			r.keys.setCallKey(r.participant, "")
 			r.isAccepted.Store(false)
-		case http.StatusNotFound:
-			err = fmt.Errorf("the coordinator is older than 0.4, and has no instances over HTTP; "+
-				"upgrade it, or use a fixed URL: %w", err)
 		}
 	}
 	failure := err.Error()

@@ -181,7 +181,6 @@ class _Run:
         self.unchecked: dict[str, Any] = {}
         self.cleaned: Counter[str] = Counter()
         self.loss = ""
-        # 0 for a coordinator of release 0.2.0.
         self.retention_ms = 0
         self._covers_loss = False
         # The repairs, by unit and outcome.

@@ -99,7 +99,7 @@ func TestInstanceLogsAFailureOnceAndHasNoKeyUntilItIsAccepted(t *testing.T) {
 	})}
 	log, stop := register(t, shop)
 	defer stop()
-	log.expect(t, "older than 0.4")
+	log.expect(t, "the registration has failed")
 	log.expect(t, "is registered")
 }
 

@@ -1,6 +1,5 @@
 """One function for each RPC of a client, without I/O. Interactive ones are in `_interactive`."""
 
-import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -21,8 +20,6 @@ from trypact.protocol import health
 from trypact.protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
 from trypact.protocol.text import shorten
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
-
-logger = logging.getLogger("trypact.client")
 
 
 def parse_wait_until(value: WaitUntil | str | None) -> Any:
@@ -211,13 +208,6 @@ def report(
         xid=xid, branch_id=branch_id, operation=reported.wire, answer=answer
     )
     reply = yield from rpc_client.call(_rpc.REPORT_BRANCH, request)
-    if refused is not None and reported is Operation.TRY and not reply.cancels_declined:
-        logger.warning(
-            "branch %s of transaction %s may keep its reservation: the coordinator is older than "
-            "this service, and before 0.3 it sends no Cancel to a declined Try; upgrade it",
-            branch_id,
-            xid,
-        )
     return ReportResult(decision_of(reply.decision), reply.accepted)
 
 

@@ -18,9 +18,7 @@ const BACKOFF_MAX_MS = 3000;
 // Without a readable token, a process cannot learn that the token of its key was revoked.
 const UNCONFIRMED_KEY_MS = 15_000;
 
-const OLD_COORDINATOR =
-  "the status is 404, so the coordinator is older than 0.4, or the URL is not that of its " +
-  "--http-listen; upgrade it, or use `trypact participant add`";
+const WRONG_URL = "the status is 404, so the URL is not that of the coordinator's --http-listen";
 
 /** The registration of this process, which `Participant.register` returns. */
 export class Instance {
@@ -212,6 +210,6 @@ function isInstanceUrl(url: string): boolean {
 }
 
 function reasonOf({ status, body, cause }: Response): string {
-  if (status === 404) return OLD_COORDINATOR;
+  if (status === 404) return WRONG_URL;
   return typeof body?.detail === "string" ? `${body.code}: ${body.detail}` : describe(cause);
 }

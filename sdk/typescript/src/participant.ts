@@ -21,9 +21,6 @@ const BODY_BYTES_MAX = 2 << 20;
 const REPORT_TIMEOUT_MS = 5000;
 // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
 const PING = Buffer.from("{}");
-const OLD_COORDINATOR =
-  "the coordinator is older than this service, and before 0.3 it sends no Cancel to a declined " +
-  "Try; upgrade it";
 
 export interface ParticipantOptions {
   /**
@@ -167,13 +164,7 @@ export class Participant<C> {
   async #report({ xid, branchId, operation }: Key, answer: object): Promise<void> {
     const path: Path = [xid, "branches", branchId, "report"];
     const options = { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS), field: "accepted" };
-    const body = { ...answer, operation };
-    type Accepted = { cancels_declined?: boolean };
-    const reply = await this.#coordinator.send<Accepted>("POST", path, body, options);
-    const isDeclined = "refused" in answer && operation === "try";
-    if (isDeclined && !reply.cancels_declined) {
-      this.#log(`trypact: branch ${branchId} of ${xid} may keep its reservation`, OLD_COORDINATOR);
-    }
+    await this.#coordinator.send("POST", path, { ...answer, operation }, options);
   }
 
   /** Reads and verifies a request, and answers it if it is a call of the coordinator. */

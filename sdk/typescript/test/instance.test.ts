@@ -68,7 +68,7 @@ test("instance without a key logs the cause once, and accepts only the secret", 
 
   const body = new Bank(t).body("try", "work", "saga");
   const requestsOfCallers = [signed(body), signed(body, 0, "whsec_AAAA"), { method: "POST", body }];
-  assert.match(String(log), /^the status is 404, so the coordinator is older than 0.4/);
+  assert.match(String(log), /^the status is 404, so the URL is not that of the coordinator/);
   assert.deepEqual([log.length, instance.isRegistered], [1, false]);
   const responses = requestsOfCallers.map((init) => shop.fetch(new Request("http://bank/", init)));
   assert.deepEqual(

@@ -59,9 +59,6 @@ public final class Participant {
       "the Try stays pending, because its refusal would keep its writes: no Cancel follows a pivot"
           + " or a step after it; allowed: refuse(key, reason, undo), with an undo that"
           + " does nothing if there are no writes";
-  private static final String OLD_COORDINATOR =
-      "branch %s of transaction %s may keep its reservation: the coordinator is older than this"
-          + " service, and before 0.3 it sends no Cancel to a declined Try; upgrade it";
   private static final String JSON = "application/json";
   private static final String DATABASE_NAME = "[A-Za-z0-9_.-]{1,64}";
   // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
@@ -330,17 +327,13 @@ public final class Participant {
     if (!fence.isBuiltIn) {
       fence.checkCommit(call, "finish", arguments);
     }
-    report(key, answer.put("operation", operation), isDeclined);
+    report(key, answer.put("operation", operation));
   }
 
-  private void report(Key key, ObjectNode answer, boolean isDeclined) {
+  private void report(Key key, ObjectNode answer) {
     try {
       String path = "/branches/" + CoordinatorHttp.escape(key.branchId()) + "/report";
-      JsonNode reply =
-          client.coordinator.brief().repeat("POST", key.xid(), path, answer, "accepted");
-      if (isDeclined && !reply.path("cancels_declined").asBoolean()) {
-        LOG.log(WARNING, OLD_COORDINATOR.formatted(key.branchId(), key.xid()));
-      }
+      client.coordinator.brief().repeat("POST", key.xid(), path, answer, "accepted");
     } catch (TrypactException | OutcomeUnknown error) {
       LOG.log(WARNING, "the report failed, so the result waits for the next call", error);
     }

@@ -169,8 +169,7 @@ public final class Registration implements AutoCloseable {
       if (status < 400 || status >= 500 || status == 408 || status == 429) {
         throw new IOException("status " + status + ": " + detail);
       }
-      String why = status == 404 ? "the coordinator is older than release 0.4; upgrade it" : detail;
-      throw new TrypactException("", code, participant + " cannot register: " + why);
+      throw new TrypactException("", code, participant + " cannot register: " + detail);
     }
 
     /** Returns the milliseconds until the next request. */
