@@ -107,7 +107,7 @@ LIMIT_DESCRIPTIONS = {
     "answer grows by 10 ms with each failure, up to 1 s",
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "
     "participants of one token",
-    "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
+    "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations listed for a participant",
     "DATABASE_BYTES_MAX": "The name of one of a participant's databases",
     "INSPECTED_BRANCHES_MAX": "Branches that one `Inspect` names",
     "INSPECTED_ROWS_MAX": "Fence rows in one answer to `Inspect`",

@@ -334,22 +334,13 @@ def instance_key(participant: str, instance: str) -> str:
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
-    """The latest heartbeat of an instance.
-
-    Only an instance that cleans its own fence, as the SDK of 0.2.0 does, reports on cleanup.
-    """
+    """The latest heartbeat of an instance."""
 
     participant: str
     instance: str
     received_at: int
     # How far the instance's clock is ahead of the journal's.
     clock_ahead_us: int = 0
-    # Transactions with a reservation of the participant that no Confirm or Cancel will end.
-    orphaned_xids: tuple[str, ...] = ()
-    # The time since the start of the last complete run of fence cleanup.
-    cleanup_lag_ms: int = 0
-    # The number of transactions that `orphaned_xids` omits.
-    more_orphaned: int = 0
 
 
 FENCE_ID = re.compile("[0-9a-f]{32}")

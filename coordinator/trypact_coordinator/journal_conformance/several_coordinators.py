@@ -285,7 +285,7 @@ async def test_coordinators_exchange_heartbeats_of_instances(
 ) -> None:
     a, b, _ = coordinators
     await a.journal.objects.save(Instance("bank", "1", "bank:1", (), T0))
-    first = Heartbeat("bank", "1", T0, clock_ahead_us=-3, orphaned_xids=("x",))
+    first = Heartbeat("bank", "1", T0, clock_ahead_us=-3)
     removed = Heartbeat("bank", "removed", T0)
 
     await a.journal.cluster.exchange_instances([first, removed])

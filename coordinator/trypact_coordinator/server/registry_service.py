@@ -111,11 +111,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             request.participant,
             request.instance,
             request.clock_ahead_us,
-            wire.orphaned_xids_of(request),
-            request.cleanup_lag_ms,
             request.process_id,
             _credential(),
-            request.more_orphaned,
         )
         position = await self._exchange_position(request)
         call_key = self._registry.call_key(request.participant, request.instance, _credential())

@@ -10,8 +10,9 @@ from typing import Any
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
+from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.scopes import Rights
-from trypact_coordinator.core.transaction import NEVER, Spec
+from trypact_coordinator.core.transaction import Spec
 from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
@@ -204,8 +205,11 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.GetDecisionsRequest, context: object
     ) -> initiator_pb2.GetDecisionsResponse:
         """Return the decisions for many xids."""
-        xids, began_until = list(request.xids), request.began_until_us or NEVER
-        statuses = await self._coordinator.initiators.decisions(xids, _rights(), began_until)
+        if request.began_until_us:
+            # If it were ignored, its sender would delete rows that reconciliation still needs.
+            allowed = "0; upgrade this service, so that the coordinator cleans its fence"
+            raise InvalidArgument("began_until_us", "is no longer supported", allowed)
+        statuses = await self._coordinator.initiators.decisions(list(request.xids), _rights())
         return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
     async def ReportBranch(

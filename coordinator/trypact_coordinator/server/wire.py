@@ -299,14 +299,6 @@ def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Insta
     )
 
 
-def orphaned_xids_of(request: registry_pb2.RenewRequest) -> tuple[str, ...]:
-    """Validate and return the first orphaned transactions of a heartbeat."""
-    xids = tuple(request.orphaned_xids[: limits.ORPHANED_XIDS_MAX])
-    for xid in xids:
-        check_id("orphaned_xids", xid, limits.XID_BYTES_MAX)
-    return xids
-
-
 def position_of(known: registry_pb2.JournalPosition) -> JournalPosition:
     """Convert the position of the journal that a participant reports."""
     return JournalPosition(known.incarnation, known.term_id, known.batch, known.mac)

@@ -113,7 +113,7 @@ REGISTRATIONS_PER_SECOND_MAX = 10
 REGISTRY_WAIT_MS_MAX = 6_000
 # The last commits of a coordinator count as lost if it has not confirmed a failover in this time.
 FAILOVER_SILENCE_MS_MAX = 120_000
-# Transactions with orphaned reservations that a participant reports.
+# Transactions with orphaned reservations that are listed for a participant.
 ORPHANED_XIDS_MAX = 100
 # The operations that one request replays.
 REPLAYS_MAX = 100

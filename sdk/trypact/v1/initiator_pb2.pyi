@@ -927,10 +927,7 @@ class GetDecisionsRequest(_message.Message):
     XIDS_FIELD_NUMBER: _builtins.int
     BEGAN_UNTIL_US_FIELD_NUMBER: _builtins.int
     began_until_us: _builtins.int
-    """If it is set, a transaction that began later is reported as neither settled nor closed. The
-    fence cleanup of 0.2.0 sends its cutoff, because a transaction that the journal had lost and
-    that was run again is younger than its rows.
-    """
+    """No longer supported: a request with another value than 0 is rejected."""
     @_builtins.property
     def xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1018,7 +1015,9 @@ class ReportBranchResponse(_message.Message):
     accepted: _builtins.bool
     """False for a late or duplicate report, which changed nothing."""
     cancels_declined: _builtins.bool
-    """True since release 0.4: a Cancel follows a declined Try, unless its call had `no_cancel`."""
+    """Always true: a Cancel follows a declined Try, unless its call had `no_cancel`. The libraries
+    of release 0.4 log a warning without it.
+    """
     def __init__(
         self,
         *,

@@ -204,8 +204,7 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetDecisions(self, request, context):
-        """Returns the decisions for up to 1,000 xids from durable records, for a participant that cleans
-        its own fence.
+        """Returns the decisions for up to 1,000 xids from durable records.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

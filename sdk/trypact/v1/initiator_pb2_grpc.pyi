@@ -79,9 +79,7 @@ class TransactionServiceStub:
     first. Only the owner and the participants of a transaction may read its decision.
     """
     GetDecisions: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]
-    """Returns the decisions for up to 1,000 xids from durable records, for a participant that cleans
-    its own fence.
-    """
+    """Returns the decisions for up to 1,000 xids from durable records."""
     ReportBranch: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.ReportBranchRequest, _initiator_pb2.ReportBranchResponse]
     """Completes an operation that a participant answered with PENDING."""
 
@@ -136,9 +134,7 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     first. Only the owner and the participants of a transaction may read its decision.
     """
     GetDecisions: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]  # type: ignore[assignment]
-    """Returns the decisions for up to 1,000 xids from durable records, for a participant that cleans
-    its own fence.
-    """
+    """Returns the decisions for up to 1,000 xids from durable records."""
     ReportBranch: _aio.UnaryUnaryMultiCallable[_initiator_pb2.ReportBranchRequest, _initiator_pb2.ReportBranchResponse]  # type: ignore[assignment]
     """Completes an operation that a participant answered with PENDING."""
 
@@ -262,9 +258,7 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.GetDecisionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.GetDecisionsResponse, _abc.Awaitable[_initiator_pb2.GetDecisionsResponse]]:
-        """Returns the decisions for up to 1,000 xids from durable records, for a participant that cleans
-        its own fence.
-        """
+        """Returns the decisions for up to 1,000 xids from durable records."""
 
     @_abc_1.abstractmethod
     def ReportBranch(

@@ -267,21 +267,18 @@ class RenewRequest(_message.Message):
     earlier heartbeats. Negative if it is behind, 0 if it is unknown.
     """
     cleanup_lag_ms: _builtins.int
-    """The time since the start of the last complete run of its own fence cleanup; 0 without one."""
+    """Ignored, like `orphaned_xids`."""
     process_id: _builtins.str
     """As in RegisterRequest. The instance is unknown if another process has taken its name."""
     more_orphaned: _builtins.int
-    """The number of transactions with orphaned reservations that `orphaned_xids` omits."""
+    """Ignored, like `orphaned_xids`."""
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition:
         """The last known position; unset if there is none."""
 
     @_builtins.property
     def orphaned_xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Transactions with a reservation in the participant's fence, although they are settled or the
-        journal lacks them. At most 100. Only for a participant that cleans its own fence, as the SDK
-        of release 0.2.0 does.
-        """
+        """Ignored, because the coordinator cleans the fences."""
 
     def __init__(
         self,

@@ -3,10 +3,11 @@
 import re
 
 import pytest
-from trypact.v1 import registry_pb2
 from trypact_coordinator.console.pages import overview
 from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.transaction import NEVER
 from trypact_coordinator.journal.memory import MemoryJournal
+from trypact_coordinator.ports import CleanupProgress
 from trypact_coordinator.runtime.stats import SERIES_OK
 from trypact_coordinator.server.explain.findings import FENCE_CLEANUP_LAG_MS_MAX
 
@@ -48,12 +49,9 @@ async def test_overview_shows_the_lagging_cleaners_of_another_coordinator() -> N
         run_harness(store, name="second", registers=False) as second,
     ):
         await second.coordinator.registry_exchange.refresh()
-        renew = registry_pb2.RenewRequest(
-            participant="inventory", instance="inventory-1", cleanup_lag_ms=FENCE_CLEANUP_LAG_MS_MAX
-        )
-        assert (await second.registry.Renew(renew)).known
-        for each in (second, first):
-            await each.coordinator.registry_exchange.refresh()
+        completed_at = second.coordinator.clock.now() - 2 * FENCE_CLEANUP_LAG_MS_MAX * 1000
+        await second.coordinator.objects.save(CleanupProgress("inventory", NEVER, completed_at))
+        await first.coordinator.fence_cleaner.clean()
         # The pruner does not measure this table, so it does not reset its lag.
         second.coordinator.pruner._pruned_until["old"] = second.coordinator.clock.now() - HOURS_2_US
 

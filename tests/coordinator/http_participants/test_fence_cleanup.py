@@ -244,7 +244,6 @@ fees.run("127.0.0.1:0", coordinator=sys.argv[2])
 async def test_coordinator_raises_no_alarm_for_a_participant_of_the_last_release(
     tmp_path: Path, release: Path
 ) -> None:
-    """A release may answer with all rows, expired or not, as 0.2.0 did."""
     fence = Fence("fees", f"sqlite:///{tmp_path}/fees.db")
     fence.run(sa.schema.CreateTable(TABLE))
     young = fence.row("confirmed", "use", "tcc", "CONFIRMED")._replace(updated_at=now_us())

@@ -79,12 +79,12 @@ async def test_heartbeats_keep_an_instance_live_at_other_coordinator(
     await coordinators.exchange()
     for _ in range(4):
         coordinators.clock.us += 5 * SECOND
-        await coordinators.first.renew("inventory", "one", -17, ("lost",))
+        await coordinators.first.renew("inventory", "one", -17)
         await coordinators.exchange()
 
     coordinators.second.check([branch()])
     (view,) = coordinators.second.overview()
-    assert (view.clock_ahead_us, view.orphaned_xids) == (-17, ("lost",))
+    assert view.clock_ahead_us == -17
 
     coordinators.clock.us += 15 * SECOND
     await coordinators.exchange()

@@ -130,11 +130,9 @@ async def large_registration(attacker: Attacker) -> None:
 async def large_heartbeat(attacker: Attacker) -> None:
     await attacker.register()
     with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED"):
-        await attacker.renew(orphaned_xids=["x" * (limits.XID_BYTES_MAX + 1)])
-    with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED"):
         await attacker.renew("x" * (limits.INSTANCE_BYTES_MAX + 1))
-    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
-        await attacker.renew(orphaned_xids=["\x1b[2J"])
+    assert (await attacker.renew(orphaned_xids=["\x1b[2J"])).known
+    assert not any(view.orphaned for view in attacker.harness.coordinator.registry.overview())
 
 
 async def absurd_numbers(attacker: Attacker) -> None:
@@ -144,7 +142,7 @@ async def absurd_numbers(attacker: Attacker) -> None:
         server.on("b", "Try", says(answer))
         server.on("b", "Confirm", retries(most))
         await attacker.register(server.endpoint)
-        await attacker.renew(clock_ahead_us=-most - 1, cleanup_lag_ms=most)
+        await attacker.renew(clock_ahead_us=-most - 1)
         await attacker.execute()
         while "RETRY" not in str(await attacker.shown("x")):
             pass

@@ -37,7 +37,6 @@ from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.topics import is_never_sent, not_yet_admitted
 from trypact_coordinator.core.transaction import (
-    NEVER,
     Branch,
     BranchSpec,
     BranchState,
@@ -319,13 +318,11 @@ class Initiators:
         return decision_status(tx, stored)
 
     async def decisions(
-        self, xids: Sequence[str], rights: Rights = UNRESTRICTED, began_until: int = NEVER
+        self, xids: Sequence[str], rights: Rights = UNRESTRICTED
     ) -> list[DecisionStatus]:
         """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded.
 
-        A status that the caller may not read is WITHHELD. An error would end the cleanup of a fence
-        that several participants share. A transaction that began after `began_until` is reported
-        as not settled.
+        A status that the caller may not read is WITHHELD, so that it still gets the others.
         """
         if len(xids) > PAGE_SIZE_MAX:
             raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
@@ -334,14 +331,10 @@ class Initiators:
         unknown, withheld = DecisionStatus(Decision.UNKNOWN), DecisionStatus(Decision.WITHHELD)
         # Most transactions have the same initiator and participants.
         may_read = cache(rights.may_read_decision)
-        found: dict[str, DecisionStatus] = {}
-        for xid, stored in (await self._journal.decisions(xids)).items():
-            if not may_read(stored.initiator, stored.participants):
-                found[xid] = withheld
-            elif stored.created_at > began_until:
-                found[xid] = DecisionStatus(stored.status.decision)
-            else:
-                found[xid] = stored.status
+        found = {
+            xid: stored.status if may_read(stored.initiator, stored.participants) else withheld
+            for xid, stored in (await self._journal.decisions(xids)).items()
+        }
         return [found.get(xid, unknown) for xid in xids]
 
     async def report(

@@ -23,13 +23,12 @@ from trypact_coordinator.ports import (
     FencePage,
     FenceQuery,
     FenceRow,
-    Heartbeat,
     Journal,
     StoredDecision,
 )
 from trypact_coordinator.runtime.participants.fence_scan import scan
+from trypact_coordinator.runtime.participants.participant_instances import CleanupReport
 from trypact_coordinator.runtime.participants.registry import Registry
-from trypact_coordinator.runtime.participants.validation import log_heartbeat_problems
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 log = structlog.get_logger(__name__)
@@ -115,7 +114,12 @@ class FenceCleaner:
             raise error
         for name, progress in fences.items():
             report = _report(progress, now())
-            log_heartbeat_problems(report, participants[name].cleanup_report)
+            if report.orphaned and not participants[name].cleanup_report.orphaned:
+                log.warning(
+                    "a participant has orphaned reservations",
+                    participant=name,
+                    remedy=f"see `trypact participant orphans {name}`",
+                )
             participants[name].cleanup_report = report
 
     async def _advance(self, progress: CleanupProgress, *, has_url: bool) -> CleanupProgress:
@@ -203,10 +207,10 @@ def _interval_us(retention_us: int) -> int:
     return min(_INTERVAL_US, max(retention_us // _RUNS_IN_RETENTION, SECOND))
 
 
-def _report(progress: CleanupProgress, now: int) -> Heartbeat:
+def _report(progress: CleanupProgress, now: int) -> CleanupReport:
     xids, more = progress.orphaned
     lag_ms = max(0, now - progress.completed_at) // MILLISECOND
-    return Heartbeat(progress.participant, "", now, 0, xids, lag_ms, more)
+    return CleanupReport(xids, len(xids) + more, lag_ms)
 
 
 def _required(page: FencePage | Unknown) -> FencePage:

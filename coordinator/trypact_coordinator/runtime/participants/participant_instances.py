@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -12,6 +13,17 @@ from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.participants.call_keys import keys_in_use, new_call_key
 
 _NEVER = 1 << 63
+
+
+class CleanupReport(NamedTuple):
+    """The result of the last complete run of fence cleanup for a participant."""
+
+    # Transactions with a reservation that no Confirm or Cancel will end.
+    orphaned_xids: tuple[str, ...] = ()
+    # Their number, including those that `orphaned_xids` omits.
+    orphaned: int = 0
+    # The time since that run.
+    lag_ms: int = 0
 
 
 class ParticipantInstances:
@@ -50,8 +62,8 @@ class ParticipantInstances:
         self.call_timeouts_ms: dict[str, int] = {}
         # The last heartbeat of each instance.
         self.heartbeats: dict[str, Heartbeat] = {}
-        # The result of the coordinators' fence cleanup, in the form of a heartbeat's report.
-        self.cleanup_report: Heartbeat | None = None
+        # The result of the coordinators' fence cleanup.
+        self.cleanup_report = CleanupReport()
         # The instances that have sent heartbeats to this coordinator. Their last ones to another
         # coordinator may be lost with it, so the first one here is exchanged at once.
         self.reporting: set[str] = set()
@@ -139,11 +151,6 @@ class ParticipantInstances:
         if not instance.is_fixed_url:
             return instance.renewed_at + self._heartbeat_timeout_us
         return instance.previous_key_until if now < instance.previous_key_until else _NEVER
-
-    def cleanup_reports(self, now: int) -> list[Heartbeat]:
-        """Return the reports of all cleaners of the fence; none without a live instance."""
-        own = [self.cleanup_report] if self.cleanup_report and self.live(now) else []
-        return own + self.live_heartbeats(now)
 
     def live_heartbeats(self, now: int) -> list[Heartbeat]:
         """Return the last heartbeat of each live instance."""

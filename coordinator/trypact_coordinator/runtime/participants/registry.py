@@ -73,7 +73,7 @@ from trypact_coordinator.runtime.participants.instance_names import with_suffix
 from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
 from trypact_coordinator.runtime.participants.validation import (
     check_registration,
-    log_heartbeat_problems,
+    log_clock_difference,
     warn_of_differing_instances,
     warn_of_open_branches,
 )
@@ -418,11 +418,8 @@ class Registry:
         participant: str,
         instance: str,
         clock_ahead_us: int = 0,
-        orphaned_xids: tuple[str, ...] = (),
-        cleanup_lag_ms: int = 0,
         process_id: str = "",
         credential: Credential = _NO_CREDENTIAL,
-        more_orphaned: int = 0,
     ) -> bool:
         """Process a heartbeat; return False if the instance must register first.
 
@@ -430,23 +427,17 @@ class Registry:
             participant: the participant's name.
             instance: the instance's name.
             clock_ahead_us: how far the instance's clock is ahead of this one.
-            orphaned_xids: transactions with a reservation that no Confirm or Cancel will end.
-            cleanup_lag_ms: the time since its last complete run of fence cleanup began.
             process_id: of the sender, which must register again if another process has its name.
             credential: of the sender. With a rotated token it must register again too, because a
                 holder of the old token may have changed the registration.
-            more_orphaned: the number of transactions that `orphaned_xids` omits.
         """
         row = self._own_row(participant, instance, credential)
         if row is None or row.draining or process_id not in ("", row.process_id):
             return False
         now = self._clock.now()
-        xids = orphaned_xids[: limits.ORPHANED_XIDS_MAX]
-        heartbeat = Heartbeat(
-            participant, instance, now, clock_ahead_us, xids, cleanup_lag_ms, more_orphaned
-        )
+        heartbeat = Heartbeat(participant, instance, now, clock_ahead_us)
         known = self._participants[participant]
-        log_heartbeat_problems(heartbeat, known.heartbeats.get(instance))
+        log_clock_difference(heartbeat, known.heartbeats.get(instance))
         known.heartbeats[instance] = self._received[participant, instance] = heartbeat
         was_live = known.is_live(row, now)
         is_late = now - row.renewed_at > 1.5 * self.heartbeat_interval_ms * MILLISECOND

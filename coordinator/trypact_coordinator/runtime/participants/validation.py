@@ -153,8 +153,8 @@ def warn_of_differing_instances(instance: Instance, known: ParticipantInstances,
     return warning
 
 
-def log_heartbeat_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
-    """Log the problems that a heartbeat reports, unless the last one has reported them too."""
+def log_clock_difference(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
+    """Log a large difference between the clocks, unless the last heartbeat has reported it too."""
     most_us = limits.CLOCK_DIFFERENCE_MS_MAX * MILLISECOND
     if abs(heartbeat.clock_ahead_us) > most_us >= abs(last.clock_ahead_us if last else 0):
         log.warning(
@@ -162,10 +162,4 @@ def log_heartbeat_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None
             participant=heartbeat.participant,
             instance=heartbeat.instance,
             ahead_seconds=heartbeat.clock_ahead_us / 1e6,
-        )
-    if heartbeat.orphaned_xids and not (last and last.orphaned_xids):
-        log.warning(
-            "a participant has orphaned reservations",
-            participant=heartbeat.participant,
-            remedy=f"see `trypact participant orphans {heartbeat.participant}`",
         )

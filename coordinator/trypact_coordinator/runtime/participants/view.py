@@ -1,11 +1,13 @@
 """A snapshot of a participant, for operators and for metrics."""
 
 import msgspec
-from trypact.protocol.limits import ORPHANED_XIDS_MAX
 
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.ports import Instance
-from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
+from trypact_coordinator.runtime.participants.participant_instances import (
+    CleanupReport,
+    ParticipantInstances,
+)
 
 
 class ParticipantView(msgspec.Struct, frozen=True):
@@ -31,8 +33,8 @@ class ParticipantView(msgspec.Struct, frozen=True):
 
 def view_of(name: str, participant: ParticipantInstances, now: int) -> ParticipantView:
     """Return the state of a participant at an instant."""
-    reports = participant.cleanup_reports(now)
-    orphaned = sorted({xid for each in reports for xid in each.orphaned_xids})
+    # A fence cannot be cleaned without a live instance, so its lag would be a false alarm.
+    cleanup = participant.cleanup_report if participant.live(now) else CleanupReport()
     return ParticipantView(
         name=name,
         actions=tuple(participant.kinds_of.items()),
@@ -47,8 +49,8 @@ def view_of(name: str, participant: ParticipantInstances, now: int) -> Participa
             key=abs,
             default=0,
         ),
-        orphaned_xids=tuple(orphaned[:ORPHANED_XIDS_MAX]),
-        orphaned=max([len(orphaned), *(len(r.orphaned_xids) + r.more_orphaned for r in reports)]),
+        orphaned_xids=cleanup.orphaned_xids,
+        orphaned=cleanup.orphaned,
         revoked=frozenset(participant.revoked),
-        cleanup_lag_ms=max((each.cleanup_lag_ms for each in reports), default=0),
+        cleanup_lag_ms=cleanup.lag_ms,
     )
