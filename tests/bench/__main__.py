@@ -34,6 +34,7 @@ from tests.bench.shop import shop
 from tests.bench.soak import soak
 from tests.bench.tcc import tcc
 from tests.bench.transfer import tables as transfer_tables
+from tests.bench.transfer.blocks import blocks
 from tests.bench.transfer.case import transfer
 from tests.bench.transfer.handlers import handlers
 from tests.support.repository import ROOT
@@ -41,6 +42,7 @@ from tests.support.repository import ROOT
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
     "handlers": handlers,
+    "blocks": blocks,
     "release": release,
     "tcc": tcc,
     "coordinators": coordinators,
@@ -58,6 +60,7 @@ PUBLISHED = {
     "peers": ["sagas"],
     "transfer": ["transfers"],
     "handlers": ["handlers", "ratios"],
+    "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],
     "coordinators": ["coordinators"],

@@ -38,6 +38,8 @@ MARKED_RATIOS_MIN = {"plain": 2.5, "session": 2.0, "django": 2.0}
 COUNTER_RATIO_MIN = 0.9
 # The CPU of a single client with the mark or with a counter, as a multiple of its baseline.
 SINGLE_CPU_RATIO_MAX = 1.05
+# The rate of an interactive block in Spring, as a multiple of that of a one-shot transaction.
+BLOCK_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
 # Statements and batch handlers share commits, and two instances halve the calls of each commit.
 SHARED_INSTANCES_RATIO_MIN = 0.5
@@ -160,6 +162,21 @@ def _handlers(results: BenchmarkResults) -> Iterator[Budget]:
             yield at_most(f"{name}: CPU / {other}", one.cpu, SINGLE_CPU_RATIO_MAX, "{:.2f} x")
 
 
+def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
+    for ratio in results.block_ratios:
+        if ratio.load.handler == "spring":
+            name = f"{title(ratio.load)}, {describe(ratio.load)}: rate / one-shot"
+            yield at_least(name, ratio.rate, BLOCK_RATIO_MIN, "{:.2f} x")
+    counted = {one.transfer.load: one for one in results.blocks}
+    for load, spring in counted.items():
+        if load.handler == "spring":
+            python = counted[replace(load, handler="plain")]
+            for figure in ("requests", "statements"):
+                name = f"{title(load)}: {figure}, compared with Python"
+                budget = at_most(name, getattr(spring, figure), getattr(python, figure), "{}")
+                yield budget._replace(is_count=True)
+
+
 def _records(results: BenchmarkResults) -> Iterator[Budget]:
     load = _tcc(results, _JOURNAL, MANY)
     if load is not None and load.records is not None:
@@ -233,6 +250,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _transfers,
     _handlers,
+    _blocks,
     _records,
     _tail,
     _bursts,

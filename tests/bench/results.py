@@ -47,6 +47,16 @@ class Transfer(msgspec.Struct, frozen=True):
     cpu_ms: dict[str, float]
 
 
+class CountedTransfer(msgspec.Struct, frozen=True):
+    """The result of a load, with the counts for one of its transfers that runs alone."""
+
+    transfer: Transfer
+    # From the initiator to the coordinator.
+    requests: int
+    # From the coordinator to its journal.
+    statements: int
+
+
 class Ratio(msgspec.Struct, frozen=True):
     """A load as a multiple of its baseline: the median of the rounds in which both took turns."""
 
@@ -217,6 +227,8 @@ class BenchmarkResults(msgspec.Struct):
     transfers: list[Transfer] = []
     handlers: list[Transfer] = []
     ratios: list[Ratio] = []
+    blocks: list[CountedTransfer] = []
+    block_ratios: list[Ratio] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""

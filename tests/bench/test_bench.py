@@ -26,10 +26,18 @@ from tests.bench.results import BenchmarkResults
 from tests.bench.shop import shop
 from tests.bench.soak import soak
 from tests.bench.tcc import tcc
-from tests.bench.transfer import accounts, handlers
+from tests.bench.transfer import accounts, blocks, handlers
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
-from tests.bench.transfer.loads import COMPARED_LOADS, FORMS, LOADS, MAIN, USUAL, baseline
+from tests.bench.transfer.loads import (
+    BLOCK_LOADS,
+    COMPARED_LOADS,
+    FORMS,
+    LOADS,
+    MAIN,
+    USUAL,
+    baseline,
+)
 from tests.support.repository import ROOT
 
 TINY = Plan(
@@ -144,6 +152,40 @@ def test_handlers_compares_and_audits_every_load(
     assert len(collected.handlers) == 2 * len(COMPARED_LOADS)
     assert len(collected.ratios) == 14
     assert len(budgets(collected)) == 10
+
+
+@pytest.mark.linux
+@pytest.mark.postgres
+@pytest.mark.maven
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_block_of_spring_needs_the_same_requests_and_statements_as_that_of_python(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    for step in blocks.blocks(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
+
+    assert [(one.requests, one.statements) for one in collected.blocks] == [(1, 3), (3, 4)] * 2
+    assert [one.load.handler for one in collected.block_ratios] == ["spring", "plain"]
+
+
+def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:
+    counts = [(1, 3), (4, 4), (1, 3), (3, 4)]
+    one_shot, block = BLOCK_LOADS[:2]
+    run = BenchmarkResults(
+        blocks=[
+            results.CountedTransfer(_transfer(load), *each)
+            for load, each in zip(BLOCK_LOADS, counts, strict=True)
+        ],
+        block_ratios=[results.Ratio(block, one_shot, 0.79, 1.3)],
+    )
+
+    assert {one.name: one.is_count for one in budgets(run) if one.excess > 0} == {
+        "Spring over HTTP, interactive, 64 clients: rate / one-shot": False,
+        "Spring over HTTP, interactive: requests, compared with Python": True,
+    }
+    assert "| Spring over HTTP, interactive | 90 | 0.79 x | 4 | 4 | 1.00 |" in report.page(run)
 
 
 def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:

@@ -8,10 +8,14 @@ import mmap
 import runpy
 import sys
 import threading
+import traceback
 from pathlib import Path
+from types import FrameType
 
-NAMES = ("Python calls", "round trips", "commits")
-CALLS, ROUND_TRIPS, COMMITS = range(len(NAMES))
+NAMES = ("Python calls", "round trips", "commits", "requests", "statements")
+CALLS, ROUND_TRIPS, COMMITS, REQUESTS, STATEMENTS = range(len(NAMES))
+# A coordinator calls one of these for each request: over HTTP, or on the stream of a Python client.
+_RESPONDERS = frozenset(("Connection._respond", "ExecuteStream._put"))
 
 
 def open_counters(path: str | Path) -> memoryview:
@@ -21,11 +25,27 @@ def open_counters(path: str | Path) -> memoryview:
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
 
 
+def _begins_statement(frame: FrameType) -> bool:
+    """Return whether a coordinator sends a statement to PostgreSQL, other than for a periodic job.
+
+    The round trips include those jobs, so on a slow machine no transfer is counted without them.
+    """
+    code = frame.f_code
+    if code.co_qualname != "PostgresConnection.wait" or frame.f_lineno != code.co_firstlineno:
+        return False
+    callers = (caller.f_code.co_qualname for caller, _ in traceback.walk_stack(frame))
+    return "Jobs._repeat" not in callers
+
+
 if __name__ == "__main__":
     counters, sys.argv = open_counters(sys.argv[1]), sys.argv[2:]
 
-    def count(*_: object) -> None:
+    def count(frame: FrameType, *_: object) -> None:
         counters[CALLS] += 1
+        if frame.f_code.co_qualname in _RESPONDERS:
+            counters[REQUESTS] += 1
+        elif _begins_statement(frame):
+            counters[STATEMENTS] += 1
 
     # A trace function that returns None receives only calls.
     threading.settrace(count)

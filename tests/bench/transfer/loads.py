@@ -34,6 +34,7 @@ HANDLERS = {
     "session": "plain, ORM session",
     "django": "plain, Django",
     "go": "Go over HTTP",
+    "spring": "Spring over HTTP",
 }
 FORMS = {
     "interactive": "interactive",
@@ -49,7 +50,8 @@ FUNCTIONS = ("plain", "async", "session", "django")
 
 
 def _kinds() -> Iterator[TransferLoad]:
-    for handler in HANDLERS:
+    # Only the case `blocks` has the time to warm up a JVM.
+    for handler in (name for name in HANDLERS if name != "spring"):
         yield replace(USUAL, handler=handler)
         if handler in FUNCTIONS:
             yield replace(USUAL, handler=handler, marked=True)
@@ -63,6 +65,12 @@ COMPARED_LOADS = [
     *(load for load in KINDS if load.handler != "go"),
     *(replace(USUAL, handler=name, database="mysql") for name in ("counter", "statement", "plain")),
     replace(USUAL, handler="plain", database="mysql", marked=True),
+]
+# The loads of the case `blocks`.
+BLOCK_LOADS = [
+    replace(USUAL, handler=handler, form=form)
+    for handler in ("spring", "plain")
+    for form in ("", "interactive")
 ]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
@@ -98,13 +106,17 @@ LOADS = [*MAIN, *_further()]
 
 
 def installed(loads: Iterable[TransferLoad]) -> list[TransferLoad]:
-    """Leave out the loads that need Go, MySQL or MariaDB if that program is missing."""
+    """Leave out the loads that need Go, Maven, MySQL or MariaDB if that program is missing."""
     missing = {name for name in PROGRAMS if not find(name)}
+    if "maven" in missing:
+        missing.add("spring")
     return [one for one in loads if not missing & {one.handler, one.database, one.journal}]
 
 
 def baseline(load: TransferLoad) -> TransferLoad | None:
-    """Return the same load without the mark, or with statements instead of a counter."""
+    """Return the same load as one request, without the mark, or with statements for a counter."""
+    if load.form == "interactive":
+        return replace(load, form="")
     if load.marked:
         return replace(load, marked=False)
     return replace(load, handler="statement") if load.handler == "counter" else None

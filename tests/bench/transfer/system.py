@@ -20,9 +20,10 @@ from tests.bench.closed_loop_client import quantile, register
 from tests.bench.host_info import children_of, cpu_ms
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import PROCESSES, Transfer, TransferLoad
-from tests.bench.transfer import accounts, counters
+from tests.bench.transfer import accounts, counters, spring_bank
 from tests.bench.transfer.loads import ACCOUNTS, AMOUNT, SQL
 from tests.sdk.languages.builds import go
+from tests.sdk.languages.wallet import jdbc_url
 from tests.support.repository import ROOT
 from tests.support.routines import Session
 from tests.support.servers.process import ServerProcess, free_address, free_port
@@ -31,7 +32,7 @@ from tests.system.upgrade.last_release import environment_of
 
 _CLI = "trypact_coordinator.cli"
 _POLL_SECONDS = 0.005
-_READY = "listening on|[Rr]unning on|is registered with"
+_READY = "listening on|[Rr]unning on|is registered (with|at)"
 
 
 @dataclass
@@ -65,8 +66,8 @@ class System:
         self._processes, self._stack, self._tree, self._counted = processes, stack, tree, counted
         self._folder = Path(stack.enter_context(temporary_folder()))
         self._banks: dict[TransferLoad, list[Bank]] = {}
-        # Whether it is written in Go -> the process of the clients, and its port.
-        self._clients: dict[bool, tuple[ServerProcess, str]] = {}
+        # Library -> the process of its clients, and its port.
+        self._clients: dict[str, tuple[ServerProcess, str]] = {}
         self._scripts: dict[str, str] = {}
         self._address, http = free_address(), free_address()
         self._environment = {**environment_of(tree), "TRYPACT_URL": f"http://{http}"}
@@ -85,16 +86,10 @@ class System:
         """Start and warm up the processes of a load, unless an earlier load has the same."""
         if _setup(load) in self._banks:
             return
-        if (is_go := load.handler == "go") not in self._clients:
-            port = str(free_port())
-            command = [*self._python(f"{__package__}.clients"), port, self._address]
-            if is_go:
-                command = [f"{self._folder}/bank", port]
-                source = str(Path(__file__).with_name("bank.go"))
-                go(self._tree / "sdk/go/integration", "build", "-o", command[0], source)
-            self._clients[is_go] = self._start(*command), port
+        if (library := _library(load)) not in self._clients:
+            self._clients[library] = self._start_clients(library)
         debit, credit = self._banks[_setup(load)] = [self._start_bank(load, side) for side in SQL]
-        for process in (*debit.instances, *credit.instances, self._clients[is_go][0]):
+        for process in (*debit.instances, *credit.instances, self._clients[library][0]):
             process.wait_for(_READY)
         self.turn(load if self._counted else _setup(load), warm_up_seconds)
 
@@ -137,7 +132,7 @@ class System:
         wait_until(lambda: not self._journal.execute(query), period_s=_POLL_SECONDS)
 
     def _run(self, load: TransferLoad, seconds: float) -> tuple[float, list[float]]:
-        clients, port = self._clients[load.handler == "go"]
+        clients, port = self._clients[_library(load)]
         try:
             return run_turn([port], self._banks[_setup(load)], load, seconds)
         except httpx.HTTPError as error:
@@ -150,7 +145,7 @@ class System:
         pids = {
             "database": [pid for server in servers for pid in (server, *children_of(server))],
             "coordinator": [self._coordinator.pid],
-            "client": [self._clients[load.handler == "go"][0].pid],
+            "client": [self._clients[_library(load)][0].pid],
             "participant": [
                 one.pid for bank in self._banks[_setup(load)] for one in bank.instances
             ],
@@ -164,6 +159,18 @@ class System:
             for number, value in enumerate(counters.open_counters(self._folder / file)):
                 counts[f"{owner} {counters.NAMES[number]}"] += value
         return counts
+
+    def _start_clients(self, library: str) -> tuple[ServerProcess, str]:
+        port = str(free_port())
+        if library == "go":
+            command = [f"{self._folder}/bank", port]
+            source = str(Path(__file__).with_name("bank.go"))
+            go(self._tree / "sdk/go/integration", "build", "-o", command[0], source)
+        elif library == "spring":
+            command = [*spring_bank.command(), port]
+        else:
+            command = [*self._python(f"{__package__}.clients"), port, self._address]
+        return self._start(*command), port
 
     def _start_bank(self, load: TransferLoad, side: str) -> Bank:
         name = f"{side}_{len(self._banks)}"
@@ -181,6 +188,9 @@ class System:
             secret = self._cli("participant", "add", name, "--server", self._address, *route)
         if load.handler == "go":
             command = [f"{self._folder}/bank", port, name, url, *SQL[side].values()]
+        elif load.handler == "spring":
+            command = [*spring_bank.command(), name, *SQL[side].values()]
+            command.append(f"--spring.datasource.url={jdbc_url(load.database, url)}")
         elif load.reference:
             command = [*self._python(f"{__package__}.reference_bank"), load.handler, side, url]
         else:
@@ -250,6 +260,10 @@ def run_turn(
 def _setup(load: TransferLoad) -> TransferLoad:
     """Return the load that stands for all with the same banks, and opens all their connections."""
     return replace(load, clients=64, receivers=ACCOUNTS, form="")
+
+
+def _library(load: TransferLoad) -> str:
+    return load.handler if load.handler in ("go", "spring") else "python"
 
 
 def _address_of(process: ServerProcess) -> str:

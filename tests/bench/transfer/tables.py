@@ -1,4 +1,4 @@
-"""The tables of the cases `transfer` and `handlers`, and their copies in the guides."""
+"""The tables of the cases `transfer`, `handlers` and `blocks`, and their copies in the guides."""
 
 import re
 from collections.abc import Sequence
@@ -80,6 +80,30 @@ def ratios(results: BenchmarkResults) -> Table:
     )
     columns = [*_COSTS[:4], "rate / baseline", "CPU / baseline"]
     return Table("Counters and shared commits", about, columns, rows)
+
+
+def interactive_blocks(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `blocks`."""
+    found = {one.load: f"{one.rate:.2f} x" for one in results.block_ratios}
+    rows = [
+        [
+            title(one.transfer.load),
+            f"{one.transfer.rate:,.0f}",
+            found.get(one.transfer.load, "-"),
+            str(one.requests),
+            str(one.statements),
+            *(f"{one.transfer.cpu_ms[name]:.2f}" for name in PROCESSES),
+        ]
+        for one in results.blocks
+    ]
+    about = (
+        "[The transfer as one request and as a block](../how-to/benchmark.md#interactive-blocks), "
+        "with 64 clients. The initiator's\nrequests and the journal's statements are counted for a "
+        "transfer that runs alone. The last four columns are\nmilliseconds of CPU for one "
+        "transfer. The JVMs run without their optimizing compiler."
+    )
+    columns = ["handler", "per second", "rate / one-shot", "requests", "statements", *PROCESSES]
+    return Table("Interactive blocks", about, columns, rows)
 
 
 def with_figures(page: str, results: BenchmarkResults) -> str:
