@@ -112,14 +112,12 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         if call and branch.share_result:
             branch = replace(branch, id_prefix=f"{call.id}/")
         deliveries = wire.branch_specs(request.deliveries, "deliveries")
-        tried = await self._coordinator.initiators.try_branch(
+        tried, secret = await self._coordinator.initiators.try_branch(
             xid, spec, branch, deliveries, _rights(), call
         )
-        response = initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
-        if spec is not None:
-            # The transaction may exist from an earlier run, with another secret than `spec`.
-            response.secret = (await self._coordinator.initiators.get(xid, _rights())).spec.secret
-        return response
+        return initiator_pb2.TransactionServiceTryResponse(
+            branch=wire.branch_outcome(tried), secret=secret
+        )
 
     async def EndCall(
         self, request: initiator_pb2.EndCallRequest, context: object

@@ -108,6 +108,30 @@ async def test_branch_with_begin_starts_its_transaction_in_the_same_record(
     assert (await http.put("t/branches/c", json=RESERVE)).json() == {"result": None}
 
 
+async def test_block_with_begin_reads_the_journal_only_to_describe_a_refusal(
+    harness: Harness, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = harness.coordinator.writer._journal
+    load = journal.load
+    loaded: list[str] = []
+
+    async def record_and_load(xid: str) -> object:
+        loaded.append(xid)
+        return await load(xid)
+
+    monkeypatch.setattr(journal, "load", record_and_load)
+    harness.participant.on("no", "Try", refuses("sold_out"))
+    first = {**RESERVE, "begin": {"name": "order"}}
+
+    await http.put("confirmed/branches/a", json=first)
+    await http.put("confirmed/branches/b", json=RESERVE)
+    committed = await http.post("confirmed/commit", json={"branches": ["a", "b"]})
+    refused = await http.put("refused/branches/no", json=first)
+
+    assert (committed.status_code, problem(refused)) == (200, (409, "BRANCH_REFUSED"))
+    assert loaded in ([], ["refused"])
+
+
 async def test_branch_is_not_added_when_its_begin_is_rejected(
     harness: Harness, http: httpx.AsyncClient
 ) -> None:

@@ -285,7 +285,7 @@ async def test_first_try_starts_interactive_transaction(shop: ScriptedCoordinato
     spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
-    assert (await trying).result == b"7"
+    assert (await trying).branch.result == b"7"
     committing = asyncio.create_task(
         shop.coordinator.initiators.commit(
             "x", CommitRequested((SMS,), ("stock",)), WaitUntil.SETTLED
@@ -305,7 +305,7 @@ async def test_repeated_try_returns_first_result(shop: ScriptedCoordinator) -> N
     trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
-    assert (await shop.coordinator.initiators.try_branch("x", spec, STOCK)).result == b"7"
+    assert (await shop.coordinator.initiators.try_branch("x", spec, STOCK)).branch.result == b"7"
     assert len(shop.transport.sent) == 1
     other = BranchSpec("stock", Kind.TCC, "coupon.use")
     with pytest.raises(BranchConflict):

@@ -223,7 +223,7 @@ class JoinedCalls(Simulation):
         kind = Kind.SAGA if work == "credit" else Kind.TCC
         branch = BranchSpec(run.id_of(work), kind, ACTIONS[work], plan(1))
         call = JoinedCall(run.call_id, "") if run.call_id else None
-        tried = await self._request(run, lambda to: to.try_branch(xid, None, branch, call=call))
+        tried, _ = await self._request(run, lambda to: to.try_branch(xid, None, branch, call=call))
         self.oracle.on_try_result(xid, tried, ())
         if tried.state is BranchState.REFUSED:
             raise RunFailed

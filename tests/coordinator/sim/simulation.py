@@ -302,7 +302,7 @@ class Simulation:
         await process.call(coordinator.initiators.begin(job.spec))
         for count, branch in enumerate(job.branches, 1):
             sent = job.sent_with(job.branches[:count])
-            tried = await process.call(
+            tried, _ = await process.call(
                 coordinator.initiators.try_branch(xid, job.spec, branch, sent)
             )
             self.oracle.on_try_result(xid, tried, sent)

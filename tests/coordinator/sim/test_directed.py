@@ -120,7 +120,7 @@ def test_unrecorded_try_is_cancelled_after_eviction():
             tries.append(asyncio.ensure_future(call))
             await asyncio.sleep(0.1)
         await coordinator.initiators.report("x", "a", Operation.TRY, Ok(b"late"))
-        for tried in await asyncio.gather(*tries):
+        for tried, _ in await asyncio.gather(*tries):
             assert tried.state is BranchState.TRIED
         coordinator._driver._drop(coordinator._driver._transactions["x"])
         tx = await coordinator.initiators.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
@@ -138,7 +138,7 @@ def test_repeated_registration_loads_the_transaction():
         for branch in (tcc("a"), tcc("b", "a")):
             await coordinator.initiators.try_branch("x", INTERACTIVE, branch)
         coordinator._driver._drop(coordinator._driver._transactions["x"])
-        repeated = await coordinator.initiators.try_branch("x", INTERACTIVE, tcc("b", "a"))
+        repeated, _ = await coordinator.initiators.try_branch("x", INTERACTIVE, tcc("b", "a"))
         assert repeated.state is BranchState.TRIED
 
     run_scenario(scene)

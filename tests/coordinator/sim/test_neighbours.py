@@ -250,7 +250,7 @@ def test_repeated_try_is_answered_when_new_branches_of_its_action_are_rejected()
         load = asyncio.create_task(Arrivals("a", PAY, 12).run(coordinator, 10))
         await asyncio.sleep(10)
 
-        assert (await coordinator.initiators.try_branch(spec.xid, None, PAY)).tried
+        assert (await coordinator.initiators.try_branch(spec.xid, None, PAY)).branch.tried
         with pytest.raises(Overloaded, match="The branch was not started"):
             await coordinator.initiators.try_branch(spec.xid, None, replace(PAY, id="second"))
         assert len((await coordinator.initiators.get(spec.xid)).branches) == 1

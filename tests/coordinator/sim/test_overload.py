@@ -282,7 +282,7 @@ def test_backlog_of_messages_delays_no_interactive_transaction_of_their_particip
 
         async with asyncio.timeout(0.1):
             spec = Spec("x", "order", 60_000, b"content", interactive=True)
-            assert (await coordinator.initiators.try_branch("x", spec, BOOK)).tried
+            assert (await coordinator.initiators.try_branch("x", spec, BOOK)).branch.tried
 
     run(scenario, failing(lambda call: call.branch == NOTE, hangs), SETTINGS)
 

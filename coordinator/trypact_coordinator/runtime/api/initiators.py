@@ -7,6 +7,7 @@ or to something that the request names.
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
@@ -62,6 +63,15 @@ from trypact_coordinator.runtime.transactions.wait_conditions import (
     settled_or_conflicting,
     tried,
 )
+
+
+class TryReply(NamedTuple):
+    """The reply to the request for a Try."""
+
+    branch: Branch
+    # Only for a request that begins the transaction, because its sender is the owner. An earlier
+    # run may have stored another secret than the request has.
+    secret: str
 
 
 class Initiators:
@@ -140,7 +150,7 @@ class Initiators:
         deliveries: tuple[BranchSpec, ...] = (),
         rights: Rights = UNRESTRICTED,
         call: JoinedCall | None = None,
-    ) -> Branch:
+    ) -> TryReply:
         """Register a branch durably, call its Try, and return the branch with the answer.
 
         A repeated request returns the same answer, even after the decision, so that a repeated run
@@ -186,10 +196,11 @@ class Initiators:
             raise UnknownBranch(f"transaction {xid} has no branch {branch.id!r}")
         if tx.cancellation and tx.refused_branch_id == branch.id:
             # The reply is the answer to the Try, even if a Cancel has changed the branch since.
-            return replace(registered, state=BranchState.REFUSED, reason=tx.cancellation.detail)
-        if tx.decision is Decision.CANCEL and not registered.tried:
+            reason = tx.cancellation.detail
+            registered = replace(registered, state=BranchState.REFUSED, reason=reason)
+        elif tx.decision is Decision.CANCEL and not registered.tried:
             raise already_cancelled(tx)
-        return registered
+        return TryReply(registered, "" if spec is None else tx.spec.secret)
 
     async def end_call(
         self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
