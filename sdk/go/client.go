@@ -85,6 +85,9 @@ type Request struct {
 	Name string
 	// Branches are those of [Client.Execute]. An interactive transaction starts without any.
 	Branches []Branch
+	// Requires names the participants without which an interactive transaction must not commit, as
+	// [ActiveTransaction.Require] does. Nil is no declaration; an empty slice declares that none is needed.
+	Requires []string
 	// Timeout is the time until an undecided transaction is cancelled; 0 for the coordinator's default.
 	Timeout time.Duration
 	// Labels let an operator find the transaction.
@@ -188,6 +191,9 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if len(request.Branches) == 0 {
 		return nil, errors.New("trypact: Execute needs at least one branch")
 	}
+	if request.Requires != nil {
+		return nil, errors.New("trypact: Execute takes no Requires, because it runs all its branches")
+	}
 	ctx, err := request.context(ctx)
 	if err != nil {
 		return nil, err
@@ -280,7 +286,7 @@ func (c *Client) send(
 	if traceParent := scopeOf(ctx).traceParent; traceParent != "" {
 		request.Header.Set("traceparent", traceParent)
 	}
-	ctx = scope{}.bind(ctx) // for an HTTP client with a Transport, this request is no call
+	ctx = scope{}.bind(ctx) // for a propagating HTTP client, this request is no call
 	unknown := func(err error) error {
 		return &UnknownOutcomeError{xid, fmt.Sprintf("the coordinator at %s: %v", request.URL.Host, err)}
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log"
 	"net/http"
 	"time"
 
@@ -94,9 +95,13 @@ func ExampleParticipant_Complete() {
 
 func ExampleClient_Run() {
 	ctx, client := context.Background(), trypact.NewClient()
-	services := &http.Client{Transport: trypact.Transport{}}
-	order := trypact.Request{Xid: "order-17", Name: "order", Timeout: 10 * time.Second}
-	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+	transport, err := trypact.NewTransport(nil, "http://storage", "http://wallet", "http://points")
+	if err != nil {
+		log.Fatal(err)
+	}
+	services := &http.Client{Transport: transport}
+	order := trypact.Request{Xid: "order-17", Name: "order", Requires: []string{"stock"}}
+	_, err = client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
 		request, _ := http.NewRequestWithContext(ctx, "POST", "http://storage/sales", nil)
 		response, err := services.Do(request)
 		if err != nil {
@@ -123,9 +128,31 @@ func ExampleClient_Join() {
 	})
 }
 
+var callServices func(ctx context.Context, coupon string) error
+
+func ExampleActiveTransaction_Require() {
+	ctx, client, coupon := context.Background(), trypact.NewClient(), "WELCOME"
+	order := trypact.Request{Xid: "order-18", Name: "order", Requires: []string{"stock", "wallet"}}
+	_, err := client.Run(ctx, order, func(ctx context.Context, tx *trypact.Interactive) error {
+		if coupon != "" {
+			if err := tx.Require("coupons"); err != nil {
+				return err
+			}
+		}
+		return callServices(ctx, coupon)
+	})
+	fmt.Println(err)
+}
+
+func ExampleOptional() {
+	ctx := context.Background()
+	bonus, _ := http.NewRequestWithContext(trypact.Optional(ctx), "POST", "http://points/bonuses", nil)
+	fmt.Println(bonus.URL)
+}
+
 func ExampleOutside() {
 	ctx := context.Background()
-	prices, _ := http.NewRequestWithContext(trypact.Outside(ctx), "GET", "http://prices/tea", nil)
+	prices, _ := http.NewRequestWithContext(trypact.Outside(ctx), "GET", "http://storage/prices/tea", nil)
 	fmt.Println(prices.URL)
 }
 
@@ -141,11 +168,12 @@ func pay(ctx context.Context, services *http.Client) (response *http.Response, e
 }
 
 func ExampleWithCallID() {
-	fmt.Println(pay(context.Background(), &http.Client{Transport: trypact.Transport{}}))
+	transport, _ := trypact.NewTransport(nil, "http://wallet")
+	fmt.Println(pay(context.Background(), &http.Client{Transport: transport}))
 }
 
 func send(client *http.Client, request *http.Request) (status int, body []byte, err error) {
-	call, err := trypact.BeginCall(request.Context())
+	call, err := trypact.BeginCall(request.Context(), request.Method+" "+request.URL.Path)
 	if err != nil {
 		return 0, nil, err
 	}

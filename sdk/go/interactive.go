@@ -29,6 +29,8 @@ type ActiveTransaction struct {
 	tccActions []string // whose Confirm the commit waits for
 	calls      map[string]*OutgoingCall
 	unsettled  map[string]error // each Try without a result
+	required   []string         // the names of participants
+	isDeclared bool             // whether the block has declared its participants, or need not
 	hasEnded   bool
 }
 
@@ -55,10 +57,16 @@ var (
 	errPanic    = errors.New("the block has panicked")
 )
 
-// Run runs block in an interactive transaction, which a [Transport] passes on with the block's
+const declarationRemedy = "declare the participants that the block needs, in Request.Requires or " +
+	"with tx.Require; []string{} declares that it needs none"
+
+// Run runs block in an interactive transaction, which [NewTransport] passes on with the block's
 // context. It commits if block returns nil, and otherwise rolls back and returns block's error.
-// Without an error, the transaction is confirmed. The commit fails with the code CALL_NOT_JOINED
-// if a call has succeeded although its service has not joined.
+// Without an error, the transaction is confirmed.
+//
+// A block that calls services, or that may add no branch, must declare its participants in
+// [Request.Requires]. The commit fails with the code PARTICIPANT_MISSING if a required participant
+// has no branch, and with CALL_NOT_JOINED if a call has failed or its service has not joined.
 func (c *Client) Run(
 	ctx context.Context, request Request, block func(context.Context, *Interactive) error,
 ) (confirmed *Transaction, err error) {
@@ -99,11 +107,31 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 		ActiveTransaction: newActiveTransaction(c, orNewXid(request.Xid), scopeOf(ctx).traceParent),
 		request:           begin,
 	}
+	if request.Requires != nil {
+		t.declare(request.Requires)
+	}
 	body, err := c.send(ctx, http.MethodPut, t.Xid, "", begin, "decision")
 	if err != nil {
 		return nil, err
 	}
 	return t, json.Unmarshal(body, &struct{ Secret *string }{&t.secret})
+}
+
+// Require declares participants, such as "wallet", without which the block must not succeed. Each
+// needs a tcc or saga branch from this block or from a service that it calls, at any depth.
+// Otherwise the coordinator cancels the transaction. Require fails after the end of the block.
+func (t *ActiveTransaction) Require(participants ...string) error {
+	return t.whileOpen(func() error {
+		t.declare(participants)
+		return nil
+	})
+}
+
+func (t *ActiveTransaction) declare(participants []string) {
+	t.isDeclared = true
+	t.required = append(t.required, participants...)
+	slices.Sort(t.required)
+	t.required = slices.Compact(t.required)
 }
 
 // Try adds a branch, and decodes the result of its Try into result, unless that is nil. The same
@@ -204,7 +232,7 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 	if err := checkOwnActions(ctx, t, t.tccActions...); err != nil {
 		return nil, err
 	}
-	body["deliveries"] = t.deliveries
+	body.Deliveries = t.deliveries
 	return t.client.transaction(ctx, http.MethodPost, t.Xid, "/commit", body)
 }
 
@@ -216,28 +244,44 @@ func (t *Interactive) Rollback(ctx context.Context, reason string) error {
 	return err
 }
 
-// end accepts no more branches and calls, and returns their ids unless one of them has no result.
-func (t *ActiveTransaction) end() (map[string]any, error) {
+// end accepts no more branches and calls. It returns the work of the run for the coordinator to
+// check, or the reason why the run cannot commit.
+func (t *ActiveTransaction) end() (wireEnd, error) {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
 	t.hasEnded = true
 	for id, cause := range t.unsettled {
-		return nil, t.unsettledError(id, cause)
+		return wireEnd{}, t.unsettledError(id, cause)
 	}
-	var calls []string
+	body := wireEnd{
+		Branches:  append([]string{}, t.branchIDs...),
+		Requires:  t.required,
+		CallNames: map[string]string{},
+	}
 	for id, call := range t.calls {
-		if cause := call.obstacle(); cause != nil {
-			return nil, t.unsettledError("the call "+id, cause)
-		}
-		if call.hasSucceeded {
-			calls = append(calls, id)
+		switch {
+		case call.rejection != nil:
+			return wireEnd{}, t.unsettledError("the call "+call.name, call.rejection)
+		case call.hasSucceeded():
+			body.Calls = append(body.Calls, id)
+			body.CallNames[id] = call.name
+		case call.isOptional:
+			// The coordinator rejects the run if a call that is not listed has left branches.
+		case call.unsettled != nil:
+			return wireEnd{}, t.unsettledError("the call "+call.name, call.unsettled)
+		default:
+			body.FailedCalls = append(body.FailedCalls, id)
+			body.CallNames[id] = fmt.Sprintf("%s (%s)", call.name, call.errorStatus)
 		}
 	}
-	body := map[string]any{"branches": append([]string{}, t.branchIDs...)}
-	if calls != nil {
-		slices.Sort(calls)
-		body["calls"] = calls
-		body["run_id"] = t.runID
+	if !t.isDeclared && len(t.branchIDs) == 0 {
+		return wireEnd{}, fmt.Errorf(
+			"trypact: the block of %s has ended without a branch; %s", t.Xid, declarationRemedy)
+	}
+	slices.Sort(body.Calls)
+	slices.Sort(body.FailedCalls)
+	if len(body.CallNames) > 0 {
+		body.RunID = t.runID
 	}
 	return body, nil
 }

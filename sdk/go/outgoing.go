@@ -7,19 +7,18 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 )
 
 var (
-	errInHandler = errors.New("trypact: a handler cannot propagate its transaction, because it " +
+	errInHandler = errors.New("a handler cannot propagate its transaction, because it " +
 		"holds the locks of a local transaction; make the call in the service that joins, or in " +
 		"the initiator. For a call that needs no transaction, use trypact.Outside")
-	errIDInHeader = errors.New("trypact: the header trypact-call does not choose the id of a " +
-		"call; remove the header, and pass the id as the argument of trypact.WithCallID")
-	errAfterSuccess = errors.New("trypact: the call of this WithCallID context has succeeded, " +
+	errUndeclared   = errors.New("before the first call, " + declarationRemedy)
+	errAfterSuccess = errors.New("the call of this WithCallID context has succeeded, " +
 		"and a further request would count as its repetition; give each call its own id and context")
 	errNoResponse = errors.New("it has no response")
 	errIncomplete = errors.New("it has no complete response")
@@ -34,25 +33,28 @@ type OutgoingCall struct {
 	isNumbered  bool
 
 	// The mutex of the transaction guards these fields.
-	hasSucceeded bool
-	rejection    error // why a request was not sent; no repetition removes it
-	unsettled    error // nil if the last request has a definite status
+	name        string
+	isOptional  bool
+	rejection   error  // why a request was not sent; no repetition removes it
+	unsettled   error  // nil if the last request has a definite status
+	errorStatus string // the definite status of the last request, unless that is a success
 }
 
 // BeginCall begins a call in the transaction of the context, for a client that cannot use
-// [Transport]. The transaction cannot commit until the call has a definite status.
+// [NewTransport]. Errors show its name, such as "POST /debits". The transaction cannot commit until
+// the call has succeeded, unless it is [Optional].
 //
-// It fails in a handler, and after the end of the block. Outside of a transaction, the call only
-// removes copied headers. The id of the call is that of [WithCallID], or else the next one of
-// "call", "call-2" and so on.
-func BeginCall(ctx context.Context) (*OutgoingCall, error) {
+// It fails in a handler, after the end of the block, and in an initiator's block that has not
+// declared its participants. Outside of a transaction, the call only removes copied headers. The id
+// of the call is that of [WithCallID], or else the next one of "call", "call-2" and so on.
+func BeginCall(ctx context.Context, name string) (*OutgoingCall, error) {
 	current := scopeOf(ctx)
 	if current.handlerPool != nil {
-		return nil, errInHandler
+		return nil, notSentError(name, errInHandler)
 	}
 	if id := current.callID; id != nil && (!isID(id.value) || strings.Contains(id.value, "/")) {
-		return nil, fmt.Errorf("trypact: the call id %q is invalid; allowed: visible ASCII "+
-			`characters without a slash, other than "." and ".."`, id.value)
+		return nil, notSentError(name, fmt.Errorf("its id %q is invalid; allowed: visible ASCII "+
+			`characters without a slash, other than "." and ".."`, id.value))
 	}
 	t := current.transaction
 	if t == nil {
@@ -60,21 +62,45 @@ func BeginCall(ctx context.Context) (*OutgoingCall, error) {
 	}
 	var call *OutgoingCall
 	err := t.whileOpen(func() (err error) {
-		if call, err = t.callFor(current.callID); err != nil {
-			return err
-		}
-		call.unsettled = errNoResponse
-		if current.callID != nil {
-			current.callID.isTaken = true
+		if call, err = t.addCall(current, name); err != nil {
+			return notSentError(name, err)
 		}
 		return nil
 	})
 	return call, err
 }
 
+func notSentError(name string, cause error) error {
+	return fmt.Errorf("trypact: the call %s was not sent: %w", name, cause)
+}
+
+// addCall records a request that has no response yet, and returns its call. It needs the mutex.
+func (t *ActiveTransaction) addCall(current scope, name string) (*OutgoingCall, error) {
+	call, err := t.callFor(current)
+	if err != nil {
+		return nil, err
+	}
+	call.name = shorten(name)
+	call.unsettled = errNoResponse
+	if !t.isDeclared {
+		call.rejection = errUndeclared
+		return nil, errUndeclared
+	}
+	if current.callID != nil {
+		current.callID.isTaken = true
+	}
+	return call, nil
+}
+
 // callFor returns the call with an explicit id, or a new numbered call. It needs the mutex.
-func (t *ActiveTransaction) callFor(explicit *explicitID) (*OutgoingCall, error) {
-	call := &OutgoingCall{transaction: t, traceParent: t.traceParent, isNumbered: explicit == nil}
+func (t *ActiveTransaction) callFor(current scope) (*OutgoingCall, error) {
+	explicit := current.callID
+	call := &OutgoingCall{
+		transaction: t,
+		traceParent: t.traceParent,
+		isNumbered:  explicit == nil,
+		isOptional:  current.isOptional,
+	}
 	if call.isNumbered {
 		call.id = freeID(t.prefix()+"call", func(id string) bool { return t.calls[id] != nil })
 	} else {
@@ -87,13 +113,14 @@ func (t *ActiveTransaction) callFor(explicit *explicitID) (*OutgoingCall, error)
 	}
 	if earlier.isNumbered {
 		return nil, fmt.Errorf(
-			"trypact: an earlier call without an id was numbered %q; choose another id", explicit.value)
+			"the earlier call %s was numbered %q; choose another id", earlier.name, explicit.value)
 	}
 	// The service would take a second debit for a repetition, and add its branches only once.
-	if explicit.isTaken && earlier.hasSucceeded && earlier.unsettled == nil {
+	if explicit.isTaken && earlier.hasSucceeded() {
 		earlier.rejection = errAfterSuccess
 		return nil, errAfterSuccess
 	}
+	earlier.isOptional = earlier.isOptional && current.isOptional
 	return earlier, nil
 }
 
@@ -111,14 +138,7 @@ func (c *OutgoingCall) WriteMetadata(metadata map[string][]string) error {
 }
 
 func (c *OutgoingCall) write(header map[string][]string, set func(name, value string)) error {
-	// Release 0.3 took this header for an explicit id. If it were ignored, a repetition would
-	// become a second call. With an xid, the headers were copied from an incoming request.
-	hasID := hasHeader(header, callHeader) && !hasHeader(header, xidHeader)
-	for name := range header {
-		if slices.Contains(callHeaders, strings.ToLower(name)) {
-			delete(header, name)
-		}
-	}
+	removeCallHeaders(header)
 	if c.traceParent != "" && !hasHeader(header, traceParentHeader) {
 		set(traceParentHeader, c.traceParent)
 	}
@@ -127,10 +147,6 @@ func (c *OutgoingCall) write(header map[string][]string, set func(name, value st
 		return nil
 	}
 	return t.whileOpen(func() error {
-		if hasID {
-			c.rejection = errIDInHeader
-			return errIDInHeader
-		}
 		c.unsettled = errNoResponse
 		set(xidHeader, t.Xid)
 		set(callHeader, c.id)
@@ -140,6 +156,14 @@ func (c *OutgoingCall) write(header map[string][]string, set func(name, value st
 		}
 		return nil
 	})
+}
+
+func removeCallHeaders(header map[string][]string) {
+	for name := range header {
+		if slices.Contains(callHeaders, strings.ToLower(name)) {
+			delete(header, name)
+		}
+	}
 }
 
 // hasHeader returns whether a header has a value, in any case of its name.
@@ -159,19 +183,21 @@ func deriveSecret(callerSecret, id string) string {
 	return hex.EncodeToString(mac.Sum(nil)[:16])
 }
 
-// SetStatus records the HTTP status of the response. A status below 400 is a success. After 408 or
-// 5xx the service may still work on the request, so the transaction cannot commit.
+// SetStatus records the HTTP status of the response. Only a status below 400 is a success. After 408
+// or 5xx the service may still work on the request.
 //
 // The last status counts. If the body fails after the status, pass 0, which means no response.
 func (c *OutgoingCall) SetStatus(status int) {
-	var unsettled error
 	switch {
 	case status == 0:
-		unsettled = errIncomplete
+		c.settle("", errIncomplete)
 	case status < 200, status >= 500, status == http.StatusRequestTimeout:
-		unsettled = fmt.Errorf("it has the status %d", status)
+		c.settle("", fmt.Errorf("it has the status %d", status))
+	case status >= 400:
+		c.settle(strconv.Itoa(status), nil)
+	default:
+		c.settle("", nil)
 	}
-	c.settle(status < 400, unsettled)
 }
 
 // The codes that gRPC itself sets for calls that may have run.
@@ -185,104 +211,27 @@ var ambiguousGRPCCodes = map[uint32]string{
 	15: "DATA_LOSS",
 }
 
-// SetGRPCCode records the status of a gRPC call, uint32(status.Code(err)). OK is a success. After
-// a code such as UNAVAILABLE or DEADLINE_EXCEEDED, the transaction cannot commit.
+// SetGRPCCode records the status of a gRPC call, uint32(status.Code(err)). Only OK is a success.
 func (c *OutgoingCall) SetGRPCCode(code uint32) {
-	var unsettled error
-	if name, isAmbiguous := ambiguousGRPCCodes[code]; isAmbiguous {
-		unsettled = fmt.Errorf("it has the status %s", name)
+	switch name, isAmbiguous := ambiguousGRPCCodes[code]; {
+	case isAmbiguous:
+		c.settle("", fmt.Errorf("it has the status %s", name))
+	case code != 0:
+		c.settle(fmt.Sprintf("gRPC status %d", code), nil)
+	default:
+		c.settle("", nil)
 	}
-	c.settle(code == 0, unsettled)
 }
 
-func (c *OutgoingCall) settle(hasSucceeded bool, unsettled error) {
+func (c *OutgoingCall) settle(errorStatus string, unsettled error) {
 	if c.transaction == nil {
 		return
 	}
 	c.transaction.mutex.Lock()
 	defer c.transaction.mutex.Unlock()
-	c.hasSucceeded = hasSucceeded
+	c.errorStatus = errorStatus
 	c.unsettled = unsettled
 }
 
-// obstacle returns why the call prevents the commit, or nil. It needs the transaction's mutex.
-func (c *OutgoingCall) obstacle() error {
-	if c.rejection != nil {
-		return c.rejection
-	}
-	return c.unsettled
-}
-
-// Transport is an [http.RoundTripper] that makes each request a call in the transaction of its
-// context, as [BeginCall] describes. A followed redirect belongs to the same call.
-//
-// The called service must join; for any other service, use [Outside]. After an error, even in
-// reading the body of a success, or after the status 408 or 5xx, the transaction can commit only if
-// the call is repeated with [WithCallID].
-type Transport struct {
-	Base http.RoundTripper // nil for the original http.DefaultTransport
-}
-
-// The application may replace http.DefaultTransport with a [Transport], which must not call itself.
-var standardTransport = http.DefaultTransport
-
-// callKey is the context key of the call that a sent request belongs to.
-type callKey struct{}
-
-// RoundTrip sends one request, and records its status in the transaction.
-func (p Transport) RoundTrip(request *http.Request) (*http.Response, error) {
-	if p.Base == nil {
-		p.Base = standardTransport
-	}
-	call, err := callOf(request)
-	if err == nil {
-		request = request.Clone(context.WithValue(request.Context(), callKey{}, call))
-		err = call.WriteHeaders(request.Header)
-	}
-	if err != nil {
-		if request.Body != nil {
-			request.Body.Close()
-		}
-		return nil, err
-	}
-	response, err := p.Base.RoundTrip(request)
-	if err != nil {
-		return nil, err
-	}
-	if response.Request == nil {
-		response.Request = request // for callOf, if the response is a redirect
-	}
-	call.SetStatus(response.StatusCode)
-	isSuccess := response.StatusCode >= 200 && response.StatusCode < 400
-	hasBody := response.Body != nil && response.Body != http.NoBody
-	if call.transaction != nil && isSuccess && hasBody {
-		response.Body = &watchedBody{ReadCloser: response.Body, call: call}
-	}
-	return response, nil
-}
-
-// watchedBody takes back the success of a call if a read fails, because the application then sees
-// an error and may continue in another way.
-type watchedBody struct {
-	io.ReadCloser
-	call *OutgoingCall
-}
-
-func (b *watchedBody) Read(buffer []byte) (int, error) {
-	count, err := b.ReadCloser.Read(buffer)
-	if err != nil && err != io.EOF {
-		b.call.SetStatus(0)
-	}
-	return count, err
-}
-
-// callOf returns the call of the redirect that has caused a request, or else begins a call. As a
-// call of its own, the redirect would count as a success that no service has joined.
-func callOf(request *http.Request) (*OutgoingCall, error) {
-	if redirect := request.Response; redirect != nil && redirect.Request != nil {
-		if call, isCall := redirect.Request.Context().Value(callKey{}).(*OutgoingCall); isCall {
-			return call, nil
-		}
-	}
-	return BeginCall(request.Context())
-}
+// hasSucceeded needs the transaction's mutex.
+func (c *OutgoingCall) hasSucceeded() bool { return c.unsettled == nil && c.errorStatus == "" }

@@ -28,12 +28,13 @@ func isID(value string) bool {
 }
 
 // scope is the work that a context belongs to. Each block and each handler gets a new scope, so
-// that it does not inherit the id of a call.
+// that it does not inherit the id of a call, or that calls are optional.
 type scope struct {
 	transaction *ActiveTransaction
 	handlerPool *pool // of the participant whose handler runs; nil outside of handlers
 	traceParent string
 	callID      *explicitID // nil if the outgoing calls are numbered
+	isOptional  bool
 }
 
 // explicitID is the id of one [WithCallID] context.
@@ -67,10 +68,19 @@ func (r Request) context(ctx context.Context) (context.Context, error) {
 	return scope{handlerPool: scopeOf(ctx).handlerPool, traceParent: r.TraceParent}.bind(ctx), nil
 }
 
-// Outside returns a context whose calls are no part of the transaction, for services that do not
+// Outside returns a context whose calls are no part of the transaction, for routes that do not
 // join. It also works in a handler. The calls keep the traceparent, and a rollback does not undo them.
 func Outside(ctx context.Context) context.Context {
 	return scope{traceParent: scopeOf(ctx).traceParent}.bind(ctx)
+}
+
+// Optional returns a context whose calls may fail in any way without preventing the commit, unless
+// they have left branches. A call that succeeds still needs its receipt. A repeated call is optional
+// only if all its requests are.
+func Optional(ctx context.Context) context.Context {
+	current := scopeOf(ctx)
+	current.isOptional = true
+	return current.bind(ctx)
 }
 
 // WithCallID returns a context whose requests are one call and its repetitions, so that the called
@@ -117,8 +127,8 @@ func (c *Client) Join(
 	err = errPanic
 	defer func() {
 		work, unsettled := t.end()
-		if err != nil && (unsettled != nil || len(t.branchIDs) > 0 || work["calls"] != nil) {
-			failure := shorten(fmt.Sprintf("in call %s: %v", t.callID, err))
+		if err != nil && (unsettled != nil || len(t.branchIDs) > 0 || work.Calls != nil) {
+			failure := shorten(fmt.Sprintf("in call %s: %v", nameOf(request), err))
 			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.secret})
 		}
 	}()
@@ -129,11 +139,9 @@ func (c *Client) Join(
 	if err != nil {
 		return err
 	}
-	body["secret"] = t.secret
-	body["run_id"] = t.runID
-	if callerRunID := request.Header.Get(runHeader); callerRunID != "" {
-		body["caller_run_id"] = callerRunID
-	}
+	body.Secret = t.secret
+	body.RunID = t.runID
+	body.CallerRunID = request.Header.Get(runHeader)
 	_, err = c.send(ctx, http.MethodPost, t.Xid, path, body, "ended")
 	return err
 }
@@ -162,6 +170,7 @@ func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error
 	}
 	t := newActiveTransaction(c, xid, header.Get(traceParentHeader))
 	t.callID = callID
+	t.isDeclared = true
 	t.secret = header.Get(secretHeader)
 	return &t, nil
 }

@@ -88,6 +88,21 @@ func milliseconds(field string, duration time.Duration) (int64, error) {
 	return duration.Milliseconds(), nil
 }
 
+// wireEnd is the body of a commit, or of the successful end of a call.
+type wireEnd struct {
+	Branches    []string          `json:"branches"`
+	Requires    []string          `json:"requires,omitempty"`
+	Calls       []string          `json:"calls,omitempty"`
+	FailedCalls []string          `json:"failed_calls,omitempty"`
+	CallNames   map[string]string `json:"call_names,omitempty"`
+	RunID       string            `json:"run_id,omitempty"`
+	// Only in a commit.
+	Deliveries []wireBranch `json:"deliveries,omitempty"`
+	// Only in the end of a call.
+	Secret      string `json:"secret,omitempty"`
+	CallerRunID string `json:"caller_run_id,omitempty"`
+}
+
 type wireTransaction struct {
 	Xid             string   `json:"xid"`
 	Name            string   `json:"name"`

@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,13 +19,16 @@ import (
 
 const traceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
-var services = &http.Client{Transport: trypact.Transport{}}
+func propagatingClient(base http.RoundTripper, services ...string) *http.Client {
+	return &http.Client{Transport: must(trypact.NewTransport(base, services...))}
+}
 
 // service records the headers of its requests. Its route /join joins, /redirect/STATUS redirects
-// to /join, /cut joins and sends half of a body, /status/STATUS responds with that status, and any
-// other route responds with 200 without joining.
+// to /join or to the parameter `to`, /cut joins and sends half of a body, /status/STATUS responds
+// with that status, and any other route responds with 200 without joining.
 type service struct {
 	url     string
+	client  *http.Client
 	headers []http.Header
 	block   func(context.Context) error
 }
@@ -35,6 +39,7 @@ func serveService(t *testing.T) *service {
 	server := httptest.NewServer(s)
 	t.Cleanup(server.Close)
 	s.url = server.URL
+	s.client = propagatingClient(nil, s.url)
 	return s
 }
 
@@ -42,7 +47,7 @@ func serveService(t *testing.T) *service {
 func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.headers = append(s.headers, r.Header)
 	if status, isRedirect := strings.CutPrefix(r.URL.Path, "/redirect/"); isRedirect {
-		http.Redirect(w, r, "/join", must(strconv.Atoi(status)))
+		http.Redirect(w, r, cmp.Or(r.FormValue("to"), "/join"), must(strconv.Atoi(status)))
 		return
 	}
 	if status, hasStatus := strings.CutPrefix(r.URL.Path, "/status/"); hasStatus {
@@ -64,7 +69,7 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *service) call(ctx context.Context, path string, header http.Header) error {
 	request := must(http.NewRequestWithContext(ctx, "POST", s.url+path, strings.NewReader("{}")))
 	maps.Copy(request.Header, header)
-	response, err := services.Do(request)
+	response, err := s.client.Do(request)
 	if err != nil {
 		return err
 	}
@@ -83,7 +88,7 @@ func (s *service) received(name string) []string {
 }
 
 func runOrder(ctx context.Context, xid string, block func(context.Context) error) error {
-	order := trypact.Request{Xid: xid, Name: "order", TraceParent: traceParent}
+	order := trypact.Request{Xid: xid, Name: "order", Requires: []string{}, TraceParent: traceParent}
 	_, err := trypact.NewClient().Run(ctx, order,
 		func(ctx context.Context, _ *trypact.Interactive) error { return block(ctx) })
 	return err
@@ -145,7 +150,7 @@ func TestJoinLeavesNoReceiptWhenAProxyDropsTheRunHeader(t *testing.T) {
 	variable(t, "TRYPACT_URL")
 	err := runOrder(background, "", func(ctx context.Context) error {
 		request := httptest.NewRequest("POST", "/", nil)
-		call := must(trypact.BeginCall(ctx))
+		call := must(trypact.BeginCall(ctx, "Debit"))
 		must(0, call.WriteHeaders(request.Header))
 		request.Header.Del("trypact-run")
 		call.SetStatus(http.StatusOK)
@@ -258,27 +263,130 @@ func TestContextWithCallIDRejectsARequestAfterASuccess(t *testing.T) {
 
 func TestBeginCallRejectsAnInvalidID(t *testing.T) {
 	for _, id := range []string{"", "a/b", "a b", "é", "a\n", ".."} {
-		_, err := trypact.BeginCall(trypact.WithCallID(background, id))
+		_, err := trypact.BeginCall(trypact.WithCallID(background, id), "Debit")
 		expectMessage(t, err, "allowed: visible ASCII")
 	}
 }
 
-func TestIDInAHeaderPreventsTheCommitEvenIfTheErrorIsIgnored(t *testing.T) {
+func TestTransportReplacesALoneCallHeader(t *testing.T) {
 	s := serveService(t)
-	err := runOrder(background, "", func(ctx context.Context) error {
-		pay := trypact.WithCallID(ctx, "pay")
-		expectMessage(t, s.call(pay, "/join", http.Header{"Trypact-Call": {"pay"}}), "WithCallID")
-		return s.call(pay, "/join", nil)
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		return s.call(ctx, "/join", http.Header{"Trypact-Call": {"pay"}})
+	}))
+	expectValues(t, s.received("trypact-call"), "call")
+}
+
+func TestNewTransportRejectsMissingAndMalformedServices(t *testing.T) {
+	_, err := trypact.NewTransport(nil)
+	expectMessage(t, err, "at least one service")
+	for _, service := range []string{
+		"", "wallet", "wallet:80", "ftp://a", "http://", "http://u:p@a", "http://a?b", "http://a#b", "http://a/*",
+	} {
+		_, err := trypact.NewTransport(nil, "http://storage", service)
+		expectMessage(t, err, "service 2 of NewTransport is invalid")
+	}
+}
+
+func TestTransportPropagatesOnlyToItsServices(t *testing.T) {
+	variable(t, "TRYPACT_URL")
+	var ids []string
+	record := roundTripper(func(r *http.Request) (*http.Response, error) {
+		ids = append(ids, r.Header.Get("trypact-call"))
+		return nil, io.EOF
 	})
-	expectCode(t, err, "TRY_UNSETTLED")
-	expectValues(t, s.received("trypact-call"), "pay")
+	s := service{client: propagatingClient(record, "http://Wallet/api/", "https://storage:443")}
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		for _, other := range []string{
+			"https://wallet/api", "http://wallet:81/api", "http://wallet/apis", "http://wallet/api/../token",
+			"https://storage.example", "https://storage:4430",
+		} {
+			_ = s.call(ctx, other, http.Header{"Trypact-Call": {"copied"}})
+		}
+		for _, listed := range []string{"http://wallet/api?a", "http://WALLET:80/api/b", "https://storage"} {
+			_ = s.call(trypact.Optional(ctx), listed, nil)
+		}
+		return nil
+	}))
+	expectValues(t, ids, "", "", "", "", "", "", "call", "call-2", "call-3")
+}
+
+func TestRedirectLosesItsHeadersButSetsTheStatusWhenItLeavesTheServices(t *testing.T) {
+	s, other := serveService(t), serveService(t)
+	err := runOrder(background, "", func(ctx context.Context) error {
+		return s.call(ctx, "/redirect/307?to="+other.url+"/redirect/307?to="+s.url+"/status/403", nil)
+	})
+	expectMessage(t, err, "POST /redirect/307 (403)")
+	expectValues(t, other.received("trypact-call"), "")
+	expectValues(t, s.received("trypact-call"), "call", "")
+}
+
+func TestRepetitionByTheBaseTransportBelongsToTheSameCall(t *testing.T) {
+	s := serveService(t)
+	s.client = propagatingClient(roundTripper(func(r *http.Request) (*http.Response, error) {
+		must(http.DefaultTransport.RoundTrip(r)).Body.Close()
+		again := r.Clone(r.Context())
+		again.URL.Path = "/join"
+		again.Body = must(r.GetBody())
+		return http.DefaultTransport.RoundTrip(again)
+	}), s.url)
+	must(0, runOrder(background, "", func(ctx context.Context) error {
+		return s.call(ctx, "/status/401", nil)
+	}))
+	expectValues(t, s.received("trypact-call"), "call", "call")
+}
+
+func TestCallIsOptionalOnlyIfAllItsRequestsAre(t *testing.T) {
+	s := serveService(t)
+	order := func(path string, areOptional ...bool) error {
+		// The block does not inherit this scope.
+		return runOrder(trypact.Optional(background), "", func(ctx context.Context) error {
+			for _, isOptional := range areOptional {
+				pay := trypact.WithCallID(ctx, "pay")
+				if isOptional {
+					pay = trypact.Optional(pay)
+				}
+				_ = s.call(pay, path+"?key=secret", nil)
+			}
+			return nil
+		})
+	}
+	for path, message := range map[string]string{
+		"/status/429": "POST /status/429 (429)",
+		"/status/503": "POST /status/503: it has the status 503",
+		"/cut":        "POST /cut: it has no complete response",
+	} {
+		must(0, order(path, true, true))
+		expectMessage(t, order(path, true, false, true), message)
+	}
+	expectCode(t, order("/plain", true), "CALL_NOT_JOINED")
+}
+
+func TestUndeclaredCallPreventsTheCommitEvenIfADeclarationFollows(t *testing.T) {
+	s := serveService(t)
+	_, err := trypact.NewClient().Run(background, trypact.Request{Name: "order"},
+		func(ctx context.Context, tx *trypact.Interactive) error {
+			expectMessage(t, s.call(trypact.Optional(ctx), "/join", nil), "declare the participants")
+			return tx.Require()
+		})
+	expectMessage(t, err, "declare the participants")
+	expectValues(t, s.received("trypact-call"))
+}
+
+func TestRequirementIsRejectedWhenItCannotBeChecked(t *testing.T) {
+	variable(t, "TRYPACT_URL")
+	client, order := trypact.NewClient(), trypact.Request{Name: "order", Requires: []string{}}
+	tx := must(client.Begin(background, order))
+	must(tx.Commit(background))
+	expectMessage(t, tx.Require("bank"), "has ended")
+	order.Branches = []trypact.Branch{debit}
+	expectMessage(t, execute(background, order), "takes no Requires")
 }
 
 func TestRepetitionPreventsTheCommitUntilItHasAStatus(t *testing.T) {
 	s := serveService(t)
 	err := runOrder(background, "", func(ctx context.Context) error {
 		must(0, s.call(trypact.WithCallID(ctx, "pay"), "/join", nil))
-		must(trypact.BeginCall(trypact.WithCallID(ctx, "pay")))
+		must(trypact.BeginCall(trypact.WithCallID(ctx, "pay"), "Debit"))
 		return nil
 	})
 	expectCode(t, err, "TRY_UNSETTLED")
@@ -290,11 +398,11 @@ func TestCallIsRejectedAfterTheEndOfItsBlock(t *testing.T) {
 	var call *trypact.OutgoingCall
 	must(0, runOrder(background, "", func(ctx context.Context) error {
 		ended = ctx
-		call = must(trypact.BeginCall(ctx))
+		call = must(trypact.BeginCall(trypact.Optional(ctx), "Debit"))
 		call.SetStatus(http.StatusNotFound)
 		return nil
 	}))
-	_, err := trypact.BeginCall(ended)
+	_, err := trypact.BeginCall(ended, "Debit")
 	expectMessage(t, err, "has ended")
 	expectMessage(t, call.WriteHeaders(http.Header{}), "has ended")
 }
@@ -304,7 +412,7 @@ func TestCallWritesMetadataAndJudgesGRPCCodes(t *testing.T) {
 	const ok, notFound, unavailable = 0, 5, 14
 	order := func(code uint32) error {
 		return runOrder(background, "", func(ctx context.Context) error {
-			call := must(trypact.BeginCall(ctx))
+			call := must(trypact.BeginCall(ctx, "Debit"))
 			metadata := copiedHeaders()
 			must(0, call.WriteMetadata(metadata))
 			keys := slices.Sorted(maps.Keys(metadata))
@@ -314,7 +422,7 @@ func TestCallWritesMetadataAndJudgesGRPCCodes(t *testing.T) {
 		})
 	}
 	expectCode(t, order(ok), "CALL_NOT_JOINED")
-	must(0, order(notFound))
+	expectMessage(t, order(notFound), "Debit (gRPC status 5)")
 	expectCode(t, order(unavailable), "TRY_UNSETTLED")
 }
 

@@ -20,11 +20,12 @@ import (
 )
 
 type step struct {
-	Do, URL, ID, Via      string
-	Branch                trypact.Branch
-	Steps                 json.RawMessage
-	Basket                int
-	Ignore, Outside, Copy bool
+	Do, URL, ID, Via, Participant string
+	Branch                        trypact.Branch
+	Steps                         json.RawMessage
+	Basket                        int
+	Ignore, Outside, Copy         bool
+	Optional, Thread, Foreign     bool
 }
 
 type script struct {
@@ -37,9 +38,8 @@ type script struct {
 }
 
 var (
-	client   = trypact.NewClient()
-	services = &http.Client{Transport: trypact.Transport{}}
-	db       = must(sql.Open("pgx", os.Getenv("DATABASE_URL")))
+	client = trypact.NewClient()
+	db     = must(sql.Open("pgx", os.Getenv("DATABASE_URL")))
 )
 
 func initiate(r *http.Request, s script) (result any, err error) {
@@ -94,6 +94,8 @@ func perform(
 			payload = "changed later"
 		case "call":
 			results[index], err = call(ctx, s)
+		case "require":
+			err = tx.Require(s.Participant)
 		case "nest":
 			_, err = client.Execute(ctx, trypact.Request{Name: "inner", Branches: []trypact.Branch{s.Branch}})
 		case "order":
@@ -124,9 +126,9 @@ func copyHeaders(from, to http.Header) {
 	}
 }
 
-// send is the README's function for a client without trypact.Transport.
+// send is the README's function for a client without trypact.NewTransport.
 func send(client *http.Client, request *http.Request) (status int, body []byte, err error) {
-	call, err := trypact.BeginCall(request.Context())
+	call, err := trypact.BeginCall(request.Context(), request.Method+" "+request.URL.Path)
 	if err != nil {
 		return 0, nil, err
 	}
@@ -145,7 +147,12 @@ func send(client *http.Client, request *http.Request) (status int, body []byte, 
 	return response.StatusCode, body, nil
 }
 
-func sendWithTransport(request *http.Request) (status int, body []byte, err error) {
+func sendWithTransport(request *http.Request, isForeign bool) (status int, body []byte, err error) {
+	service := "http://" + request.URL.Host
+	if isForeign {
+		service = "http://other.invalid"
+	}
+	services := &http.Client{Transport: must(trypact.NewTransport(nil, service))}
 	response, err := services.Do(request)
 	if err != nil {
 		return 0, nil, err
@@ -156,6 +163,12 @@ func sendWithTransport(request *http.Request) (status int, body []byte, err erro
 }
 
 func call(ctx context.Context, s step) (json.RawMessage, error) {
+	if s.Thread {
+		ctx = context.WithValue(context.Background(), incomingHeader{}, ctx.Value(incomingHeader{}))
+	}
+	if s.Optional {
+		ctx = trypact.Optional(ctx)
+	}
 	if s.Outside {
 		ctx = trypact.Outside(ctx)
 	}
@@ -174,7 +187,7 @@ func call(ctx context.Context, s step) (json.RawMessage, error) {
 	if s.Via == "entry" {
 		status, answer, err = send(http.DefaultClient, request)
 	} else {
-		status, answer, err = sendWithTransport(request)
+		status, answer, err = sendWithTransport(request, s.Foreign)
 	}
 	if err != nil || status != http.StatusOK {
 		return nil, errors.Join(err, errors.New(string(answer)))
