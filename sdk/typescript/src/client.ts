@@ -4,8 +4,8 @@ import { type ClientOptions, Coordinator, type RequestOptions } from "./coordina
 import type { TrypactError } from "./errors.js";
 import { type ActiveTransaction, Interactive, JoinedCall, type Send } from "./interactive.js";
 import { signalOf } from "./interactive.js";
-import { checkDuration, checkOptions } from "./options.js";
-import { incomingCallOf } from "./propagation.js";
+import { checkDuration, checkOptions, checkParticipants } from "./options.js";
+import { incomingCallOf, type IncomingRequest } from "./propagation.js";
 import { scope } from "./run.js";
 import { awaitedParticipants, type Branch, decodeTransaction } from "./transaction.js";
 import { encodeBranch, type Transaction } from "./transaction.js";
@@ -25,10 +25,12 @@ export interface TransactionOptions extends RequestOptions {
   independent?: boolean;
 }
 
-/** A request of node:http, Express, Fastify or the Fetch API. */
-export interface IncomingRequest {
-  headers: Headers | Record<string, string | string[] | undefined>;
-  res?: { headersSent: boolean; statusCode?: number };
+export interface InteractiveOptions extends TransactionOptions {
+  /**
+   * The participants without which the transaction must not commit, as for `tx.require`. A block
+   * that calls services, or that may add no branch, must declare them; the list may be empty.
+   */
+  requires?: readonly string[];
 }
 
 const TRANSACTION_OPTIONS: (keyof TransactionOptions)[] = [
@@ -69,6 +71,7 @@ export class Client {
     options: TransactionOptions = {},
   ): Promise<Transaction> {
     if (!branches.length) throw new TypeError("trypact: execute needs at least one branch");
+    checkOptions("execute", options, TRANSACTION_OPTIONS);
     const { xid, start, signal, traceparent } = startOf(name, options);
     const body = { ...start, branches: branches.map(encodeBranch) };
     const sending = { signal, traceparent, awaits: awaitedParticipants(branches) };
@@ -78,19 +81,24 @@ export class Client {
   /**
    * Runs a block in an interactive transaction, which a `propagating` fetch passes on. It commits
    * if the block returns, and rolls back if the block throws. The block's value is returned only if
-   * the transaction is confirmed. The commit throws CALL_NOT_JOINED if a call has succeeded
-   * although its service has not joined.
+   * the transaction is confirmed. The commit throws PARTICIPANT_MISSING if a required participant
+   * has no branch, and CALL_NOT_JOINED if a call has failed or its service has not joined.
    */
-  async run<R>(name: string, options: TransactionOptions, block: (tx: Interactive) => Promise<R>) {
+  async run<R>(name: string, options: InteractiveOptions, block: (tx: Interactive) => Promise<R>) {
     const transaction = await this.begin(name, options);
     return transaction.run(block, { signal: options.signal });
   }
 
   /** Starts an interactive transaction, which is cancelled unless it is committed in time. */
-  async begin(name: string, options: TransactionOptions = {}): Promise<Interactive> {
+  async begin(name: string, options: InteractiveOptions = {}): Promise<Interactive> {
+    checkOptions("a transaction", options, [...TRANSACTION_OPTIONS, "requires"]);
+    const { requires } = options;
+    if (requires !== undefined) checkParticipants("requires", requires);
     const { xid, start, signal, traceparent } = startOf(name, options);
     const begun = await this.#coordinator.send("PUT", [xid], start, { signal, traceparent });
-    return new Interactive(xid, this.#sender(xid), start, begun.secret, traceparent);
+    const transaction = new Interactive(xid, this.#sender(xid), start, begun.secret, traceparent);
+    if (requires) transaction.require(...requires);
+    return transaction;
   }
 
   /**
@@ -103,12 +111,12 @@ export class Client {
    * the transaction if the block has added to it, even if the caller ignores the response.
    */
   async join<R>(request: IncomingRequest, block: (tx: ActiveTransaction) => Promise<R>) {
-    const call = incomingCallOf(request.headers);
+    const call = incomingCallOf(request);
     // The inner block would leave a receipt, even if the outer block fails afterwards.
     const outer = scope.getStore()?.run;
     if (outer?.xid === call.xid && outer.callId === call.id) {
       throw new TypeError(
-        `trypact: this code has already joined the call ${call.id} of ${call.xid}; use the ` +
+        `trypact: this code has already joined the call ${call.name} of ${call.xid}; use the ` +
           "transaction of the enclosing block",
       );
     }
@@ -161,7 +169,6 @@ export class Client {
 
 /** Checks the options of a new transaction. `start` has the fields of its first request. */
 function startOf(name: string, options: TransactionOptions) {
-  checkOptions("a transaction", options, TRANSACTION_OPTIONS);
   const { xid = randomUUID(), timeoutMs, labels, metadata, independent, signal } = options;
   checkDuration("timeoutMs", timeoutMs);
   const { run, traceparent } = scope.getStore() ?? {};

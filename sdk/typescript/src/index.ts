@@ -3,7 +3,7 @@ export { Expiring, PENDING, Refuse, ResultTooLarge, RetryLater } from "./answers
 export { AlreadyCompleted, CancelledBeforeCompletion } from "./answers.js";
 export { CompletionTooEarly, NotPending } from "./answers.js";
 export type { ArrivedCall, Call, Key, Occasion, Operation } from "./call.js";
-export { Client, type IncomingRequest, type TransactionOptions } from "./client.js";
+export { Client, type InteractiveOptions, type TransactionOptions } from "./client.js";
 export type { ClientOptions, RequestOptions } from "./coordinator.js";
 export type { Database } from "./databases.js";
 export { OutcomeUnknown, TrypactError } from "./errors.js";
@@ -15,6 +15,6 @@ export type { Log } from "./log.js";
 export { Participant, type ParticipantOptions } from "./participant.js";
 export type { MySqlPool, PostgresPool } from "./pools.js";
 export type { CallOptions, OutgoingCall, PropagatingFetch, RequestHeaders } from "./propagation.js";
-export { beginCall, outside, propagating } from "./propagation.js";
+export { beginCall, type IncomingRequest, optional, outside, propagating } from "./propagation.js";
 export type { Branch, BranchOutcome, BranchState, Decision, Kind } from "./transaction.js";
 export type { Transaction, TransactionState } from "./transaction.js";

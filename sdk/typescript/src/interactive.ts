@@ -1,9 +1,9 @@
 import type { RequestOptions, SendOptions } from "./coordinator.js";
 import { OutcomeUnknown, TrypactError } from "./errors.js";
 import { parse, stringify } from "./json.js";
-import { checkOptions } from "./options.js";
+import { checkOptions, checkParticipants } from "./options.js";
 import type { IncomingCall } from "./propagation.js";
-import { freeId, Run, scope } from "./run.js";
+import { DECLARATION_REMEDY, freeId, Run, scope, shorten } from "./run.js";
 import {
   awaitedParticipants,
   type Branch,
@@ -47,6 +47,18 @@ export abstract class ActiveTransaction {
     this.xid = currentRun.xid;
   }
 
+  /**
+   * Declares participants, such as "wallet", without which the block must not succeed. Each needs a
+   * tcc or saga branch from this block or from a service that it calls, at any depth. Otherwise the
+   * coordinator cancels the transaction. It throws after the end of the block.
+   */
+  require(...participants: string[]): void {
+    checkParticipants("require", participants);
+    const run = this.currentRun;
+    run.requireOpen();
+    run.required = new Set([...(run.required ?? []), ...participants]);
+  }
+
   /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */
   async try(branch: Branch, options: RequestOptions = {}): Promise<unknown> {
     const signal = signalOf("try", options);
@@ -84,17 +96,20 @@ export abstract class ActiveTransaction {
     return scope.run({ run, traceparent: run.traceparent }, block, this);
   }
 
-  /** Accepts no more branches and calls, and returns their ids unless one has no result. */
-  protected end(): { branches: string[]; calls?: string[]; run_id?: string } {
+  /** Accepts no more branches and calls, and returns the run's work. Throws if it cannot commit. */
+  protected end(): object {
     this.currentRun.hasEnded = true;
     const obstacles = [...this.#unsettled.values(), ...this.currentRun.obstacles()];
     if (obstacles.length) {
       const detail = `this run cannot commit: ${obstacles.join("; ")}`;
       throw new TrypactError(this.xid, 0, "TRY_UNSETTLED", detail);
     }
-    const branches = [...this.branchIds];
-    const calls = this.currentRun.successfulCalls();
-    return calls.length ? { branches, calls, run_id: this.currentRun.id } : { branches };
+    if (!this.currentRun.required && !this.branchIds.size) {
+      throw new TypeError(
+        `trypact: the block of ${this.xid} has ended without a branch; ${DECLARATION_REMEDY}`,
+      );
+    }
+    return { branches: [...this.branchIds], ...this.currentRun.toWire() };
   }
 
   /** Requests a Cancel. An error is only logged, so that it does not hide that of the block. */
@@ -193,11 +208,13 @@ export class Interactive extends ActiveTransaction {
 /** The transaction of an incoming call, in the service that has joined it. */
 export class JoinedCall extends ActiveTransaction {
   protected override readonly call: { call_id: string; secret?: string };
+  readonly #name: string;
   readonly #callerRunId: string | undefined;
 
-  constructor({ xid, id, secret, callerRunId, traceparent }: IncomingCall, request: Send) {
+  constructor({ xid, id, name, secret, callerRunId, traceparent }: IncomingCall, request: Send) {
     super(new Run(xid, id, secret, traceparent), request);
     this.call = { call_id: id, secret };
+    this.#name = name;
     this.#callerRunId = callerRunId;
   }
 
@@ -234,7 +251,7 @@ export class JoinedCall extends ActiveTransaction {
     run.hasEnded = true;
     if (this.branchIds.size || run.successfulCalls().length || run.obstacles().length) {
       const { call_id, secret } = this.call;
-      const failure = shorten(`in call ${call_id}: ${cause}`);
+      const failure = shorten(`in call ${this.#name}: ${cause}`);
       await this.abandon(["calls", call_id, "end"], { failure, secret }, "ended");
     }
   }
@@ -248,9 +265,4 @@ export function signalOf(method: string, options: RequestOptions): AbortSignal |
 
 function verbOf({ action, topic }: Branch): string {
   return (action ?? topic ?? "").split(".").at(-1)!;
-}
-
-/** Cuts a reason to the coordinator's limit of 1 KiB, without characters that it rejects. */
-function shorten(reason: string): string {
-  return reason.slice(0, 300).replace(/[\0\p{Cs}]/gu, "?");
 }

@@ -29,6 +29,14 @@ export function checkDuration(name: string, value: unknown): void {
   throw new TypeError(`trypact: ${name} is ${value}; allowed: a whole number of milliseconds`);
 }
 
+/** Throws a TypeError unless a value is an array of strings. The coordinator checks the names. */
+export function checkParticipants(place: string, value: unknown): void {
+  if (Array.isArray(value) && value.every((name) => typeof name === "string")) return;
+  throw new TypeError(
+    `trypact: ${place} needs names of participants; allowed: requires: ["a", "b"] or tx.require("a", "b")`,
+  );
+}
+
 /**
  * Makes a read of a field's wire name throw, and returns the object. JavaScript would read
  * `undefined`, and a handler would store it as NULL.

@@ -1,12 +1,10 @@
 import { TrypactError } from "./errors.js";
 import { checkOptions, checkSpelling } from "./options.js";
 import { watchBody } from "./response-body.js";
-import { NO_RESPONSE, scope } from "./run.js";
+import { NO_RESPONSE, notSentError, scope } from "./run.js";
+import { Services } from "./services.js";
 
 const CALL_HEADERS = ["trypact-xid", "trypact-call", "trypact-secret", "trypact-run"];
-const ID_IN_HEADER =
-  "the header trypact-call does not choose the id of a call; remove the header, and pass the id " +
-  "as the argument `callId` of a propagating fetch, or `id` of beginCall";
 
 /** The methods that `Headers` and the headers of axios have. They ignore the case of a name. */
 interface HeaderMethods {
@@ -26,8 +24,8 @@ export interface OutgoingCall {
    */
   writeHeaders(headers: RequestHeaders): void;
   /**
-   * Records the HTTP status of the response. A status below 400 is a success. After 408 or 5xx the
-   * service may still work on the request, so the transaction cannot commit.
+   * Records the HTTP status of the response. Only a status below 400 is a success. After 408 or 5xx
+   * the service may still work on the request.
    *
    * The last status counts. If the body fails after the status, pass 0, which means no response.
    */
@@ -44,25 +42,31 @@ export interface CallOptions {
 
 /**
  * Begins a call in the transaction of the enclosing `Client.run` or `Client.join`, for a client
- * other than `fetch`. The transaction cannot commit until the call has a definite status.
+ * other than `fetch`. Errors show its name, such as "POST /debits". The transaction cannot commit
+ * until the call has succeeded, unless it is `optional`.
  *
- * It throws in a handler, and after the end of the block. Outside of a transaction, the call only
- * removes copied headers.
+ * It throws in a handler, after the end of the block, and in an initiator's block that has not
+ * declared its participants. Outside of a transaction, the call only removes copied headers.
  */
-export function beginCall(options: CallOptions = {}): OutgoingCall {
+export function beginCall(name: string, options: CallOptions = {}): OutgoingCall {
+  if (typeof name !== "string") {
+    throw new TypeError('trypact: beginCall needs a name, as in beginCall("POST /debits", { id })');
+  }
   checkOptions("beginCall", options, ["id"]);
   const { id } = options;
-  const { run, isHandler, traceparent } = scope.getStore() ?? {};
+  const { run, isHandler, isOptional = false, traceparent } = scope.getStore() ?? {};
   if (isHandler) {
-    throw new TypeError(
-      "trypact: a handler cannot propagate its transaction, because it holds the locks of a " +
+    throw notSentError(
+      name,
+      "a handler cannot propagate its transaction, because it holds the locks of a " +
         "local transaction; make the call in the service that joins, or in the initiator. For " +
         "a call that needs no transaction, use outside(() => ...)",
     );
   }
   if (id !== undefined && (!isId(id) || id.includes("/"))) {
-    throw new TypeError(
-      `trypact: the call id ${JSON.stringify(id)} is invalid; allowed: a string of visible ASCII ` +
+    throw notSentError(
+      name,
+      `its id ${JSON.stringify(id)} is invalid; allowed: a string of visible ASCII ` +
         'characters without a slash, other than "." and ".."',
     );
   }
@@ -72,21 +76,14 @@ export function beginCall(options: CallOptions = {}): OutgoingCall {
       setStatus: () => {},
     };
   }
-  const call = run.beginCall(id);
+  const call = run.beginCall(name, id, isOptional);
   return {
     writeHeaders(target) {
       const headers = methodsOf(target);
-      // Release 0.3 took this header for an explicit id. If it were ignored, a repetition would
-      // become a second call. With an xid, the headers were copied from an incoming request.
-      const hasId = headers.get("trypact-call") && !headers.get("trypact-xid");
       resetHeaders(headers, traceparent);
       run.requireOpen();
-      if (hasId) {
-        call.rejection = ID_IN_HEADER;
-        throw new TypeError(`trypact: ${ID_IN_HEADER}`);
-      }
       call.status = undefined;
-      for (const [name, value] of Object.entries(run.headersOf(call))) headers.set(name, value);
+      for (const [key, value] of Object.entries(run.headersOf(call))) headers.set(key, value);
     },
     setStatus(status) {
       call.status = status;
@@ -95,11 +92,21 @@ export function beginCall(options: CallOptions = {}): OutgoingCall {
 }
 
 /**
- * Runs a function whose calls are no part of the transaction, for services that do not join. It
+ * Runs a function whose calls are no part of the transaction, for routes that do not join. It
  * also works in a handler. The calls keep the traceparent, and a rollback does not undo them.
  */
 export function outside<R>(work: () => R): R {
   return scope.run({ traceparent: scope.getStore()?.traceparent }, work);
+}
+
+/**
+ * Runs a function whose calls may fail in any way without preventing the commit, unless they have
+ * left branches. It catches no error. A call that succeeds still needs its receipt, and a repeated
+ * call is optional only if all its requests are.
+ */
+export function optional<R>(work: () => R): R {
+  const current = scope.getStore();
+  return current?.run ? scope.run({ ...current, isOptional: true }, work) : work();
 }
 
 /** A `fetch` whose option `callId` is the `id` of `beginCall`. */
@@ -109,15 +116,30 @@ export type PropagatingFetch = (
 ) => Promise<Response>;
 
 /**
- * Returns a `fetch` that makes each request a call in the current transaction, as `beginCall`
- * describes. The called service must join; for any other service, use `outside`.
+ * Returns a `fetch` that makes each request to one of the services a call in the current
+ * transaction, as `beginCall` describes. Any other request is sent without the transaction.
+ *
+ * A service is a base URL, such as "http://wallet:8080/api", and must join. It matches the requests
+ * with its scheme, host and port whose path begins with its segments. If `base` follows a redirect,
+ * it passes the headers on, even to another host.
  */
-export function propagating(base: typeof fetch = fetch): PropagatingFetch {
+export function propagating(
+  base: typeof fetch,
+  services: readonly (string | URL)[],
+): PropagatingFetch {
+  const listed = new Services(services);
   return async (input, options) => {
     const { callId, ...init } = options ?? {};
     checkSpelling("a propagating fetch", init, ["callId"]);
-    const headers = new Headers(init.headers ?? (input as Request).headers);
-    const call = beginCall({ id: callId });
+    const request = input as Partial<Request>;
+    const headers = new Headers(init.headers ?? request.headers);
+    const url = new URL(request.url ?? `${input}`);
+    if (!listed.includes(url)) {
+      resetHeaders(headers, scope.getStore()?.traceparent);
+      return base(input, { ...init, headers });
+    }
+    const method = (init.method ?? request.method ?? "GET").toUpperCase();
+    const call = beginCall(`${method} ${url.pathname}`, { id: callId });
     call.writeHeaders(headers);
     const response = await base(input, { ...init, headers });
     call.setStatus(response.status);
@@ -127,18 +149,30 @@ export function propagating(base: typeof fetch = fetch): PropagatingFetch {
   };
 }
 
+/** A request of node:http, Express, Fastify or the Fetch API. */
+export interface IncomingRequest {
+  headers: Headers | Record<string, string | string[] | undefined>;
+  method?: string;
+  url?: string;
+  /** In Express, `url` lacks the path at which the router is mounted. */
+  originalUrl?: string;
+  res?: { headersSent: boolean; statusCode?: number };
+}
+
 /** The values in the headers of a propagated call. */
 export interface IncomingCall {
   xid: string;
   id: string;
+  /** For errors: the method and the path if the request has them, and otherwise the id. */
+  name: string;
   secret?: string;
   callerRunId?: string;
   traceparent?: string;
 }
 
 /** Returns the call of an incoming request. Throws NO_TRANSACTION or INVALID_ARGUMENT. */
-export function incomingCallOf(source: RequestHeaders): IncomingCall {
-  const headers = methodsOf(source);
+export function incomingCallOf(request: IncomingRequest): IncomingCall {
+  const headers = methodsOf(request.headers);
   // Node and `Headers` join repeated headers in the same way, and no valid value has a space.
   const read = (name: string) => [headers.get(name) ?? []].flat().join(", ") || undefined;
   const xid = read("trypact-xid");
@@ -159,10 +193,17 @@ export function incomingCallOf(source: RequestHeaders): IncomingCall {
   return {
     xid,
     id,
+    name: nameOf(request) ?? id,
     secret: read("trypact-secret"),
     callerRunId: read("trypact-run"),
     traceparent: read("traceparent"),
   };
+}
+
+/** Returns the method and the path of a request, without the origin and the query. */
+function nameOf({ method, url, originalUrl = url }: IncomingRequest): string | undefined {
+  if (!method || !originalUrl) return undefined;
+  return `${method} ${String(originalUrl).replace(/^https?:\/\/[^/]*|\?.*/g, "")}`;
 }
 
 /** Returns whether a value is visible ASCII, and keeps its meaning as a part of a URL's path. */

@@ -183,9 +183,14 @@ test("unknown option fails with the name of the right one", async (t) => {
     [() => shop.message("bank.a", { deliver, call_timeout_ms: 1 }), /use callTimeoutMs/],
     [() => shop.saga("bank.a", { try: deliver, cancel: deliver, topics: [] }), /no option topics/],
     [() => shop.complete(oldKey, null), /use branchId/],
+    [() => client.execute("pay", [debit], { requires: [] }), /execute has no option requires/],
+    [() => client.begin("pay", { require: ["bank"] }), /use requires/],
+    [() => client.begin("pay", { requires: "bank" }), /needs names of participants/],
+    [() => tx.require(["bank"]), /needs names of participants/],
+    [() => beginCall({ id: "pay" } as never), /needs a name/],
     [() => new RetryLater(5 as never), /delayMs/],
-    [() => beginCall({ callId: "pay" } as never), /allowed: id/],
-    [() => propagating()("http://a", { call_id: "pay" } as never), /use callId/],
+    [() => beginCall("POST /", { callId: "pay" } as never), /allowed: id/],
+    [() => propagating(fetch, ["http://a"])("http://a", { call_id: "pay" } as never), /use callId/],
   ];
   for (const [mistake, message] of mistakes) {
     await assert.rejects(async () => mistake(), { name: "TypeError", message });

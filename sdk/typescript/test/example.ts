@@ -2,7 +2,8 @@
 
 import pg from "pg";
 
-import { Client, type Key, outside, Participant, propagating, TrypactError } from "../src/index.js";
+import type { Interactive, Key } from "../src/index.js";
+import { Client, optional, outside, Participant, propagating, TrypactError } from "../src/index.js";
 
 const branches = [
   { action: "seats.book", payload: { show: "hamlet", count: 2 } },
@@ -17,8 +18,8 @@ try {
 }
 
 const client = new Client();
-const send = propagating(fetch);
-await client.run("order", { xid: "order-17", timeoutMs: 10_000 }, async (tx) => {
+const send = propagating(fetch, ["http://seats", "http://wallet", "http://points"]);
+await client.run("order", { xid: "order-17", requires: ["seats"] }, async (tx) => {
   const response = await send("http://seats/bookings", { method: "POST" });
   if (!response.ok) throw new Error(await response.text());
   await tx.send({ action: "mail.thank", payload: "ada" });
@@ -30,8 +31,13 @@ export async function book(request: Request): Promise<Response> {
   return Response.json(seats);
 }
 
+export async function addExtras(tx: Interactive, coupon?: string) {
+  if (coupon) tx.require("coupons");
+  await optional(() => send("http://points/bonuses", { method: "POST" })).catch(console.warn);
+}
+
 export async function lookUpPrice(): Promise<Response> {
-  const prices = await outside(() => send("http://prices/hamlet"));
+  const prices = await outside(() => send("http://seats/prices/hamlet"));
   return prices;
 }
 

@@ -1,13 +1,14 @@
 // Runs the scripts of tests/sdk/languages/abilities/initiators.py, which describes them.
 
-import { AsyncLocalStorage } from "node:async_hooks";
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { createServer, type IncomingHttpHeaders, type IncomingMessage } from "node:http";
 import { text } from "node:stream/consumers";
 
 import pg from "pg";
 
 import type { Branch, Interactive } from "../src/index.js";
-import { beginCall, Client, outside, Participant, propagating, Refuse } from "../src/index.js";
+import { beginCall, Client, optional, outside, Participant } from "../src/index.js";
+import { propagating, Refuse } from "../src/index.js";
 
 interface Step {
   do: keyof typeof actions;
@@ -15,6 +16,10 @@ interface Step {
   url: string;
   id?: string;
   outside?: boolean;
+  optional?: boolean;
+  thread?: boolean;
+  foreign?: boolean;
+  participant: string;
   copy?: boolean;
   via?: "entry";
   steps?: Step[];
@@ -28,11 +33,12 @@ const UNCOPIED_HEADER =
 const incomingHeaders = new AsyncLocalStorage<IncomingHttpHeaders>();
 const client = new Client();
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
-const send = propagating(fetch);
+/** Runs a function in the asynchronous context of this module, which has no transaction. */
+const detached = AsyncResource.bind(<R>(work: () => R) => work());
 
 /** The README's function for a client that does not propagate. */
 async function post(url: string, headers: Record<string, string>, body: string, id?: string) {
-  const call = beginCall({ id });
+  const call = beginCall(`POST ${new URL(url).pathname}`, { id });
   call.writeHeaders(headers);
   const response = await fetch(url, { method: "POST", headers, body });
   const text = await response.text();
@@ -45,7 +51,9 @@ async function postWithPropagatingFetch(
   headers: Record<string, string>,
   body: string,
   id?: string,
+  isForeign = false,
 ) {
+  const send = propagating(fetch, [isForeign ? "http://other.invalid" : new URL(url).origin]);
   const response = await send(url, { method: "POST", headers, body, callId: id });
   return { ok: response.ok, text: await response.text() };
 }
@@ -56,13 +64,15 @@ function copiedHeaders(): Record<string, string> {
   return Object.fromEntries(copied.map(([name, value]) => [name, `${value}`]));
 }
 
-async function call(step: Pick<Step, "url" | "id" | "steps" | "outside" | "copy" | "via">) {
+async function call(step: Partial<Step> & { url: string }) {
   const { url, id, steps } = step;
   const headers = { ...(step.copy && copiedHeaders()), "content-type": "application/json" };
   const body = JSON.stringify({ steps });
   const sender = step.via === "entry" ? post : postWithPropagatingFetch;
-  const request = () => sender(url, headers, body, id);
-  const response = await (step.outside ? outside(request) : request());
+  const request = () => sender(url, headers, body, id, step.foreign);
+  const marked = step.optional ? () => optional(request) : request;
+  const scoped = step.outside ? () => outside(marked) : marked;
+  const response = await (step.thread ? detached(scoped) : scoped());
   if (!response.ok) throw new Error(response.text);
   return JSON.parse(response.text);
 }
@@ -87,6 +97,7 @@ const actions = {
     payload = "changed later";
   },
   call,
+  require: async (step: Step, tx: Interactive) => tx.require(step.participant),
   nest: (step: Step) => client.execute("inner", [step.branch]),
   order,
   pause: async (step: Step) => void (await fetch(step.url)),

@@ -57,9 +57,9 @@ describe("wait for an own handler", { concurrency: true }, () => {
 
   test("fails in a service that joins", async (t) => {
     const { pool, branch } = await openShop(t, "joining");
-    const ordered = client.run("order", {}, async () => {
+    const ordered = client.run("order", { requires: ["joining"] }, async () => {
       const headers = {};
-      beginCall().writeHeaders(headers);
+      beginCall("POST /").writeHeaders(headers);
       await holding(pool, () => client.join({ headers }, (tx) => tx.try(branch)));
     });
     await assert.rejects(ordered, REMEDY);

@@ -4,7 +4,8 @@ import { randomUUID } from "node:crypto";
 import type { IncomingHttpHeaders, ServerResponse } from "node:http";
 import { test, type TestContext } from "node:test";
 
-import { beginCall, Client, outside, propagating } from "../src/index.js";
+import { beginCall, Client, optional, outside, propagating } from "../src/index.js";
+import type { PropagatingFetch } from "../src/index.js";
 import { serve } from "./bank.js";
 
 const TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -17,10 +18,14 @@ const COPIED = {
 };
 
 const client = new Client();
-const send = propagating(fetch);
+/** Propagates to the origin of each request, because the ports vary. */
+const send: PropagatingFetch = (input, init) => {
+  const { origin } = new URL(input instanceof Request ? input.url : input);
+  return propagating(fetch, [origin])(input, init);
+};
 
 function order(block: () => Promise<unknown>, xid = randomUUID()) {
-  return client.run("order", { xid, traceparent: TRACEPARENT }, block);
+  return client.run("order", { xid, requires: [], traceparent: TRACEPARENT }, block);
 }
 
 /**
@@ -73,14 +78,14 @@ for (const [failure, fail] of Object.entries(FAILURES)) {
     const last = await serveService(t);
     const middle = await serveService(t, () => send(last.join).then(fail));
     const ordered = order(() => send(middle.join));
-    await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED" });
+    await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED", message: /in call GET .join:/ });
   });
 }
 
 test("join leaves no receipt when its block sets an error status in Express", async () => {
   const ordered = order(async () => {
     const request = { headers: {}, res: { headersSent: false, statusCode: 200 } };
-    const call = beginCall();
+    const call = beginCall("POST /");
     call.writeHeaders(request.headers);
     await client.join(request, async () => (request.res.statusCode = 409));
     call.setStatus(200);
@@ -91,7 +96,7 @@ test("join leaves no receipt when its block sets an error status in Express", as
 test("join leaves no receipt when a proxy drops the run header", async () => {
   const ordered = order(async () => {
     const headers = new Headers();
-    const call = beginCall();
+    const call = beginCall("POST /");
     call.writeHeaders(headers);
     headers.delete("trypact-run");
     await client.join({ headers }, async () => {});
@@ -188,13 +193,13 @@ test("propagating fetch replaces copied headers, and removes them outside", asyn
 test("call replaces the headers of a plain object in any case", async () => {
   const headers: Record<string, string> = { ...COPIED, TraceParent: "own" };
   await order(async () => {
-    const call = beginCall();
+    const call = optional(() => beginCall("POST /"));
     call.writeHeaders(headers);
     call.setStatus(404);
   });
   const names = Object.keys(headers);
   assert.deepEqual(names, ["TraceParent", "trypact-xid", "trypact-call", "trypact-run"]);
-  beginCall().writeHeaders(headers);
+  beginCall("POST /").writeHeaders(headers);
   assert.deepEqual(headers, { TraceParent: "own" });
 });
 
@@ -211,39 +216,124 @@ test("explicit id repeats a call, but not a numbered one", async (t) => {
 
 test("beginCall rejects an invalid id", () => {
   for (const id of ["", "a/b", "a b", "é", "a\n", ".."]) {
-    assert.throws(() => beginCall({ id }), /allowed: a string of visible ASCII/);
+    assert.throws(() => beginCall("POST /", { id }), /allowed: a string of visible ASCII/);
   }
 });
 
-test("id in a header prevents the commit even if the error is ignored", async (t) => {
+test("propagating fetch replaces a lone call header", async (t) => {
   const service = await serveService(t);
-  const ordered = order(async () => {
-    const headers = { "Trypact-Call": "pay" };
-    await send(service.join, { headers, callId: "pay" }).catch(() => {});
-    await send(service.join, { callId: "pay" });
+  await order(() => send(service.join, { headers: { "Trypact-Call": "pay" } }));
+  assert.deepEqual(service.received("trypact-call"), ["call"]);
+});
+
+test("propagating rejects missing and malformed services", () => {
+  for (const services of [undefined, [], "http://a"]) {
+    assert.throws(() => propagating(fetch, services as never), /at least one service/);
+  }
+  const malformed = ["", "u:p@a", "a:b", "a?b", "a#b", "a/*"].map((rest) => `http://${rest}`);
+  for (const service of ["", "wallet", "wallet:80", "ftp://a", ...malformed]) {
+    assert.throws(() => propagating(fetch, ["http://seats", service]), /service 2 .* is invalid/);
+  }
+});
+
+test("propagating fetch propagates only to its services", async () => {
+  const ids: unknown[] = [];
+  const record: typeof fetch = async (_, init) => {
+    ids.push(new Headers(init?.headers).get("trypact-call"));
+    return new Response(null, { status: 503 });
+  };
+  const send = propagating(record, ["http://Wallet/api/", new URL("https://seats:443")]);
+  const others = [
+    "https://wallet/api",
+    "http://wallet:81/api",
+    "http://wallet/apis",
+    "http://wallet/api/../token",
+    "https://seats.example",
+    "https://seats:4430",
+  ];
+  const listed = [
+    "http://wallet/api?a",
+    new URL("http://WALLET:80/api/b"),
+    new Request("https://seats"),
+  ];
+  await order(async () => {
+    for (const url of others) await send(url, { headers: COPIED });
+    for (const url of listed) await optional(() => send(url));
   });
-  await assert.rejects(ordered, { code: "TRY_UNSETTLED", message: /`callId`/ });
-  assert.deepEqual(service.received("trypact-call"), ["pay"]);
+  assert.deepEqual(ids, [...others.map(() => null), "call", "call-2", "call-3"]);
+});
+
+test("redirect passes the headers to another host unless it is manual", async (t) => {
+  const other = await serveService(t);
+  const url = await serve(t, async (request, response) => {
+    await client.join(request, async () => {});
+    response.writeHead(303, { location: other.plain }).end();
+  });
+  await order(() => send(url, { redirect: "manual" }).then(() => send(url)));
+  assert.deepEqual(other.received("trypact-call"), ["call-2"]);
+});
+
+test("repetition by the base fetch belongs to the same call", async (t) => {
+  const service = await serveService(t);
+  const url = await serve(t, (_, response) => response.writeHead(401).end());
+  const repeating: typeof fetch = (input, init) =>
+    fetch(input, init).then(() => fetch(service.join, init));
+  await order(() => propagating(repeating, [url])(url));
+  assert.deepEqual(service.received("trypact-call"), ["call"]);
+});
+
+test("call is optional only if all its requests are", async (t) => {
+  const url = await serve(t, (request, response) =>
+    response.writeHead(Number(request.url!.split("?")[1])).end(),
+  );
+  function orderWith(status: number, ...areOptional: boolean[]) {
+    const pay = () => send(`${url}/pay?${status}`, { method: "post", callId: "pay" });
+    return order(async () => {
+      for (const isOptional of areOptional) await (isOptional ? optional(pay) : pay());
+    });
+  }
+  await orderWith(429, true, true);
+  await orderWith(503, true, true);
+  await assert.rejects(orderWith(429, true, false, true), /POST \/pay \(429\)/);
+  await assert.rejects(orderWith(503, true, false, true), /POST \/pay has the status 503/);
+  await assert.rejects(orderWith(200, true), { code: "CALL_NOT_JOINED" });
+});
+
+test("new block does not inherit that calls are optional", async () => {
+  const options = { requires: [], independent: true };
+  const inner = () => client.run("inner", options, async () => beginCall("POST /"));
+  await order(() => assert.rejects(optional(inner), { code: "TRY_UNSETTLED" }));
+});
+
+test("undeclared call prevents the commit even if a declaration follows", async (t) => {
+  const service = await serveService(t);
+  const ordered = client.run("order", {}, async (tx) => {
+    await optional(() => send(service.join)).catch(() => {});
+    tx.require();
+  });
+  await assert.rejects(ordered, { code: "TRY_UNSETTLED", message: /declare the participants/ });
+  assert.deepEqual(service.received("trypact-call"), []);
 });
 
 test("repetition prevents the commit until it has a status", async () => {
   for (const isBegunAgain of [true, false]) {
     const ordered = order(async () => {
-      const call = beginCall({ id: "pay" });
+      const call = beginCall("POST /", { id: "pay" });
       call.setStatus(404);
-      if (isBegunAgain) beginCall({ id: "pay" });
+      if (isBegunAgain) beginCall("POST /", { id: "pay" });
       else call.writeHeaders({});
     });
     await assert.rejects(ordered, { code: "TRY_UNSETTLED" });
   }
 });
 
-test("call is rejected after the end of its block", async () => {
-  const { call, beginInBlock } = await client.run("order", {}, async () => {
-    const call = beginCall();
+test("calls and requirements are rejected after the end of their block", async () => {
+  const { tx, call, beginInBlock } = await client.run("order", { requires: [] }, async (tx) => {
+    const call = optional(() => beginCall("POST /"));
     call.setStatus(404);
-    return { call, beginInBlock: AsyncResource.bind(() => beginCall()) };
+    return { tx, call, beginInBlock: AsyncResource.bind(() => beginCall("POST /")) };
   });
+  assert.throws(() => tx.require("bank"), /has ended/);
   assert.throws(beginInBlock, /has ended/);
   assert.throws(() => call.writeHeaders({}), /has ended/);
 });
