@@ -21,7 +21,7 @@ type ActiveTransaction struct {
 	client      *Client
 	callID      string // of the incoming call; empty for the initiator
 	runID       string // random, so that a receipt is valid only for this execution of the block
-	secret      string
+	opening     opening
 	traceParent string
 
 	mutex      sync.Mutex
@@ -48,7 +48,6 @@ func newActiveTransaction(client *Client, xid, traceParent string) ActiveTransac
 // Interactive is the transaction of an initiator, whose branches are added one by one.
 type Interactive struct {
 	ActiveTransaction
-	request    wireRequest
 	deliveries []wireBranch
 }
 
@@ -62,7 +61,8 @@ const declarationRemedy = "declare the participants that the block needs, in Req
 
 // Run runs block in an interactive transaction, which [NewTransport] passes on with the block's
 // context. It commits if block returns nil, and otherwise rolls back and returns block's error.
-// Without an error, the transaction is confirmed.
+// Without an error, the transaction is confirmed. The transaction and its timeout begin with the
+// block's first request, which saves a round trip if that is a Try.
 //
 // A block that calls services, or that may add no branch, must declare its participants in
 // [Request.Requires]. The commit fails with the code PARTICIPANT_MISSING if a required participant
@@ -70,7 +70,7 @@ const declarationRemedy = "declare the participants that the block needs, in Req
 func (c *Client) Run(
 	ctx context.Context, request Request, block func(context.Context, *Interactive) error,
 ) (confirmed *Transaction, err error) {
-	t, err := c.Begin(ctx, request)
+	t, err := c.newInteractive(ctx, request)
 	if err != nil {
 		return nil, err
 	}
@@ -92,8 +92,19 @@ func (c *Client) Run(
 
 // Begin starts an interactive transaction, which is cancelled unless it is committed in time.
 func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, error) {
+	t, err := c.newInteractive(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.ensureBegun(ctx); err != nil {
+		return nil, err
+	}
+	return t, nil
+}
+
+func (c *Client) newInteractive(ctx context.Context, request Request) (*Interactive, error) {
 	if len(request.Branches) > 0 {
-		return nil, errors.New("trypact: Begin takes no branches; add them with Try")
+		return nil, errors.New("trypact: Run and Begin take no branches; add them with Try")
 	}
 	ctx, err := request.context(ctx)
 	if err != nil {
@@ -105,16 +116,12 @@ func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, erro
 	}
 	t := &Interactive{
 		ActiveTransaction: newActiveTransaction(c, orNewXid(request.Xid), scopeOf(ctx).traceParent),
-		request:           begin,
 	}
+	t.opening.request = begin
 	if request.Requires != nil {
 		t.declare(request.Requires)
 	}
-	body, err := c.send(ctx, http.MethodPut, t.Xid, "", begin, "decision")
-	if err != nil {
-		return nil, err
-	}
-	return t, json.Unmarshal(body, &struct{ Secret *string }{&t.secret})
+	return t, nil
 }
 
 // Require declares participants, such as "wallet", without which the block must not succeed. Each
@@ -153,12 +160,15 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 	}
 	if t.callID != "" {
 		body.CallID = t.callID
-		body.Secret = t.secret
+		body.Secret = t.opening.secret()
+	}
+	if !t.opening.hasBegun() {
+		body.Begin = &t.opening.request
 	}
 	if err := checkOwnActions(ctx, t, branch.Action); err != nil {
 		return err
 	}
-	response, err := t.client.send(ctx, http.MethodPut, t.Xid, branchPath(id), body, "result")
+	response, err := t.put(ctx, branchPath(id), body, "result")
 	if err != nil || result == nil {
 		return err
 	}
@@ -205,9 +215,9 @@ func (t *Interactive) Send(ctx context.Context, message Branch) error {
 			delivery.ID = freeID(message.defaultID(), t.hasBranch)
 		}
 		if message.On != "" && message.On != OnConfirm {
-			begin := t.request
+			begin := t.opening.request
 			begin.Deliveries = []wireBranch{delivery}
-			if _, err := t.client.send(ctx, http.MethodPut, t.Xid, "", begin, "decision"); err != nil {
+			if _, err := t.put(ctx, "", begin, "decision"); err != nil {
 				return err
 			}
 		}
@@ -232,6 +242,9 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 	if err := checkOwnActions(ctx, t, t.tccActions...); err != nil {
 		return nil, err
 	}
+	if err := t.ensureBegun(ctx); err != nil {
+		return nil, err
+	}
 	body.Deliveries = t.deliveries
 	return t.client.transaction(ctx, http.MethodPost, t.Xid, "/commit", body)
 }
@@ -239,6 +252,9 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 // Rollback decides Cancel. It fails if the decision is Confirm.
 func (t *Interactive) Rollback(ctx context.Context, reason string) error {
 	_, _ = t.end()
+	if err := t.ensureBegun(ctx); err != nil {
+		return err
+	}
 	body := map[string]any{"reason": shorten(reason)}
 	_, err := t.client.transaction(ctx, http.MethodPost, t.Xid, "/rollback", body)
 	return err
@@ -294,9 +310,18 @@ func (t *ActiveTransaction) unsettledError(subject string, cause error) error {
 // abandon requests a Cancel. The deadline has the same effect, so an error is only logged.
 func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, body any) {
 	_, _ = t.end()
+	// After a rejected begin, the xid may belong to a transaction with other content.
+	if !t.opening.mayHaveBegun() {
+		return
+	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), briefTimeout)
 	defer cancel()
-	if _, err := t.client.send(ctx, http.MethodPost, t.Xid, path, body, field); err != nil {
+	// Otherwise a delayed first Try could begin the transaction after its rollback.
+	err := t.ensureBegun(ctx)
+	if err == nil {
+		_, err = t.client.send(ctx, http.MethodPost, t.Xid, path, body, field)
+	}
+	if err != nil {
 		slog.Warn("trypact: a rollback has failed", "xid", t.Xid, "error", err)
 	}
 }

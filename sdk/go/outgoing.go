@@ -67,7 +67,14 @@ func BeginCall(ctx context.Context, name string) (*OutgoingCall, error) {
 		}
 		return nil
 	})
-	return call, err
+	if err != nil {
+		return nil, err
+	}
+	if err := t.ensureBegun(ctx); err != nil {
+		call.settle("", err)
+		return nil, notSentError(name, err)
+	}
+	return call, nil
 }
 
 func notSentError(name string, cause error) error {
@@ -151,8 +158,8 @@ func (c *OutgoingCall) write(header map[string][]string, set func(name, value st
 		set(xidHeader, t.Xid)
 		set(callHeader, c.id)
 		set(runHeader, t.runID)
-		if t.secret != "" {
-			set(secretHeader, deriveSecret(t.secret, strings.TrimPrefix(c.id, t.prefix())))
+		if secret := t.opening.secret(); secret != "" {
+			set(secretHeader, deriveSecret(secret, strings.TrimPrefix(c.id, t.prefix())))
 		}
 		return nil
 	})

@@ -129,7 +129,7 @@ func (c *Client) Join(
 		work, unsettled := t.end()
 		if err != nil && (unsettled != nil || len(t.branchIDs) > 0 || work.Calls != nil) {
 			failure := shorten(fmt.Sprintf("in call %s: %v", nameOf(request), err))
-			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.secret})
+			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.opening.secret()})
 		}
 	}()
 	if err := block(t.bind(ctx), t); err != nil {
@@ -139,7 +139,7 @@ func (c *Client) Join(
 	if err != nil {
 		return err
 	}
-	body.Secret = t.secret
+	body.Secret = t.opening.secret()
 	body.RunID = t.runID
 	body.CallerRunID = request.Header.Get(runHeader)
 	_, err = c.send(ctx, http.MethodPost, t.Xid, path, body, "ended")
@@ -171,6 +171,6 @@ func (c *Client) transactionOf(request *http.Request) (*ActiveTransaction, error
 	t := newActiveTransaction(c, xid, header.Get(traceParentHeader))
 	t.callID = callID
 	t.isDeclared = true
-	t.secret = header.Get(secretHeader)
+	t.opening.setBegun(header.Get(secretHeader))
 	return &t, nil
 }

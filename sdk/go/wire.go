@@ -49,6 +49,8 @@ type wireBranch struct {
 	AttemptsMax int             `json:"attempts_max,omitempty"`
 	RetryForMs  int64           `json:"retry_for_ms,omitempty"`
 	ShareResult bool            `json:"share_result,omitempty"`
+	// Only in the Try of an initiator, until the transaction has begun.
+	Begin *wireRequest `json:"begin,omitempty"`
 	// Only in the Try of a joined service.
 	CallID string `json:"call_id,omitempty"`
 	Secret string `json:"secret,omitempty"`

@@ -214,6 +214,50 @@ func TestInteractiveTransactionRejectsARepeatedIDAndRollsBack(t *testing.T) {
 	}
 }
 
+func TestBlockBeginsWithItsConcurrentFirstTries(t *testing.T) {
+	b, client := serveBank(t), trypact.NewClient()
+	var requests atomic.Int32
+	var arrived sync.WaitGroup
+	arrived.Add(2)
+	client.HTTP = &http.Client{Transport: roundTripper(func(r *http.Request) (*http.Response, error) {
+		requests.Add(1)
+		if strings.Contains(r.URL.Path, "/branches/") {
+			arrived.Done()
+			arrived.Wait()
+		}
+		return http.DefaultTransport.RoundTrip(r)
+	})}
+	confirmed := must(client.Run(background, trypact.Request{Xid: b.xid, Name: "pay"},
+		func(ctx context.Context, tx *trypact.Interactive) error {
+			second, done := debit, make(chan error)
+			second.ID = "second"
+			go func() { done <- tx.Try(ctx, second, nil) }()
+			return errors.Join(tx.Try(ctx, debit, nil), <-done)
+		}))
+	if requests.Load() != 3 || len(confirmed.Branches) != 2 {
+		t.Fatal(requests.Load(), "requests for", confirmed)
+	}
+}
+
+func TestBlockRollsBackOnlyIfItMayHaveBegun(t *testing.T) {
+	b, client := serveBank(t), trypact.NewClient()
+	order := func(ctx context.Context, xid string) error {
+		_, err := client.Run(ctx, trypact.Request{Xid: xid, Name: "pay"},
+			func(ctx context.Context, tx *trypact.Interactive) error { return tx.Try(ctx, debit, nil) })
+		return err
+	}
+	other := must(client.Begin(background, trypact.Request{Name: "other", Requires: []string{}}))
+	expectCode(t, order(background, other.Xid), "XID_CONFLICT")
+	must(other.Commit(background))
+
+	ended, cancel := context.WithCancel(background)
+	cancel()
+	expectMessage(t, order(ended, b.xid), "is unknown")
+	// The first Try arrives after the rollback.
+	expectCode(t, order(background, b.xid), "TRANSACTION_CANCELLED")
+	b.expectEffects("")
+}
+
 func TestIndependentTransactionOutlastsTheRollbackOfItsBlock(t *testing.T) {
 	b, client, failure := serveBank(t), trypact.NewClient(), errors.New("failed")
 	inner := b.request()
