@@ -124,10 +124,11 @@ func (c *Client) Join(
 		return t.alreadyJoinedError()
 	}
 	path := "/calls/" + url.PathEscape(t.callID) + "/end"
+	var isRejected bool
 	err = errPanic
 	defer func() {
 		work, unsettled := t.end()
-		if err != nil && (unsettled != nil || len(t.branchIDs) > 0 || work.Calls != nil) {
+		if err != nil && (isRejected || unsettled != nil || len(t.branchIDs) > 0 || work.Calls != nil) {
 			failure := shorten(fmt.Sprintf("in call %s: %v", nameOf(request), err))
 			t.abandon(ctx, path, "ended", map[string]any{"failure": failure, "secret": t.opening.secret()})
 		}
@@ -143,6 +144,8 @@ func (c *Client) Join(
 	body.RunID = t.runID
 	body.CallerRunID = request.Header.Get(runHeader)
 	_, err = c.send(ctx, http.MethodPost, t.Xid, path, body, "ended")
+	problem, _ := err.(*Error)
+	isRejected = problem != nil && (problem.Code == "CALL_NOT_JOINED" || problem.Code == "XID_CONFLICT")
 	return err
 }
 

@@ -170,6 +170,17 @@ func TestJoinCancelsWhenAFurtherServiceHasNotJoined(t *testing.T) {
 	expectMessage(t, err, "CALL_NOT_JOINED")
 }
 
+func TestJoinCancelsWhenItsOnlyCallHasFailed(t *testing.T) {
+	middle, last := serveService(t), serveService(t)
+	middle.block = func(ctx context.Context) error { return last.call(ctx, "/status/429", nil) }
+	err := runOrder(background, "", func(ctx context.Context) error {
+		return middle.call(ctx, "/join", nil)
+	})
+	expectCode(t, err, "TRANSACTION_CANCELLED")
+	expectMessage(t, err, "in call POST /join:")
+	expectMessage(t, err, "POST /status/429 (429)")
+}
+
 func TestBlocksInheritNeitherTheRunNorTheIDOfACall(t *testing.T) {
 	middle, last := serveService(t), serveService(t)
 	middle.block = func(ctx context.Context) error {

@@ -245,11 +245,20 @@ export class JoinedCall extends ActiveTransaction {
     await this.request("POST", ["calls", call_id, "end"], body, { field: "ended" });
   }
 
-  /** Cancels the transaction if the block may have added to it. */
+  /** Cancels the transaction if the block may have added to it, or if its end was rejected. */
   async #fail(cause: unknown): Promise<void> {
     const run = this.currentRun;
     run.hasEnded = true;
-    if (this.branchIds.size || run.successfulCalls().length || run.obstacles().length) {
+    const isRejected =
+      cause instanceof TrypactError &&
+      cause.xid === this.xid &&
+      ["CALL_NOT_JOINED", "XID_CONFLICT"].includes(cause.code);
+    if (
+      isRejected ||
+      this.branchIds.size ||
+      run.successfulCalls().length ||
+      run.obstacles().length
+    ) {
       const { call_id, secret } = this.call;
       const failure = shorten(`in call ${this.#name}: ${cause}`);
       await this.abandon(["calls", call_id, "end"], { failure, secret }, "ended");

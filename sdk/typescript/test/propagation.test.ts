@@ -112,6 +112,12 @@ test("join cancels when a further service has not joined", async (t) => {
   await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED", message: /CALL_NOT_JOINED/ });
 });
 
+test("join cancels when its only call has failed", async (t) => {
+  const middle = await serveService(t, async () => beginCall("POST /pay").setStatus(429));
+  const ordered = order(() => send(middle.join));
+  await assert.rejects(ordered, { code: "TRANSACTION_CANCELLED", message: /POST \/pay \(429\)/ });
+});
+
 test("joined block has a run id of its own", async (t) => {
   const last = await serveService(t);
   const middle = await serveService(t, () => send(last.join));
