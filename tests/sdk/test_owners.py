@@ -253,7 +253,8 @@ async def test_secret_of_a_call_opens_no_other_call_or_transaction(services: Ser
             await earlier.try_("bank.freeze", {"amount": 1})
         async with shop.transaction("order", xid="17", requires=[]) as tx:
             await tx.try_("bank.freeze", {"amount": 1})
-            call = await tx.outgoing("sell")
+            with trypact.optional():
+                call = await tx.outgoing("sell")
             call.set_status(403)
             changes = [{"trypact-call": "pay"}, {"trypact-xid": "18"}, {"trypact-secret": ""}]
             # The owner is no exception, because it may have taken the headers from any request.
