@@ -103,11 +103,8 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
       unsettled.put(id, "the Try of " + id + " has no result");
     }
     try {
-      prepareTry(body);
-      requireMayWait(branch);
-      String path = "/branches/" + CoordinatorHttp.escape(id);
-      JsonNode answer = client.coordinator.repeat("PUT", xid, path, body, "result");
-      JsonNode json = answer.get("result");
+      checkTry(branch);
+      JsonNode json = sendTry("/branches/" + CoordinatorHttp.escape(id), body).get("result");
       R result = resultType == Void.class ? null : client.payloads.result(json, resultType);
       synchronized (this) {
         unsettled.remove(id);
@@ -132,6 +129,11 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Records that the application's code has used this transaction. */
   void markUsed() {}
+
+  /** Throws if this thread must not wait for the Try of a branch. */
+  void checkTry(Branch branch) {
+    requireMayWait(branch);
+  }
 
   /** Throws if this thread must not call a service with this transaction. */
   synchronized void checkCall() {
@@ -293,7 +295,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   /** Makes sure that the coordinator has the transaction. */
   abstract void start();
 
-  abstract void prepareTry(ObjectNode body);
+  abstract JsonNode sendTry(String path, ObjectNode body);
 
   abstract void addDelivery(ObjectNode delivery);
 }

@@ -2,6 +2,7 @@ package trypact;
 
 import static java.lang.System.Logger.Level.WARNING;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Objects;
 import java.util.function.UnaryOperator;
@@ -130,11 +131,17 @@ final class JoinedCall extends ActiveTransaction {
   void start() {}
 
   @Override
-  void prepareTry(ObjectNode body) {
+  void checkTry(Branch branch) {
     if (CallerState.CURRENT.isInLocalTransaction()) {
       throw new IllegalStateException(INSIDE_LOCAL_TRANSACTION);
     }
+    super.checkTry(branch);
+  }
+
+  @Override
+  JsonNode sendTry(String path, ObjectNode body) {
     body.put("call_id", id).put("secret", secret);
+    return client.coordinator.repeat("PUT", xid(), path, body, "result");
   }
 
   @Override

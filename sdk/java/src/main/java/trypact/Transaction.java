@@ -26,6 +26,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   private final List<ObjectNode> deliveries = new ArrayList<>();
   private ActiveTransaction enclosing = ThreadScope.get().transaction();
   private boolean isStarted;
+  // The requests that have or may have begun the transaction. A rejected request does not count,
+  // because the xid may belong to a transaction with other content, which a rollback would cancel.
+  private int possibleBegins;
   private boolean isEnding;
   private String rollbackReason = "the initiator has not committed";
 
@@ -135,7 +138,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   private ObjectNode optionsFor(String option) {
-    if (isStarted) {
+    if (possibleBegins > 0) {
       throw new IllegalStateException(option + " must be set before the first branch");
     }
     return options;
@@ -151,7 +154,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
     Client.warnInsideLocalTransaction();
     var fields = Arrays.stream(branches).map(branch -> branch.encode(client.payloads)).toList();
-    return new Outcome(put(options.deepCopy().putPOJO("branches", fields)), client.payloads);
+    rejectNesting();
+    ObjectNode body = options.deepCopy().putPOJO("branches", fields);
+    return new Outcome(put("", body, "xid"), client.payloads);
   }
 
   /**
@@ -203,7 +208,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   @Override
   public synchronized void close() {
     end();
-    if (isStarted && !isEnding) {
+    if (possibleBegins > 0 && !isEnding) {
       rollback(client.coordinator.brief(), rollbackReason);
     }
   }
@@ -222,9 +227,18 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
   }
 
+  /** Each Try carries the options until a response arrives, because any of them may be first. */
   @Override
-  void prepareTry(ObjectNode body) {
-    start();
+  JsonNode sendTry(String path, ObjectNode body) {
+    synchronized (this) {
+      // After the end of the block, no rollback would cancel a transaction that this Try begins.
+      requireOpen();
+      if (!isStarted) {
+        countBegin();
+        body.set("begin", options.deepCopy());
+      }
+    }
+    return body.has("begin") ? sendBegin(path, body, "result") : put(path, body, "result");
   }
 
   @Override
@@ -244,11 +258,36 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   private void begin(ObjectNode body) {
-    secret = put(body).path("secret").asText();
-    isStarted = true;
+    countBegin();
+    sendBegin("", body, "xid");
   }
 
-  private JsonNode put(ObjectNode body) {
+  private void countBegin() {
+    rejectNesting();
+    possibleBegins++;
+  }
+
+  private JsonNode sendBegin(String path, ObjectNode body, String expected) {
+    try {
+      JsonNode answer = put(path, body, expected);
+      synchronized (this) {
+        secret = answer.path("secret").asText(secret);
+        isStarted = true;
+      }
+      return answer;
+    } catch (TrypactException rejected) {
+      synchronized (this) {
+        possibleBegins--;
+      }
+      throw rejected;
+    }
+  }
+
+  private JsonNode put(String path, ObjectNode body, String expected) {
+    return client.coordinator.traced(traceParent).repeat("PUT", xid(), path, body, expected);
+  }
+
+  private void rejectNesting() {
     // Spring's and Seata's annotations would join here, so that is what most callers expect.
     if (enclosing != null) {
       throw new IllegalStateException(
@@ -256,6 +295,5 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
                   .formatted(enclosing.xid())
               + " add the branches to Transaction.current(), or call independent() first");
     }
-    return client.coordinator.traced(traceParent).repeat("PUT", xid(), "", body, "xid");
   }
 }

@@ -47,6 +47,7 @@ class ClientTest {
   private static final BlockingQueue<String> PENDING = new LinkedBlockingQueue<>();
   // What the proxy does with the next requests. Without a fault, it forwards the request.
   private static final Queue<Work<HttpExchange>> FAULTS = new ConcurrentLinkedQueue<>();
+  private static final Queue<String> PATHS = new ConcurrentLinkedQueue<>();
   private static final HttpClient HTTP = HttpClient.newHttpClient();
   private static Database database;
   private static Participant bank;
@@ -109,6 +110,7 @@ class ClientTest {
 
   private static void proxy(HttpExchange exchange) throws IOException {
     try {
+      PATHS.add(exchange.getRequestURI().getPath());
       Work<HttpExchange> fault = FAULTS.poll();
       if (fault != null) {
         fault.run(exchange);
@@ -293,6 +295,51 @@ class ClientTest {
       transaction.commit();
     }
     assertEquals("2 CONFIRMED", database.state(xid));
+  }
+
+  @Test
+  void blockSendsOnlyItsTriesAndItsCommit() {
+    client.transaction("pay", xid).run(tx -> tx.add(debit("ok"), Object.class));
+
+    String path = "/v1/transactions/" + xid;
+    List<String> sent = PATHS.stream().filter(each -> each.startsWith(path)).toList();
+    assertEquals(List.of(path + "/branches/debit", path + "/commit"), sent);
+    assertEquals("pay", client.get(xid).name());
+  }
+
+  @Test
+  void secondTryBeginsTheTransactionWhenItOvertakesTheFirst() {
+    try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(2))) {
+      FAULTS.add(
+          first -> {
+            transaction.add(debit("ok").id("second"));
+            proxy(first);
+          });
+      transaction.add(debit("ok"));
+      assertEquals("second", transaction.commit().branches().get(0).id());
+    }
+    assertEquals("2 CONFIRMED", database.state(xid));
+  }
+
+  @Test
+  void blockRollsBackWhenItsFirstTryMayHaveBegunTheTransaction() {
+    FAULTS.addAll(List.of(ClientTest::loseResponse, problem(401, "UNAUTHENTICATED")));
+    try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(2))) {
+      assertThrows(OutcomeUnknown.class, () -> transaction.add(debit("ok")));
+    }
+    assertEquals(Decision.CANCEL, client.get(xid).decision());
+  }
+
+  @Test
+  void blockDoesNotRollBackAnotherTransactionWithItsXid() {
+    try (var first = client.transaction("pay", xid).timeout(Duration.ofMinutes(2))) {
+      first.add(debit("ok"));
+      try (var other = client.transaction("refund", xid)) {
+        var conflict = assertThrows(TrypactException.class, () -> other.add(debit("ok")));
+        assertEquals("XID_CONFLICT", conflict.code());
+      }
+      assertEquals(Decision.CONFIRM, first.commit().decision());
+    }
   }
 
   @Test
