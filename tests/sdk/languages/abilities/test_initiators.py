@@ -457,9 +457,7 @@ def check_spring(system: System, service: Initiator) -> None:
     for step in pay(), call(peer.join, pay()), ignoring(call(peer.join, pay(), via="entry")):
         annotated = call(service.join, step | {"do": f"{step['do']}-in-transaction"})
         check(peer, script(annotated), "remove @Transactional", {})
-    # The filter alone does not join. A propagating call does, and so does `client.join`.
     lazy, explicit = f"{service.join}-lazily", f"{service.join}-explicitly"
-    check(peer, script(pay(), call(lazy)), BOTH_REMEDIES, {"pay": "cancel"})
     check(peer, script(call(f"{service.join}-async"), pay()), [[], 5], {"pay": "confirm"})
     debit = call(peer.join, pay())
     check(peer, script(call(lazy, debit)), [[[5]]], {"call/call/pay": "confirm"})
@@ -481,13 +479,44 @@ def check_spring(system: System, service: Initiator) -> None:
         halfway = call(url, call(peer.join, pay()), {"do": "fail-with-200"})
         check(peer, script(halfway), "cancelled", {"call/call/pay": "cancel"})
     # A failed request that has only read from a further service leaves the transaction open.
-    only_read = ignoring(call(service.join, call(peer.join), FAIL))
+    only_read = ignoring(call(service.join, call(peer.join), FAIL, optional=True))
     check(peer, script(pay(), only_read), [5, None], {"pay": "confirm"})
     read = {"action": "shop.relay", "kind": "saga", "payload": f"{gate.url}/200", "id": "outside"}
     check(service, script(branches=[read]), [], {})
     third_party = ignoring(call(f"{gate.url}/503", via="Feign", outside=True, copy=True))
     check(peer, script(call(service.join, third_party), pay()), [[None], 5], {"pay": "confirm"})
     assert not any("trypact-xid" in each for each in gate.headers[-2:])
+
+
+def check_spring_clients(system: System, service: Initiator) -> None:
+    url = f"{system.gate.url}/429"
+    for via in "RestTemplate", "Feign":
+        rejected = ignoring(call(url, via=via))
+        check(service, script(pay(), rejected), "POST /429 (429)", {"pay": "cancel"})
+        undeclared = script(pay(), rejected, requires=None)
+        check(service, undeclared, "declare the participants", {"pay": "cancel"})
+    for breaker, field in product(["open", "closed"], ["optional", "foreign"]):
+        replaced = call(url, via="Feign", breaker=breaker) | {field: True}
+        check(service, script(pay(), replaced), [5, []], {"pay": "confirm"})
+
+
+def check_spring_routes_without_work(system: System, service: Initiator) -> None:
+    peer, lazy = system.peer, f"{service.join}-lazily"
+    check(peer, script(pay(), call(lazy)), [5, []], {"pay": "confirm"})
+    check(peer, script(call(lazy), requires=["wallet"]), "requires the participant", {})
+    logins = [f"{lazy}?login={way}" for way in ("body", "forward")]
+    for url in *logins, f"{service.url}/login-page", f"{service.url}/login-redirect":
+        check(service, script(pay(), call(url, via="entry")), BOTH_REMEDIES, {"pay": "cancel"})
+    # The coordinator rejects these receipts, which changes neither the response nor the order.
+    proxied = call(f"{service.url}/proxy?to={service.join}", pay())
+    check(peer, script(proxied), [[5]], {"call/pay": "confirm"})
+    victim = script(pay(), system.gate.pause)
+    (run,) = system.pause_all(service, [victim])
+    for xid in victim["key"], "unknown":
+        forged = {"trypact-xid": xid, "trypact-call": "call", "trypact-run": "0" * 16}
+        assert service.post("/join-lazily", {"steps": []}, **forged) == []
+    system.gate.open()
+    assert run.result() == [5, None]
 
 
 @pytest.mark.parametrize(
@@ -510,6 +539,8 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
             scenario(system, service)
     if column == "Java":
         check_spring(system, service)
+        check_spring_clients(system, service)
+        check_spring_routes_without_work(system, service)
 
 
 @pytest.mark.go

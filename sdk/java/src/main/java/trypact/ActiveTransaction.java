@@ -48,14 +48,15 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   // The ids of a joined service begin with the id of its call, so they are unique in all services.
   private final String prefix;
   private final Set<String> failedIds = new LinkedHashSet<>();
-  private final Set<String> callIds = new LinkedHashSet<>();
+  private final Map<String, CallRecord> calls = new LinkedHashMap<>();
   private final Set<String> numberedCallIds = new HashSet<>();
-  private final Map<Object, String> callIdsByRequest = new IdentityHashMap<>();
-  private final Set<String> successfulCallIds = new LinkedHashSet<>();
-  // Each Try ("id") or call ("id/") without a result -> the reason. They prevent the commit.
+  private final Map<Object, CallRecord> callsByRequest = new IdentityHashMap<>();
+  // The id of each Try without a result -> the reason. They prevent the commit.
   private final Map<String, String> unsettled = new LinkedHashMap<>();
   // The reasons against a commit that no repetition removes.
   private final Set<String> violations = new LinkedHashSet<>();
+  private final Set<String> requiredParticipants = new LinkedHashSet<>();
+  private boolean isDeclared;
   private boolean hasEnded;
 
   ActiveTransaction(Client client, String xid, String prefix) {
@@ -66,6 +67,18 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   public String xid() {
     return xid;
+  }
+
+  /**
+   * Adds participants to those that the block {@linkplain Transaction#requires requires}. In a
+   * service that has joined, only the branches of its own call and of further calls count.
+   *
+   * @throws IllegalStateException after the end of the block
+   */
+  public synchronized void require(String... participants) {
+    requireOpen();
+    requiredParticipants.addAll(List.of(participants));
+    isDeclared = true;
   }
 
   /** Adds a branch whose result is not needed, or a message or notice. */
@@ -121,8 +134,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Makes this the current transaction while the block runs, for example on another thread. */
   public <R, E extends Exception> R within(Block<R, E> block) throws E {
-    var scope = new ThreadScope(this, false, traceParent, ThreadScope.get().explicitId());
-    try (var bound = scope.bind()) {
+    try (var bound = ThreadScope.get().within(this).bind()) {
       return block.run(this);
     }
   }
@@ -136,7 +148,7 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   }
 
   /** Throws if this thread must not call a service with this transaction. */
-  synchronized void checkCall() {
+  synchronized void checkCall(String name) {
     requireOpen();
     requireMayWait();
   }
@@ -153,47 +165,42 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   }
 
   /**
-   * Returns the id of a request's call: that of its earlier attempts, or else the explicit id, or
-   * else the next number.
+   * Records that a request has no status yet, and returns the id of its call: that of its earlier
+   * attempts, or else the explicit id, or else the next number.
    */
-  synchronized String callIdOf(Object request, ExplicitId explicit) {
+  synchronized String beginRequest(OutgoingCall call, Object request, ExplicitId explicit) {
     requireOpen();
-    String id = callIdsByRequest.get(request);
-    if (id == null) {
-      id = explicit == null ? takeNumberedId() : takeExplicitId(explicit);
-      callIds.add(id);
-      callIdsByRequest.put(request, id);
+    CallRecord record = callsByRequest.get(request);
+    if (record == null) {
+      String id = explicit == null ? takeNumberedId() : takeExplicitId(explicit, call.name);
+      record = calls.computeIfAbsent(id, CallRecord::new);
+      callsByRequest.put(request, record);
     }
-    return id;
+    record.beginRequest(call);
+    return record.id;
   }
 
   private String takeNumberedId() {
-    String id = freeId(prefix + "call", callIds);
+    String id = freeId(prefix + "call", calls.keySet());
     numberedCallIds.add(id);
     return id;
   }
 
-  private String takeExplicitId(ExplicitId explicit) {
+  private String takeExplicitId(ExplicitId explicit, String name) {
     // Sharing the id could merge two debits, and a new id could turn a retry into a second debit.
     if (!explicit.take()) {
       throw reject(
-          "the block of withCallId(\"%s\") makes a second call; put a retry loop around the block,"
-                  .formatted(explicit.value)
-              + " and give another call its own block, or wrap it in Transaction.outside");
+          "the block of withCallId(\"%s\") makes a second call, %s;".formatted(explicit.value, name)
+              + " put a retry loop around the block, and give another call its own block, or wrap"
+              + " it in Transaction.outside");
     }
     String id = prefix + explicit.value;
     if (numberedCallIds.contains(id)) {
       throw reject(
-          "the call id %s is in use by an earlier call without an explicit id; choose another id"
-              .formatted(explicit.value));
+          "the call id %s of %s is in use".formatted(explicit.value, name)
+              + " by an earlier call without an explicit id; choose another id");
     }
     return id;
-  }
-
-  /** Prevents the commit until the call has a status. */
-  synchronized void beginRequest(String callId) {
-    requireOpen();
-    unsettled.put(callId + "/", "the call " + callId + " has no response");
   }
 
   synchronized Map<String, String> headersOf(String callId) {
@@ -225,23 +232,12 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
     return derived;
   }
 
-  /** Records the status of a call. The last status counts. */
-  synchronized void setStatus(String callId, int status) {
-    if (status == OutgoingCall.NO_RESPONSE) {
-      unsettled.put(callId + "/", "the call " + callId + " has no complete response");
-      return;
-    }
-    // A proxy may send these while the service still works on the request.
-    if (status < 200 || status >= 500 || status == 408) {
-      unsettled.put(callId + "/", "the call " + callId + " has the status " + status);
-      return;
-    }
-    unsettled.remove(callId + "/");
-    if (status < 400) {
-      successfulCallIds.add(callId);
-    } else {
-      successfulCallIds.remove(callId);
-    }
+  synchronized void setStatus(OutgoingCall call, String callId, int status) {
+    calls.get(callId).setStatus(call, status);
+  }
+
+  synchronized boolean isDeclared() {
+    return isDeclared;
   }
 
   /** Accepts no more branches and calls. */
@@ -251,30 +247,47 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
 
   /** Whether the block has added a branch itself, or has a call that prevents the commit. */
   synchronized boolean hasOpenWork() {
-    return !branchIds.isEmpty() || !unsettled.isEmpty() || !violations.isEmpty();
+    return !branchIds.isEmpty() || !reasonsAgainstCommit().isEmpty();
   }
 
   synchronized boolean hasSuccessfulCalls() {
-    return !successfulCallIds.isEmpty();
+    return calls.values().stream().anyMatch(CallRecord::hasSucceeded);
   }
 
   synchronized boolean isEmpty() {
-    return branchIds.isEmpty() && callIds.isEmpty();
+    return branchIds.isEmpty() && calls.isEmpty();
   }
 
-  /** Returns the ids of all branches and successful calls, unless one of them has no result. */
+  /**
+   * Returns the branches, calls and required participants, unless a Try or call has no result. The
+   * coordinator judges the failed calls, because their cause may be a Cancel, whose reason it has.
+   */
   synchronized ObjectNode completedWork() {
-    var reasons = new ArrayList<>(violations);
-    reasons.addAll(unsettled.values());
+    List<String> reasons = reasonsAgainstCommit();
     if (!reasons.isEmpty()) {
       throw new TrypactException(
           xid, "TRY_UNSETTLED", "this run cannot commit: " + String.join("; ", reasons));
     }
     ObjectNode body = Json.MAPPER.createObjectNode().putPOJO("branches", branchIds);
-    if (hasSuccessfulCalls()) {
-      body.putPOJO("calls", successfulCallIds).put("run_id", runId);
+    requiredParticipants.forEach(participant -> body.withArray("requires").add(participant));
+    for (CallRecord call : calls.values()) {
+      if (call.hasSucceeded() || call.isFailure()) {
+        body.withArray(call.isFailure() ? "failed_calls" : "calls").add(call.id);
+        body.withObject("/call_names").put(call.id, CoordinatorHttp.shorten(call.name()));
+        body.put("run_id", runId);
+      }
     }
     return body;
+  }
+
+  private List<String> reasonsAgainstCommit() {
+    var reasons = new ArrayList<>(violations);
+    reasons.addAll(unsettled.values());
+    calls.values().stream()
+        .filter(CallRecord::isUnsettled)
+        .map(CallRecord::ambiguity)
+        .forEach(reasons::add);
+    return reasons;
   }
 
   void requireOpen() {

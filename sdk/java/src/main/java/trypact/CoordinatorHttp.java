@@ -39,7 +39,12 @@ record CoordinatorHttp(
       Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
   // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
   private static final Set<String> FINAL =
-      Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED", "CALL_NOT_JOINED");
+      Set.of(
+          "XID_CONFLICT",
+          "BRANCH_CONFLICT",
+          "ALREADY_CONFIRMED",
+          "CALL_NOT_JOINED",
+          "PARTICIPANT_MISSING");
 
   /** Returns a sender for a request that only saves time, and should not delay its caller. */
   CoordinatorHttp brief() {

@@ -6,6 +6,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 final class ExplicitId {
   final String value;
   private final AtomicBoolean isTaken = new AtomicBoolean();
+  private volatile boolean isOptional;
 
   ExplicitId(String value) {
     if (value == null || !value.matches("[!-~&&[^/]]+")) {
@@ -21,7 +22,12 @@ final class ExplicitId {
     return isTaken.compareAndSet(false, true);
   }
 
-  boolean isTaken() {
-    return isTaken.get();
+  /** Permits the block to make no call, as when a circuit breaker skips an optional call. */
+  void markOptional() {
+    isOptional = true;
+  }
+
+  boolean lacksCall() {
+    return !isTaken.get() && !isOptional;
   }
 }

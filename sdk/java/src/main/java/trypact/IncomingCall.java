@@ -9,9 +9,9 @@ import java.util.function.UnaryOperator;
  * that end the call, before the caller can see the response. All of them do nothing if the request
  * carries no transaction.
  *
- * <p>Unlike with {@link Client#join}, the request joins only if its code uses the transaction.
- * After any other request the caller cannot commit, because the route may have written rows that no
- * Cancel undoes.
+ * <p>A successful request leaves the receipt that its caller needs if its code has used the
+ * transaction, or after {@link #markRouteReturned}. A response alone is no evidence, because a
+ * login page can respond in place of the route.
  */
 public final class IncomingCall {
   /** Restores the previous state of the thread. */
@@ -23,6 +23,7 @@ public final class IncomingCall {
   // Null if the request carries no transaction.
   private final JoinedCall joined;
   private final String traceParent;
+  private volatile boolean hasRouteReturned;
 
   private IncomingCall(JoinedCall joined, String traceParent) {
     this.joined = joined;
@@ -49,17 +50,26 @@ public final class IncomingCall {
     return new ThreadScope(joined, false, traceParent).bind()::close;
   }
 
+  /** Records that the request has reached its route, and that the route has returned normally. */
+  public void markRouteReturned() {
+    hasRouteReturned = true;
+  }
+
   /**
-   * Ends a request that has succeeded. If its code has used the transaction, the coordinator stores
-   * the evidence that the caller needs for its commit.
+   * Ends a request that has succeeded. It throws only if the request has used the transaction.
    *
    * @throws TrypactException if the call cannot succeed; respond with an error then
    * @throws OutcomeUnknown if the coordinator has not answered; respond with an error then too
    */
   public void endWithSuccess() {
-    if (joined != null && joined.isUsed()) {
+    if (joined == null) {
+      return;
+    }
+    if (joined.isUsed()) {
       joined.complete();
-    } else if (joined != null) {
+    } else if (hasRouteReturned) {
+      joined.completeUnused();
+    } else {
       joined.end();
     }
   }

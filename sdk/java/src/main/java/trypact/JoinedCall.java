@@ -1,5 +1,6 @@
 package trypact;
 
+import static java.lang.System.Logger.Level.DEBUG;
 import static java.lang.System.Logger.Level.WARNING;
 
 import com.fasterxml.jackson.databind.JsonNode;
@@ -16,7 +17,7 @@ final class JoinedCall extends ActiveTransaction {
           + " from this method, and write the rows in the handlers of a branch";
 
   private final String id;
-  // Empty if the caller is of release 0.3.
+  // Empty if a proxy has dropped the header; the call then leaves no receipt.
   private final String callerRunId;
   private volatile boolean isUsed;
   private volatile boolean hasFailed;
@@ -62,15 +63,30 @@ final class JoinedCall extends ActiveTransaction {
       return;
     }
     try {
-      ObjectNode body = completedWork().put("run_id", runId);
-      if (!callerRunId.isEmpty()) {
-        body.put("caller_run_id", callerRunId);
-      }
-      send(client.coordinator, body);
+      send(client.coordinator, receipt());
     } catch (TrypactException error) {
       fail(error.getMessage());
       throw error;
     }
+  }
+
+  /**
+   * Leaves the receipt of a route that has not used the transaction. An error has no effect,
+   * because the headers may be forged, or meant for a service to which the route has forwarded
+   * them.
+   */
+  void completeUnused() {
+    end();
+    try {
+      send(client.coordinator.brief(), receipt());
+    } catch (TrypactException | OutcomeUnknown error) {
+      Participant.LOG.log(DEBUG, "a route has left no receipt: " + error.getMessage());
+    }
+  }
+
+  private ObjectNode receipt() {
+    ObjectNode body = completedWork().put("run_id", runId);
+    return callerRunId.isEmpty() ? body : body.put("caller_run_id", callerRunId);
   }
 
   /** Cancels the transaction if this call has added to it, even if the caller ignores the error. */
@@ -120,11 +136,11 @@ final class JoinedCall extends ActiveTransaction {
   }
 
   @Override
-  void checkCall() {
+  void checkCall(String name) {
     if (CallerState.CURRENT.isInLocalTransaction() && !CallerState.CURRENT.isReadOnly()) {
-      throw reject(INSIDE_LOCAL_TRANSACTION);
+      throw reject(name + ": " + INSIDE_LOCAL_TRANSACTION);
     }
-    super.checkCall();
+    super.checkCall(name);
   }
 
   @Override

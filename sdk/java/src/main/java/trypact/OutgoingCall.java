@@ -24,8 +24,9 @@ public final class OutgoingCall {
   /** The status of a call whose response is missing or incomplete. */
   public static final int NO_RESPONSE = 0;
 
+  final String name;
   private final ThreadScope scope;
-  // Null outside of a transaction.
+  // Null if the request carries no transaction.
   private final ActiveTransaction transaction;
   private final Object request;
   // The values that attempts have returned.
@@ -36,56 +37,77 @@ public final class OutgoingCall {
   // Null until the headers are written.
   private volatile String id;
   private volatile boolean hasSucceeded;
+  private volatile boolean isReplaced;
 
-  private OutgoingCall(ThreadScope scope, Object request) {
-    this.scope = scope;
-    this.transaction = scope.transaction();
+  private OutgoingCall(ActiveTransaction transaction, String name, Object request) {
+    this.scope = ThreadScope.get();
+    this.transaction = transaction;
+    this.name = Objects.requireNonNull(name, "name");
     this.request = Objects.requireNonNull(request, "request");
   }
 
   /**
-   * Makes a call. Outside of a transaction it checks and records nothing.
+   * Begins a call, which {@link #run} then makes. Outside of a transaction it records nothing.
    *
-   * <p>The invocation must return the same object as an {@link #attempt}, or throw after all of its
-   * attempts have thrown. Any other ending prevents the commit.
-   *
-   * @throws IllegalStateException in a handler, after the end of the block, in a writing
-   *     {@code @Transactional} method of a service that has joined, and while the thread holds a
-   *     connection that a tcc or saga handler of this process needs
+   * @param name identifies the call in errors, such as "POST /pay"; it should contain no secret
+   * @throws IllegalStateException in a block without {@link Transaction#requires}, in a handler,
+   *     after the end of the block, in a writing {@code @Transactional} method of a service that
+   *     has joined, and while the thread holds a connection that a tcc or saga handler of this
+   *     process needs
    */
-  public static <R, E extends Throwable> R run(Invocation<R, E> invocation) throws E {
-    return run(new Object(), invocation);
+  public static OutgoingCall begin(String name) {
+    return begin(name, new Object());
   }
 
   /**
-   * Makes a call from an interceptor that runs again for each retry.
+   * Begins a call in an interceptor that runs again for each retry.
    *
    * @param request an object that the client creates for each call, and keeps for its retries. All
    *     invocations with this very object are one call.
    */
-  public static <R, E extends Throwable> R run(Object request, Invocation<R, E> invocation)
-      throws E {
-    ThreadScope scope = ThreadScope.get();
-    scope.rejectHandler();
-    var call = new OutgoingCall(scope, request);
-    if (!call.isInTransaction()) {
-      return invocation.run(call);
+  public static OutgoingCall begin(String name, Object request) {
+    ThreadScope.get().rejectHandler();
+    ActiveTransaction transaction = ThreadScope.get().transaction();
+    if (transaction != null) {
+      transaction.markUsed();
+      transaction.checkCall(name);
     }
-    call.transaction.markUsed();
-    call.transaction.checkCall();
+    return new OutgoingCall(transaction, name, request);
+  }
+
+  /** Returns a call that carries no transaction, for a request to a service that does not join. */
+  public static OutgoingCall none() {
+    return new OutgoingCall(null, "", new Object());
+  }
+
+  /**
+   * Makes the call. The invocation must return the same object as an {@link #attempt}, or throw
+   * after all of its attempts have thrown. After any other ending the call has failed.
+   */
+  public <R, E extends Throwable> R run(Invocation<R, E> invocation) throws E {
+    if (!isInTransaction()) {
+      return invocation.run(this);
+    }
     R value;
     try {
-      value = invocation.run(call);
+      value = invocation.run(this);
     } catch (Throwable error) {
-      call.endWithException();
+      endWithException();
       throw error;
     }
-    call.endWithValue(value);
+    endWithValue(value);
     return value;
   }
 
   public boolean isInTransaction() {
     return transaction != null;
+  }
+
+  /**
+   * Whether {@link #attempt} binds a transaction to its thread, as it does even for {@link #none}.
+   */
+  public boolean bindsTransaction() {
+    return scope.transaction() != null;
   }
 
   /**
@@ -95,10 +117,12 @@ public final class OutgoingCall {
    */
   public <R, E extends Throwable> R attempt(Transaction.Code<R, E> code) throws E {
     if (!isInTransaction()) {
-      return code.run();
+      try (var bound = scope.bind()) {
+        return code.run();
+      }
     }
     beginAttempt();
-    try (var bound = scope.bind()) {
+    try (var bound = scope.inAttemptOf(this).bind()) {
       R value = code.run();
       synchronized (this) {
         values.add(value);
@@ -124,17 +148,9 @@ public final class OutgoingCall {
    */
   public void writeHeaders(
       UnaryOperator<String> get, BiConsumer<String, String> set, Consumer<String> remove) {
-    boolean choosesId =
-        get.apply(ActiveTransaction.CALL) != null && get.apply(ActiveTransaction.XID) == null;
-    if (isInTransaction() && choosesId) {
-      throw transaction.reject(
-          "the header trypact-call no longer sets the id of a call; remove it, and pass the id as"
-              + " the argument of Transaction.withCallId");
-    }
     ActiveTransaction.HEADERS.forEach(remove);
     if (isInTransaction()) {
-      id = transaction.callIdOf(request, scope.explicitId());
-      transaction.beginRequest(id);
+      id = transaction.beginRequest(this, request, scope.explicitId());
       transaction.headersOf(id).forEach(set);
     }
     if (scope.traceParent() != null && get.apply(ActiveTransaction.TRACE_PARENT) == null) {
@@ -144,7 +160,8 @@ public final class OutgoingCall {
 
   /**
    * Records the HTTP status of a response, on any thread and even after {@link #run} has returned a
-   * future. Without a status, and after 408 or 5xx, the call may have run, so it prevents a commit.
+   * future. A call without a status below 400 prevents the commit, unless it is {@link
+   * Transaction#optional}.
    *
    * <p>The last status counts. If the body fails after the status, pass {@link #NO_RESPONSE}.
    *
@@ -156,20 +173,31 @@ public final class OutgoingCall {
       return;
     }
     if (id == null) {
-      throw transaction.reject("a call has a status but no headers; call writeHeaders first");
+      throw transaction.reject(
+          "the call " + name + " has a status but no headers; call writeHeaders first");
     }
     hasSucceeded = status >= 200 && status < 400;
-    transaction.setStatus(id, status);
+    transaction.setStatus(this, id, status);
+  }
+
+  boolean isOptional() {
+    return scope.isOptional();
+  }
+
+  /** Whether the application has got a substitute for this call, or for a call that encloses it. */
+  boolean isReplaced() {
+    return isReplaced || (scope.enclosingCall() != null && scope.enclosingCall().isReplaced());
   }
 
   private synchronized void beginAttempt() {
     // A retry that outlives a time limit could succeed, although the application has seen an error.
     if (hasEnded) {
-      throw new IllegalStateException("the call has ended; make attempts inside OutgoingCall.run");
+      throw new IllegalStateException(
+          "the call " + name + " has ended; make attempts inside OutgoingCall.run");
     }
-    transaction.checkCall();
+    transaction.checkCall(name);
     if (id != null) {
-      transaction.beginRequest(id);
+      transaction.beginRequest(this, request, scope.explicitId());
     }
     startedAttempts++;
   }
@@ -185,11 +213,13 @@ public final class OutgoingCall {
 
   private void end(boolean agreesWithAttempts) {
     hasEnded = true;
-    if (!agreesWithAttempts) {
+    isReplaced = !agreesWithAttempts;
+    if (isReplaced && !isOptional()) {
       transaction.preventCommit(
-          "a circuit breaker, a time limit or a fallback has replaced the response of a call, or"
-              + " OutgoingCall.run has not returned the value of its attempt; wrap a call that may"
-              + " be omitted in Transaction.outside");
+          "a circuit breaker, a time limit or a fallback has replaced the response of the call "
+              + name
+              + ", or OutgoingCall.run has not returned the value of its attempt; wrap a call that"
+              + " may fail in Transaction.optional");
     }
   }
 }

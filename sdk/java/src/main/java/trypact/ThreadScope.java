@@ -1,11 +1,19 @@
 package trypact;
 
 /**
- * The work of a thread. The transaction, the W3C traceparent and the id for its next call are null
- * if it has none.
+ * The work of a thread. Each object is null if the thread has none.
+ *
+ * @param explicitId the id for its next call
+ * @param isOptional whether its calls may fail
+ * @param enclosingCall the call whose attempt it runs
  */
 record ThreadScope(
-    ActiveTransaction transaction, boolean isHandler, String traceParent, ExplicitId explicitId) {
+    ActiveTransaction transaction,
+    boolean isHandler,
+    String traceParent,
+    ExplicitId explicitId,
+    boolean isOptional,
+    OutgoingCall enclosingCall) {
   /** Restores the previous scope. */
   interface Bound extends AutoCloseable {
     @Override
@@ -16,7 +24,7 @@ record ThreadScope(
   private static final ThreadLocal<ThreadScope> CURRENT = ThreadLocal.withInitial(() -> NONE);
 
   ThreadScope(ActiveTransaction transaction, boolean isHandler, String traceParent) {
-    this(transaction, isHandler, traceParent, null);
+    this(transaction, isHandler, traceParent, null, false, null);
   }
 
   static ThreadScope get() {
@@ -30,7 +38,24 @@ record ThreadScope(
   }
 
   ThreadScope with(ExplicitId id) {
-    return new ThreadScope(transaction, isHandler, traceParent, id);
+    return new ThreadScope(transaction, isHandler, traceParent, id, isOptional, enclosingCall);
+  }
+
+  ThreadScope withOptional(boolean optional) {
+    return new ThreadScope(
+        transaction, isHandler, traceParent, explicitId, optional, enclosingCall);
+  }
+
+  ThreadScope inAttemptOf(OutgoingCall call) {
+    return new ThreadScope(transaction, isHandler, traceParent, explicitId, isOptional, call);
+  }
+
+  /** Returns the scope for a transaction, which inherits no optional calls from another. */
+  ThreadScope within(ActiveTransaction next) {
+    if (transaction != null && transaction != next) {
+      return new ThreadScope(next, false, next.traceParent).with(explicitId);
+    }
+    return new ThreadScope(next, false, next.traceParent, explicitId, isOptional, enclosingCall);
   }
 
   void rejectHandler() {

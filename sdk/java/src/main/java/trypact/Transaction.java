@@ -22,6 +22,10 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     void run() throws E;
   }
 
+  private static final String DECLARE =
+      "declare the participants that the block needs, as in"
+          + " client.transaction(...).requires(\"account\", \"storage\"), or none with requires()";
+
   private final ObjectNode options;
   private final List<ObjectNode> deliveries = new ArrayList<>();
   private ActiveTransaction enclosing = ThreadScope.get().transaction();
@@ -51,7 +55,8 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
           "",
           "NO_TRANSACTION",
           "this thread has no transaction. The caller needs Transaction.run and a propagating"
-              + " client, this service a joining filter, and another thread transaction.within");
+              + " client that lists this service, as in trypact.services. This service needs a"
+              + " joining filter, and another thread transaction.within");
     }
     scope.transaction().markUsed();
     return scope.transaction();
@@ -72,6 +77,24 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   /**
+   * Runs code whose calls may fail without preventing the commit, unless they leave branches. Their
+   * exceptions are still thrown, and the service of a successful call must still join.
+   */
+  public static <R, E extends Throwable> R optional(Code<R, E> code) throws E {
+    ThreadScope scope = ThreadScope.get();
+    if (scope.explicitId() != null) {
+      scope.explicitId().markOptional();
+    }
+    try (var bound = scope.withOptional(true).bind()) {
+      return code.run();
+    }
+  }
+
+  public static <E extends Throwable> void optional(VoidCode<E> code) throws E {
+    optional(returningNull(code));
+  }
+
+  /**
    * Runs code that makes exactly one propagating call, and gives that call an id instead of a
    * number. Calls with the same id are one call and its repetitions. A second call in the code
    * throws, unless it is made {@link #outside}.
@@ -86,7 +109,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       value = code.run();
     }
     // A call on another thread has got a number, so its repetition would count as a second call.
-    if (scope.transaction() != null && !explicit.isTaken()) {
+    if (scope.transaction() != null && !scope.isOptional() && explicit.lacksCall()) {
       scope
           .transaction()
           .preventCommit(
@@ -105,6 +128,18 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
       code.run();
       return null;
     };
+  }
+
+  /**
+   * Declares the participants that the block needs. It commits only if each has a tcc or saga
+   * branch of this run, in any service; otherwise it is cancelled, and throws PARTICIPANT_MISSING.
+   *
+   * <p>A block that propagates a call, or that ends without a branch, needs a declaration, because
+   * a circuit breaker or another thread can hide a call from this library. The list may be empty.
+   */
+  public Transaction requires(String... participants) {
+    require(participants);
+    return this;
   }
 
   /** Sets the time after which the coordinator cancels the transaction unless it is decided. */
@@ -149,6 +184,10 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     if (branches.length == 0 || !isEmpty()) {
       throw new IllegalArgumentException("pass all branches to execute, and at least one");
     }
+    if (isDeclared()) {
+      throw new IllegalStateException(
+          "requires applies only to a block, because execute has all its branches; remove it");
+    }
     if (!Arrays.stream(branches).allMatch(Branch::isDelivery)) {
       requireMayWait(branches);
     }
@@ -167,7 +206,7 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
    */
   public <R, E extends Exception> R run(Block<R, E> block) throws E {
     try (this) {
-      try {
+      try (var bound = ThreadScope.get().withOptional(false).bind()) {
         R value = within(block);
         commit();
         return value;
@@ -187,6 +226,9 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     }
     Client.warnInsideLocalTransaction();
     end();
+    if (!isDeclared() && branchIds.isEmpty()) {
+      preventCommit("the block has no branch; " + DECLARE);
+    }
     ObjectNode body = completedWork().putPOJO("deliveries", deliveries);
     start();
     isEnding = true;
@@ -218,6 +260,14 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
     isEnding = true;
     ObjectNode body = Json.MAPPER.createObjectNode().put("reason", CoordinatorHttp.shorten(reason));
     return new Outcome(sender.repeat("POST", xid(), "/rollback", body, "xid"), client.payloads);
+  }
+
+  @Override
+  synchronized void checkCall(String name) {
+    super.checkCall(name);
+    if (!isDeclared()) {
+      throw reject("the block propagates the call %s; %s".formatted(name, DECLARE));
+    }
   }
 
   @Override

@@ -31,6 +31,7 @@ import trypact.ActiveTransaction;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Client;
+import trypact.Services;
 import trypact.Transaction;
 import trypact.spring.ParticipantConfigurer;
 import trypact.spring.PropagatingInterceptor;
@@ -85,7 +86,6 @@ public class OrderApplication {
 
     private final Client client;
     private final PlatformTransactionManager manager;
-    private final RestClient rest;
     private final DataSource otherDatabase;
     private final String name;
     private final String stock;
@@ -94,13 +94,11 @@ public class OrderApplication {
     Orders(
         Client client,
         PlatformTransactionManager manager,
-        PropagatingInterceptor propagating,
         @Value("${spring.datasource.url}") String databaseUrl,
         @Value("${name}") String name,
         @Value("${stock:${name}}") String stock) {
       this.client = client;
       this.manager = manager;
-      this.rest = RestClient.builder().requestInterceptor(propagating).build();
       this.otherDatabase = new DriverManagerDataSource(databaseUrl);
       this.name = name;
       this.stock = stock;
@@ -132,7 +130,7 @@ public class OrderApplication {
             with(holder, transaction::commit);
           }
           case "commit_message" -> with(holder, () -> transaction.commit(mail()));
-          default -> transaction.run(tx -> inBlock(tx, holder, step, sales));
+          default -> transaction.requires(stock).run(tx -> inBlock(tx, holder, step, sales));
         }
         return "placed";
       } catch (RuntimeException error) {
@@ -145,6 +143,10 @@ public class OrderApplication {
         case "add" -> with(holder, () -> tx.add(hold(tx.xid())));
         case "call" -> with(holder, () -> sell(sales, "nothing"));
         case "joined_add" -> sell(sales, holder);
+        case "free" -> {
+          tx.add(hold(tx.xid()));
+          sell(sales + "/free", holder);
+        }
         case "get" -> {
           tx.add(hold(tx.xid()));
           with(holder, () -> client.get(tx.xid()));
@@ -155,6 +157,8 @@ public class OrderApplication {
     }
 
     private void sell(String url, String holder) {
+      var propagating = new PropagatingInterceptor(Services.of(url));
+      RestClient rest = RestClient.builder().requestInterceptor(propagating).build();
       rest.post().uri(url + "?holder=" + holder).retrieve().toBodilessEntity();
     }
 
@@ -168,6 +172,9 @@ public class OrderApplication {
         return ResponseEntity.internalServerError().body(error.getMessage());
       }
     }
+
+    @PostMapping("/sales/free")
+    void sellNothing() {}
 
     private void with(String holder, Runnable step) {
       switch (holder) {

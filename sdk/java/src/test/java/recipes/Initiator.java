@@ -10,6 +10,7 @@ import feign.RequestLine;
 import feign.Retryer;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.net.URI;
 import java.net.http.HttpClient;
@@ -24,6 +25,7 @@ import java.util.Map;
 import java.util.TreeMap;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import org.apache.catalina.startup.Tomcat;
@@ -43,8 +45,11 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import org.springframework.web.context.support.AnnotationConfigWebApplicationContext;
 import org.springframework.web.servlet.DispatcherServlet;
+import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.config.annotation.EnableWebMvc;
+import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
+import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 import org.springframework.web.servlet.view.json.MappingJackson2JsonView;
 import trypact.Branch;
 import trypact.Call;
@@ -56,17 +61,19 @@ import trypact.OutgoingCall;
 import trypact.Participant;
 import trypact.ParticipantServlet;
 import trypact.Refusal;
+import trypact.Services;
 import trypact.Transaction;
 import trypact.feign.PropagatingCapability;
 import trypact.spring.JoiningFilter;
 import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RouteInterceptor;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
 /** Runs the scripts of tests/sdk/languages/abilities/initiators.py in Spring MVC. */
 @RestController
 @EnableWebMvc
-public class Initiator {
+public class Initiator implements WebMvcConfigurer {
   interface Peer {
     @RequestLine("POST")
     String post(URI url, @HeaderMap Map<String, String> headers, String body);
@@ -80,6 +87,41 @@ public class Initiator {
   /** An exception that the application answers with a view and the status 200. */
   static final class ShownInView extends RuntimeException {}
 
+  /** The clients that propagate to one service. */
+  record Clients(Services services, RestTemplate template, RestClient rest, Peer feign) {
+    static Clients of(String baseUrl) {
+      Services services = Services.of(baseUrl);
+      var propagating = new PropagatingInterceptor(services);
+      var template = new RestTemplate();
+      template.getInterceptors().add(propagating);
+      RestClient rest = RestClient.builder().requestInterceptor(propagating).build();
+      Peer feign =
+          Feign.builder()
+              .addCapability(new PropagatingCapability(services))
+              .retryer(new Retryer.Default(1, 1, 2))
+              .target(Peer.class, "http://unused");
+      return new Clients(services, template, rest, feign);
+    }
+  }
+
+  /** Responds in place of the route, in the way that the parameter `login` names. */
+  static final class Login implements HandlerInterceptor {
+    @Override
+    public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object route)
+        throws Exception {
+      String way = request.getParameter("login");
+      if (way == null || request.getDispatcherType() == DispatcherType.FORWARD) {
+        return true;
+      }
+      if (way.equals("forward")) {
+        request.getRequestDispatcher("/join-lazily").forward(request, response);
+      } else {
+        response.getWriter().write("[]");
+      }
+      return false;
+    }
+  }
+
   private static final String LOCK_BASKET = "SELECT FROM baskets WHERE id = ? FOR UPDATE";
   private static final String NOT_COPIED =
       "(?i)host|connection|content-.*|transfer-encoding|accept-encoding|upgrade|http2-settings|expect";
@@ -91,14 +133,13 @@ public class Initiator {
   private static final JdbcTemplate JDBC = new JdbcTemplate(POOL);
   private static final PlatformTransactionManager MANAGER =
       TransactionGuard.of(new JdbcTransactionManager(POOL));
-  private static final RestTemplate TEMPLATE = new RestTemplate();
-  private static final RestClient REST =
-      RestClient.builder().requestInterceptor(new PropagatingInterceptor()).build();
-  private static final Peer FEIGN =
-      Feign.builder()
-          .addCapability(new PropagatingCapability())
-          .retryer(new Retryer.Default(1, 1, 2))
-          .target(Peer.class, "http://unused");
+  private static final Map<String, Clients> CLIENTS = new ConcurrentHashMap<>();
+
+  @Override
+  public void addInterceptors(InterceptorRegistry registry) {
+    registry.addInterceptor(new RouteInterceptor());
+    registry.addInterceptor(new Login());
+  }
 
   /** Returns a breaker with a fallback. It calls on another thread, or not at all if it is open. */
   private static Breaker breaker(String state) {
@@ -106,11 +147,9 @@ public class Initiator {
       case "open" -> request -> "[]";
       case "closed" ->
           request -> {
-            var task = new FutureTask<>(request);
-            new Thread(task).start();
             try {
-              return task.get();
-            } catch (ExecutionException error) {
+              return onAnotherThread(request);
+            } catch (IOException error) {
               return "[]";
             }
           };
@@ -118,9 +157,9 @@ public class Initiator {
     };
   }
 
-  private static Peer behind(Breaker breaker) {
+  private static Peer behind(Breaker breaker, Services services) {
     return Feign.builder()
-        .addCapability(new PropagatingCapability())
+        .addCapability(new PropagatingCapability(services))
         .invocationHandlerFactory(
             (target, methods) ->
                 (proxy, method, values) ->
@@ -151,6 +190,9 @@ public class Initiator {
         .path("labels")
         .properties()
         .forEach(l -> transaction.label(l.getKey(), l.getValue().asText()));
+    if (start.has("requires")) {
+      transaction.requires(JSON.convertValue(start.get("requires"), String[].class));
+    }
     if (start.has("branches")) {
       transaction.execute(
           start.get("branches").valueStream().map(Initiator::branch).toArray(Branch[]::new));
@@ -164,14 +206,42 @@ public class Initiator {
   @PostMapping("/join")
   Object join(@RequestBody JsonNode script, @RequestHeader Map<String, String> incoming)
       throws Exception {
-    Transaction.current(); // This route joins even if its script is empty.
+    Transaction.current(); // This route needs a transaction even if its script is empty.
     return perform(script.path("steps"), incoming);
   }
 
-  /** Joins only if a step uses the transaction. */
+  /** Uses the transaction only if a step does. */
   @PostMapping("/join-lazily")
   Object joinLazily(@RequestBody JsonNode script) throws Exception {
     return perform(script.path("steps"), Map.of());
+  }
+
+  /** The target of a redirect that the caller's client has followed. */
+  @PostMapping("/login-page")
+  ModelAndView showLoginPage() {
+    return new ModelAndView(new MappingJackson2JsonView());
+  }
+
+  @PostMapping("/login-redirect")
+  ResponseEntity<String> redirectToLogin() {
+    return ResponseEntity.status(302).location(URI.create("/login-page")).body("[]");
+  }
+
+  /** Forwards the headers without using the transaction, as a gateway does. */
+  @PostMapping("/proxy")
+  JsonNode proxy(
+      @RequestBody JsonNode script,
+      @RequestHeader HttpHeaders incoming,
+      HttpServletRequest request) {
+    incoming.keySet().removeIf(name -> !name.startsWith("trypact-"));
+    return RestClient.create()
+        .post()
+        .uri(request.getParameter("to"))
+        .headers(all -> all.addAll(incoming))
+        .header("content-type", "application/json")
+        .body(script.toString())
+        .retrieve()
+        .body(JsonNode.class);
   }
 
   /** Runs the first step in the block of `join`, and the others behind the filter alone. */
@@ -247,6 +317,7 @@ public class Initiator {
       case "call" -> {
         return JSON.readTree(call(step, incoming));
       }
+      case "require" -> Transaction.current().require(step.get("participant").asText());
       case "order" -> order(step, Transaction.current().xid());
       case "try-in-transaction" ->
           new TransactionTemplate(MANAGER)
@@ -303,22 +374,43 @@ public class Initiator {
     Transaction.Code<String, Exception> send = () -> send(step, fields);
     Transaction.Code<String, Exception> named =
         step.has("id") ? () -> Transaction.withCallId(step.get("id").asText(), send) : send;
-    return step.path("outside").asBoolean() ? Transaction.outside(named) : named.run();
+    Transaction.Code<String, Exception> scoped =
+        step.path("optional").asBoolean() ? () -> Transaction.optional(named) : named;
+    if (step.path("thread").asBoolean()) {
+      return onAnotherThread(scoped::run);
+    }
+    return step.path("outside").asBoolean() ? Transaction.outside(scoped) : scoped.run();
+  }
+
+  private static String onAnotherThread(Callable<String> request) throws Exception {
+    var task = new FutureTask<>(request);
+    new Thread(task).start();
+    try {
+      return task.get();
+    } catch (ExecutionException error) {
+      throw new IOException(error.getCause());
+    }
   }
 
   private static String send(JsonNode step, TreeMap<String, String> fields) throws Exception {
     var url = URI.create(step.get("url").asText());
     String body = JSON.createObjectNode().set("steps", step.get("steps")).toString();
     Breaker breaker = breaker(step.path("breaker").asText());
+    String host = step.path("foreign").asBoolean() ? "other.invalid" : url.getAuthority();
+    Clients clients = CLIENTS.computeIfAbsent("http://" + host, Clients::of);
     var headers = new HttpHeaders();
     headers.setAll(fields);
     return switch (step.path("via").asText("RestClient")) {
       case "entry" -> post(url, fields, body, breaker);
-      case "Feign" -> (step.has("breaker") ? behind(breaker) : FEIGN).post(url, fields, body);
+      case "Feign" ->
+          (step.has("breaker") ? behind(breaker, clients.services) : clients.feign)
+              .post(url, fields, body);
       case "RestTemplate" ->
-          TEMPLATE.postForObject(url, new HttpEntity<>(body, headers), String.class);
+          clients.template.postForObject(url, new HttpEntity<>(body, headers), String.class);
       default ->
-          REST.post()
+          clients
+              .rest
+              .post()
               .uri(url)
               .headers(all -> all.addAll(headers))
               .body(body)
@@ -332,7 +424,8 @@ public class Initiator {
       throws Exception {
     var headers = new TreeMap<String, String>(String.CASE_INSENSITIVE_ORDER);
     headers.putAll(given);
-    return OutgoingCall.run(
+    OutgoingCall outgoing = OutgoingCall.begin("POST " + url.getPath());
+    return outgoing.run(
         call -> {
           call.writeHeaders(headers::get, headers::put, headers::remove);
           var request = HttpRequest.newBuilder(url).POST(BodyPublishers.ofString(body));
@@ -388,7 +481,6 @@ public class Initiator {
 
   public static void main(String[] arguments) throws Exception {
     POOL.setJdbcUrl(System.getProperty("database"));
-    TEMPLATE.getInterceptors().add(new PropagatingInterceptor());
     var shop = new Participant(CLIENT, new SpringTransactions(MANAGER, POOL));
     shop.message("shop.settle", Integer.class, Initiator::settle);
     shop.saga("shop.relay", String.class, Initiator::relay, Call::ok);

@@ -1,6 +1,8 @@
 package recipes;
 
+import feign.FeignException;
 import java.util.function.Supplier;
+import trypact.ActiveTransaction;
 import trypact.Branch;
 import trypact.Client;
 import trypact.Transaction;
@@ -15,6 +17,10 @@ final class Readme {
 
   interface Accounts {
     String debit(String user, long cents);
+  }
+
+  interface Coupons {
+    void redeem(String user);
   }
 
   private Readme() {}
@@ -38,6 +44,16 @@ final class Readme {
   static long lookUpPrice(Prices prices) {
     long cents = Transaction.outside(() -> prices.find("tea"));
     return cents;
+  }
+
+  static long redeem(ActiveTransaction tx, Coupons coupons, String user, long discount) {
+    try {
+      Transaction.optional(() -> coupons.redeem(user));
+      tx.require("coupon");
+    } catch (FeignException unavailable) {
+      discount = 0;
+    }
+    return discount;
   }
 
   static String pay(Accounts accounts, String user, long cents) {

@@ -10,6 +10,7 @@ import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import com.sun.net.httpserver.HttpsConfigurator;
 import com.sun.net.httpserver.HttpsServer;
+import feign.Capability;
 import java.io.IOException;
 import java.net.ConnectException;
 import java.net.InetSocketAddress;
@@ -36,6 +37,8 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.Arguments;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.MethodSource;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.boot.Banner;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
@@ -45,6 +48,7 @@ import org.springframework.boot.ssl.SslBundles;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.context.annotation.Lazy;
 import org.springframework.context.annotation.Primary;
 import org.springframework.core.env.StandardEnvironment;
 import org.springframework.core.env.SystemEnvironmentPropertySource;
@@ -127,8 +131,21 @@ class AutoConfigurationTest {
     }
   }
 
-  @Import({TransactionGuard.class, PropagatingCapability.class})
+  @Import(TransactionGuard.class)
   static class HarmlessImports {}
+
+  /** Finds its capabilities as Spring Cloud does for each Feign client. */
+  @Lazy(false)
+  static class FeignUser {
+    FeignUser(ListableBeanFactory beans) {
+      beans.getBeansOfType(Capability.class);
+    }
+  }
+
+  @Lazy(false)
+  static class InterceptorUser {
+    InterceptorUser(PropagatingInterceptor propagating) {}
+  }
 
   static class SnakeCase {
     @Bean
@@ -206,6 +223,9 @@ class AutoConfigurationTest {
           TRYPACT_PARTICPANT_PROT=1                   | rename it to TRYPACT_PARTICIPANT_PORT
           TRYPACT_TOKEN=hidden TRYPACT_TOKEN_FILE=pom.xml | set only one of them
           --trypact.tokenFile=missing                 | names no readable file
+          --trypact.services=http://storage,account   | the base URLs of the services
+          --trypact.services=http://ada:hidden@host   | the base URLs of the services
+          --trypact.services=http://shop/${PREFIX}    | a placeholder without a value
           --trypact.deadline=60                       | with its unit
           --spring.jackson.time-zone=GMT+8            | add spring-boot-starter-json
           --trypact.deadline=0s                       | a positive time
@@ -226,6 +246,8 @@ class AutoConfigurationTest {
   static List<Arguments> wrongBeans() {
     return List.of(
         wrong("Client.class from @Import", ImportedClient.class),
+        wrong("TRYPACT_SERVICES) is missing", FeignUser.class),
+        wrong("TRYPACT_SERVICES) is missing", InterceptorUser.class),
         wrong("ClientConfigurer", OwnClient.class),
         wrong("mark it as @Primary", SnakeCase.class, SecondMapper.class),
         wrong("set spring.datasource.url", Actions.class),
@@ -260,6 +282,18 @@ class AutoConfigurationTest {
       }
       assertEquals(0, context.getBeanNamesForType(Participant.class).length);
     }
+  }
+
+  @ParameterizedTest
+  @ValueSource(
+      strings = {
+        "TRYPACT_SERVICES=http://storage,http://account",
+        "TRYPACT_SERVICES_0=http://storage",
+        "--trypact.services[0]=http://storage --trypact.services[1]=http://account",
+        "--trypact.services=none"
+      })
+  void propagatingClientsStartWithEachFormOfTheirServices(String settings) {
+    start(URL + " " + settings, FeignUser.class, InterceptorUser.class).close();
   }
 
   @Test

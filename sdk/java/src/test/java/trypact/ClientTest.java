@@ -343,12 +343,29 @@ class ClientTest {
   }
 
   @Test
+  void oneShotTransactionRejectsADeclaration() {
+    var transaction = client.transaction("pay", xid).requires("coupon");
+    assertThrows(IllegalStateException.class, () -> transaction.execute(debit("ok")));
+  }
+
+  @Test
+  void blockRollsBackWhenAnOlderCoordinatorRejectsItsDeclaration() {
+    try (var transaction = client.transaction("pay", xid).requires("bank")) {
+      transaction.add(debit("ok"));
+      FAULTS.add(problem(400, "INVALID_ARGUMENT"));
+      assertThrows(TrypactException.class, transaction::commit);
+    }
+    assertEquals(Decision.CANCEL, client.get(xid).decision());
+  }
+
+  @Test
   void joinedBlockAddsItsBranchOrFailsWithoutATransaction() {
     ActiveTransaction.Block<?, RuntimeException> pay = tx -> tx.add(debit("ok"), BigDecimal.class);
     var missing = assertThrows(TrypactException.class, () -> client.join(header -> null, pay));
     assertEquals("NO_TRANSACTION", missing.code());
 
-    try (var transaction = client.transaction("pay", xid).timeout(Duration.ofMinutes(10))) {
+    try (var transaction =
+        client.transaction("pay", xid).requires("bank").timeout(Duration.ofMinutes(10))) {
       assertEquals(AMOUNT, transaction.within(tx -> OutgoingCallTest.callService(pay)));
       assertEquals(AMOUNT, transaction.commit().result("call/debit", BigDecimal.class));
     }
@@ -358,6 +375,7 @@ class ClientTest {
   void transactionInsideAnotherMustBeIndependent() {
     client
         .transaction("outer")
+        .requires()
         .run(
             outer -> {
               var inner = client.transaction("pay", xid);

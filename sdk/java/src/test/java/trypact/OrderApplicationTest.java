@@ -95,6 +95,7 @@ class OrderApplicationTest {
         assertPlaced(holder, "message");
         assertPlaced(holder, "commit_message");
       }
+      assertPlaced("nothing", "free");
 
       String json = context.getBean(Client.class).payloads.write(new Coupon("TEN"));
       assertEquals("{\"coupon_code\":\"TEN\"}", json);

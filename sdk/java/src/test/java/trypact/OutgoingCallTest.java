@@ -12,12 +12,15 @@ import feign.InvocationHandlerFactory;
 import feign.RequestLine;
 import java.io.IOException;
 import java.net.InetSocketAddress;
+import java.net.URI;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeoutException;
@@ -46,6 +49,9 @@ class OutgoingCallTest {
 
     @RequestLine("POST")
     String payAndRead();
+
+    @RequestLine("POST /sales")
+    void sell();
 
     default void payTwice() {
       pay();
@@ -105,9 +111,13 @@ class OutgoingCallTest {
     exchange.close();
   }
 
+  private static OutgoingCall begin() {
+    return OutgoingCall.begin("POST /pay");
+  }
+
   /** Calls a service in this process, which joins and runs the block. */
   static <R> R callService(ActiveTransaction.Block<R, RuntimeException> block) {
-    return OutgoingCall.run(call -> call.attempt(() -> deliver(call, block)));
+    return begin().run(call -> call.attempt(() -> deliver(call, block)));
   }
 
   private static <R> R deliver(
@@ -125,19 +135,24 @@ class OutgoingCallTest {
 
   /** Makes a call to which the status is the only response, and returns its headers. */
   private static Map<String, String> callWithStatus(int status, Map<String, String> given) {
-    return OutgoingCall.run(
-        call -> {
-          Map<String, String> headers = written(call, given);
-          return call.attempt(
-              () -> {
-                call.setStatus(status);
-                return headers;
-              });
-        });
+    return begin()
+        .run(
+            call -> {
+              Map<String, String> headers = written(call, given);
+              return call.attempt(
+                  () -> {
+                    call.setStatus(status);
+                    return headers;
+                  });
+            });
+  }
+
+  private static Map<String, String> headersOfNextCall(Map<String, String> given) {
+    return Transaction.optional(() -> callWithStatus(404, given));
   }
 
   private static String idOfNextCall() {
-    return callWithStatus(404, Map.of()).get("trypact-call");
+    return headersOfNextCall(Map.of()).get("trypact-call");
   }
 
   private static void failAttempt(OutgoingCall call) {
@@ -153,6 +168,7 @@ class OutgoingCallTest {
   private static void commit(Transaction.VoidCode<Exception> code) throws Exception {
     CLIENT
         .transaction("order")
+        .requires()
         .timeout(Duration.ofMinutes(10))
         .traceParent(TRACE)
         .run(
@@ -172,18 +188,21 @@ class OutgoingCallTest {
   }
 
   private Feign.Builder feign() {
-    return Feign.builder().addCapability(new PropagatingCapability());
+    return Feign.builder().addCapability(new PropagatingCapability(Services.of(url)));
   }
 
   private RestTemplate template() {
     var template = new RestTemplate();
-    template.getInterceptors().add(new PropagatingInterceptor());
+    template.getInterceptors().add(new PropagatingInterceptor(Services.of(url)));
     return template;
   }
 
   /** Returns a request of each built-in client that reads the body. */
   private List<Supplier<String>> readingRequests() {
-    var rest = RestClient.builder().requestInterceptor(new PropagatingInterceptor()).build();
+    var rest =
+        RestClient.builder()
+            .requestInterceptor(new PropagatingInterceptor(Services.of(url)))
+            .build();
     return List.of(
         () -> rest.post().uri(url).retrieve().body(String.class),
         () -> template().postForObject(url, "", String.class),
@@ -232,13 +251,13 @@ class OutgoingCallTest {
                   throw new IOException("malformed JSON");
                 });
     assertCannotCommit(
-        INCOMPLETE, () -> assertThrows(IOException.class, () -> OutgoingCall.run(undecodable)));
+        INCOMPLETE, () -> assertThrows(IOException.class, () -> begin().run(undecodable)));
   }
 
   @Test
-  void callIsNoSuccessWhenItsLastStatusIsAnError() throws Exception {
-    // No service has joined, so the commit would fail if it listed the call.
-    commit(
+  void callIsNoSuccessWhenItsLastStatusIsAnError() {
+    assertCannotCommit(
+        "POST /pay (429)",
         () -> {
           Transaction.withCallId("pay", () -> callWithStatus(200, Map.of()));
           Transaction.withCallId("pay", () -> callWithStatus(429, Map.of()));
@@ -256,22 +275,17 @@ class OutgoingCallTest {
   void copiedHeadersAreReplacedInATransactionAndRemovedOutside() throws Exception {
     commit(
         () -> {
-          Map<String, String> first = callWithStatus(404, Map.of());
+          Map<String, String> first = headersOfNextCall(Map.of());
           var copy = new HashMap<>(first);
           copy.put("trypact-secret", "copied");
           assertEquals(
               Map.of("traceparent", TRACE), Transaction.outside(() -> callWithStatus(200, copy)));
-          Map<String, String> second = callWithStatus(404, copy);
+          Map<String, String> second = headersOfNextCall(copy);
           assertEquals("call-2", second.get("trypact-call"));
           assertNotEquals("copied", second.get("trypact-secret"));
-          String joinedRun = callService(tx -> callWithStatus(404, copy).get("trypact-run"));
+          String joinedRun = callService(tx -> headersOfNextCall(copy).get("trypact-run"));
           assertNotEquals(first.get("trypact-run"), joinedRun);
         });
-  }
-
-  @Test
-  void idInAHeaderPreventsTheCommit() {
-    assertRejected("withCallId", () -> callWithStatus(404, Map.of("trypact-call", "pay")));
   }
 
   @Test
@@ -304,23 +318,25 @@ class OutgoingCallTest {
 
   @Test
   void fallbackPreventsTheCommit() {
-    assertCannotCommit(REPLACED, () -> OutgoingCall.run(call -> "the breaker is open"));
+    assertCannotCommit(REPLACED, () -> begin().run(call -> "the breaker is open"));
     assertCannotCommit(
         REPLACED,
         () ->
-            OutgoingCall.run(
-                call -> {
-                  failAttempt(call);
-                  return null;
-                }));
+            begin()
+                .run(
+                    call -> {
+                      failAttempt(call);
+                      return null;
+                    }));
     assertCannotCommit(
         REPLACED,
         () ->
-            OutgoingCall.run(
-                call -> {
-                  call.attempt(() -> deliver(call, tx -> "arrives while the fallback runs"));
-                  return "fallback";
-                }));
+            begin()
+                .run(
+                    call -> {
+                      call.attempt(() -> deliver(call, tx -> "arrives while the fallback runs"));
+                      return "fallback";
+                    }));
   }
 
   @Test
@@ -343,14 +359,14 @@ class OutgoingCallTest {
     assertCannotCommit(
         REPLACED,
         () -> {
-          assertThrows(TimeoutException.class, () -> OutgoingCall.run(limited));
+          assertThrows(TimeoutException.class, () -> begin().run(limited));
           timedOut.complete(null);
           assertEquals("paid", response.get().join());
         });
   }
 
   @Test
-  void definiteFailurePermitsTheCommitButNoLaterAttempt() throws Exception {
+  void optionalFailurePermitsTheCommitButNoLaterAttempt() throws Exception {
     var ended = new AtomicReference<OutgoingCall>();
     OutgoingCall.Invocation<String, TimeoutException> limited =
         call -> {
@@ -360,7 +376,8 @@ class OutgoingCallTest {
         };
     commit(
         () -> {
-          assertThrows(TimeoutException.class, () -> OutgoingCall.run(limited));
+          assertThrows(
+              TimeoutException.class, () -> Transaction.optional(() -> begin().run(limited)));
           assertThrows(IllegalStateException.class, () -> ended.get().attempt(() -> "retry"));
         });
   }
@@ -370,11 +387,12 @@ class OutgoingCallTest {
     assertCannotCommit(
         "has no response",
         () ->
-            OutgoingCall.run(
-                call -> {
-                  failAttempt(call);
-                  return call.attempt(() -> "sent one-way");
-                }));
+            begin()
+                .run(
+                    call -> {
+                      failAttempt(call);
+                      return call.attempt(() -> "sent one-way");
+                    }));
   }
 
   @Test
@@ -384,25 +402,27 @@ class OutgoingCallTest {
     commit(
         () -> {
           CompletableFuture<Void> future =
-              OutgoingCall.run(
-                  call -> {
-                    headers.putAll(written(call, Map.of()));
-                    return call.attempt(() -> response.thenAcceptAsync(call::setStatus));
-                  });
+              begin()
+                  .run(
+                      call -> {
+                        headers.putAll(written(call, Map.of()));
+                        return call.attempt(() -> response.thenAcceptAsync(call::setStatus));
+                      });
           response.complete(CLIENT.join(headers::get, tx -> 200));
           future.join();
         });
   }
 
   @Test
-  void callIsRejectedAfterTheBlock() {
-    ActiveTransaction ended = CLIENT.transaction("order").run(tx -> tx);
+  void callAndDeclarationAreRejectedAfterTheBlock() {
+    ActiveTransaction ended = CLIENT.transaction("order").requires().run(tx -> tx);
     assertThrows(IllegalStateException.class, () -> ended.within(tx -> idOfNextCall()));
+    assertThrows(IllegalStateException.class, () -> ended.require("bank"));
   }
 
   @Test
   void retriesOfAnInterceptorAreOneCall() throws Exception {
-    var propagating = new PropagatingInterceptor();
+    var propagating = new PropagatingInterceptor(Services.of(url));
     // Spring 6 runs the later interceptors only once, whereas Spring 7 runs them for each retry.
     ClientHttpRequestInterceptor retrying =
         (request, body, execution) -> {
@@ -427,7 +447,8 @@ class OutgoingCallTest {
   }
 
   @Test
-  void fallbackOfAVoidFeignMethodPreventsTheCommitWhenTheResponseArrivesMeanwhile() {
+  void fallbackOfAVoidFeignMethodPreventsTheCommitWhenTheResponseArrivesMeanwhile()
+      throws Exception {
     InvocationHandlerFactory late =
         (target, methods) ->
             (proxy, method, arguments) -> {
@@ -436,5 +457,88 @@ class OutgoingCallTest {
             };
     Service service = feign().invocationHandlerFactory(late).target(Service.class, url);
     assertCannotCommit(REPLACED, service::pay);
+
+    // The service does not join, so the commit would fail if it listed the call as a success.
+    statuses.add(200);
+    commit(() -> Transaction.optional(service::pay));
+  }
+
+  @Test
+  void optionalCallMayBeSkippedEvenWithAnId() throws Exception {
+    Transaction.Code<String, Exception> skipped = () -> begin().run(call -> "the breaker is open");
+    commit(() -> Transaction.optional(() -> Transaction.withCallId("pay", skipped)));
+    commit(() -> Transaction.withCallId("pay", () -> Transaction.optional(skipped)));
+  }
+
+  @Test
+  void callIsOptionalOnlyIfAllItsRequestsAre() {
+    Transaction.Code<?, Exception> pay =
+        () -> Transaction.withCallId("pay", () -> callWithStatus(429, Map.of()));
+    assertCannotCommit(
+        "has failed",
+        () -> {
+          Transaction.optional(pay);
+          pay.run();
+          Transaction.optional(pay);
+        });
+  }
+
+  @Test
+  void optionalScopeEndsAtANewBlockAndAtAJoin() {
+    Transaction.optional(
+        () -> assertCannotCommit("has failed", () -> callWithStatus(429, Map.of())));
+    assertCannotCommit(
+        "has failed",
+        () -> Transaction.optional(() -> callService(tx -> callWithStatus(429, Map.of()))));
+  }
+
+  @Test
+  void interceptorFindsItsServiceBehindALoadBalancer() throws Exception {
+    ClientHttpRequestInterceptor balancer =
+        (request, body, execution) -> {
+          var balanced =
+              new HttpRequestWrapper(request) {
+                @Override
+                public URI getURI() {
+                  return URI.create(url);
+                }
+              };
+          return execution.execute(balanced, body);
+        };
+    var propagating = new PropagatingInterceptor(Services.of("http://account"));
+    var template = new RestTemplate();
+    template.setInterceptors(List.of(balancer, propagating));
+    commit(() -> template.postForObject("http://account/pay", "", String.class));
+    assertEquals(List.of("call"), receivedIds);
+  }
+
+  @Test
+  void feignKeepsTheTransactionOnABreakersThreadWhenOnlyAPathIsAService() throws Exception {
+    InvocationHandlerFactory onAnotherThread =
+        (target, methods) ->
+            (proxy, method, arguments) -> {
+              Supplier<Object> request =
+                  () -> {
+                    try {
+                      return methods.get(method).invoke(arguments);
+                    } catch (Throwable error) {
+                      throw new CompletionException(error);
+                    }
+                  };
+              return CompletableFuture.supplyAsync(request, task -> new Thread(task).start())
+                  .join();
+            };
+    Service service =
+        Feign.builder()
+            .addCapability(new PropagatingCapability(Services.of(url + "/sales")))
+            .invocationHandlerFactory(onAnotherThread)
+            .target(Service.class, url);
+    statuses.add(200);
+    commit(
+        () -> {
+          service.pay();
+          service.sell();
+        });
+    assertEquals(Arrays.asList(null, "call"), receivedIds);
   }
 }

@@ -65,7 +65,7 @@ final class Bank {
   }
 
   private Transaction newOrder() {
-    Transaction order = caller.transaction("order");
+    Transaction order = caller.transaction("order").requires("bank");
     Faults.currentXid = order.xid();
     return order;
   }

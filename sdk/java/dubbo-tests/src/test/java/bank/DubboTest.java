@@ -65,7 +65,8 @@ class DubboTest {
     }
   }
 
-  private static final String REPLACED = "has replaced the response of a call";
+  private static final String REPLACED =
+      "has replaced the response of the call bank.Accounts.debit";
   private static final String UNSETTLED = "TRY_UNSETTLED";
 
   private static final Map<String, Accounts> DEFAULTS = new HashMap<>();
@@ -136,9 +137,10 @@ class DubboTest {
   }
 
   @EachProtocol
-  void serviceThatDoesNotJoinPreventsTheCommit(String protocol) throws Exception {
+  void serviceWithNothingToDoLeavesItsReceiptButIsNoParticipant(String protocol) throws Exception {
     Accounts accounts = accounts(protocol);
-    bank.assertCancelled("CALL_NOT_JOINED", tx -> accounts.debit() + accounts.price());
+    bank.assertConfirmed(1, tx -> accounts.debit() + accounts.price());
+    bank.assertCancelled("PARTICIPANT_MISSING", tx -> accounts.price());
     bank.assertConfirmed(1, tx -> accounts.debit() + Transaction.outside(accounts::price));
   }
 
@@ -313,7 +315,9 @@ class DubboTest {
   void asynchronousCallCommitsOnlyAfterItsSuccess(String protocol) throws Exception {
     Accounts accounts = accounts(protocol, it -> it.setAsync(true));
     assertEquals(DONE, bank.assertConfirmed(1, tx -> futureOf(accounts::debit).get()));
-    bank.assertCancelled(UNSETTLED, tx -> ignoringError(futureOf(accounts::find)::get));
+    bank.assertCancelled(
+        "has failed",
+        tx -> accounts(protocol).debit() + ignoringError(futureOf(accounts::find)::get));
     CompletableFuture<Void> finished = Faults.withholdResponse();
     bank.assertCancelled(UNSETTLED, tx -> accounts.debit() + finished.get());
   }
@@ -337,14 +341,37 @@ class DubboTest {
     bank.assertCancelled("second half", tx -> ignoringError(accounts::debitAndThrow));
     Faults.hideExceptions();
     bank.assertCancelled("second half", tx -> accounts.debitAndThrow());
-    bank.assertCancelled("CALL_NOT_JOINED", tx -> accounts.find());
+    bank.assertCancelled("CALL_NOT_JOINED", tx -> accounts.debit() + accounts.find());
   }
 
   @EachProtocol
-  void callerGoesOnAfterAnExceptionWithoutABranch(String protocol) throws Exception {
+  void exceptionWithoutABranchPreventsTheCommitUnlessTheCallIsOptional(String protocol)
+      throws Exception {
     Accounts accounts = accounts(protocol);
-    bank.assertConfirmed(
-        1, tx -> assertThrows(NoSuchFieldException.class, accounts::find) + accounts.debit());
+    Transaction.Code<?, Exception> find =
+        () -> assertThrows(NoSuchFieldException.class, accounts::find);
+    bank.assertCancelled("bank.Accounts.find", tx -> find.run() + accounts.debit());
+    bank.assertConfirmed(1, tx -> Transaction.optional(find) + accounts.debit());
+  }
+
+  @Test
+  void optionalCallMayBeReplacedUnlessItHasLeftABranch() throws Exception {
+    Accounts accounts = accounts("dubbo");
+    Accounts mocked = withSubstitutes("absent", "dubbo")[0];
+    bank.assertConfirmed(1, tx -> accounts.debit() + Transaction.optional(mocked::debit));
+
+    Accounts once = accounts("dubbo", it -> it.setCluster("failfast"));
+    Faults.loseResponses(1);
+    bank.assertCancelled(
+        "XID_CONFLICT",
+        tx -> ignoringError(() -> Transaction.optional(once::debit)) + accounts.debit());
+  }
+
+  @Test
+  void callIsRejectedInABlockWithoutADeclaration() {
+    Transaction undeclared = bank.caller.transaction("order");
+    String error = ignoringError(() -> undeclared.run(tx -> accounts("dubbo").debit())).toString();
+    assertTrue(error.contains("bank.Accounts.debit; declare the participants"), error);
   }
 
   @EachProtocol

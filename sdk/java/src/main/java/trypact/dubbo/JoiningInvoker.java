@@ -74,6 +74,7 @@ final class JoiningInvoker<T> extends DelegatingInvoker<T> {
       call.endWithErrorResponse(response.getException().toString());
     } else {
       try {
+        call.markRouteReturned();
         call.endWithSuccess();
       } catch (TrypactException | OutcomeUnknown failed) {
         response.setValue(null);

@@ -37,7 +37,7 @@ final class PropagatingInvoker<T> extends DelegatingInvoker<T> {
 
   @Override
   public Result invoke(Invocation invocation) {
-    Result result = OutgoingCall.run(call -> send(call, invocation));
+    Result result = OutgoingCall.begin(nameOf(invocation)).run(call -> send(call, invocation));
     // Not earlier, because a fork that begins before the end of `run` discards the status.
     if (invocation.get(OutgoingCall.class) instanceof OutgoingCall call) {
       recordStatus(call, (AsyncRpcResult) result, invocation);
@@ -47,9 +47,13 @@ final class PropagatingInvoker<T> extends DelegatingInvoker<T> {
 
   /** Returns the message for a call that cannot belong to a transaction. */
   static String rejection(Invocation invocation, String reason) {
-    return "the call %s.%s cannot carry a transaction, because %s, or wrap the call in"
-            .formatted(invocation.getServiceName(), RpcUtils.getMethodName(invocation), reason)
+    return "the call %s cannot carry a transaction, because %s, or wrap the call in"
+            .formatted(nameOf(invocation), reason)
         + " Transaction.outside if it changes nothing that a Cancel would have to undo";
+  }
+
+  private static String nameOf(Invocation invocation) {
+    return invocation.getServiceName() + "." + RpcUtils.getMethodName(invocation);
   }
 
   private Result send(OutgoingCall call, Invocation invocation) {
@@ -106,23 +110,17 @@ final class PropagatingInvoker<T> extends DelegatingInvoker<T> {
     CompletableFuture<AppResponse> recorded =
         result
             .getResponseFuture()
-            .whenComplete((response, error) -> call.setStatus(statusOf(response, isSynchronous)));
+            .whenComplete((response, error) -> call.setStatus(statusOf(response)));
     if (!isSynchronous) {
       RpcContext.getServiceContext().setFuture(new FutureAdapter<>(recorded));
     }
   }
 
-  /**
-   * The caller may go on after an exception of the service, but only in a synchronous call, because
-   * it may never read a future. An RpcException can also come from the transport.
-   */
-  private static int statusOf(AppResponse response, boolean isSynchronous) {
+  /** An RpcException is no definite error, because it can also come from the transport. */
+  private static int statusOf(AppResponse response) {
     if (response == null || response.getException() instanceof RpcException) {
       return OutgoingCall.NO_RESPONSE;
     }
-    if (response.hasException()) {
-      return isSynchronous ? ERROR_OF_SERVICE : OutgoingCall.NO_RESPONSE;
-    }
-    return SUCCESS;
+    return response.hasException() ? ERROR_OF_SERVICE : SUCCESS;
   }
 }

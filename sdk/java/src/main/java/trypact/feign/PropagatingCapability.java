@@ -5,12 +5,14 @@ import feign.InvocationHandlerFactory;
 import feign.InvocationHandlerFactory.MethodHandler;
 import feign.Request;
 import feign.Response;
+import feign.Target;
 import java.io.IOException;
 import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.io.Reader;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
+import java.net.URI;
 import java.nio.charset.Charset;
 import java.util.Collection;
 import java.util.HashMap;
@@ -21,13 +23,14 @@ import java.util.TreeMap;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
 import trypact.OutgoingCall;
+import trypact.Services;
 import trypact.Transaction;
 import trypact.internal.BodyWatcher;
 
 /**
- * Passes the {@link Transaction#current} transaction on in the requests of Feign, with the checks
- * of {@link OutgoingCall}. As a bean, it applies to each {@code @FeignClient}. It is no
- * RequestInterceptor, because that would not see the response.
+ * Passes the {@link Transaction#current} transaction on in the requests of Feign to the given
+ * services, with the checks of {@link OutgoingCall}. As a bean, it applies to each
+ * {@code @FeignClient}. It is no RequestInterceptor, because that would not see the response.
  */
 @Order(Ordered.HIGHEST_PRECEDENCE) // inside a cache, whose hits need no call
 public final class PropagatingCapability implements Capability {
@@ -61,9 +64,19 @@ public final class PropagatingCapability implements Capability {
   // An attempt of a void method returns this, so that it differs from the null of a fallback.
   private static final Object COMPLETED = new Object();
 
+  private final Services services;
+
+  public PropagatingCapability(Services services) {
+    this.services = Objects.requireNonNull(services, "services");
+  }
+
   /**
    * Encloses a circuit breaker, which may run the method on another thread, or not at all. This
    * level writes no headers, because a default method can send any number of requests.
+   *
+   * <p>Sentinel discards this factory, so only {@link Transaction#requires} detects the calls that
+   * it skips. A wrapper of the finished client could not replace this level, because it has no
+   * target URL, and would take the hit of a cache for a fallback.
    */
   @Override
   public InvocationHandlerFactory enrich(InvocationHandlerFactory factory) {
@@ -76,14 +89,15 @@ public final class PropagatingCapability implements Capability {
               : plain.invoke(proxy, method, arguments);
         }
         Object value =
-            OutgoingCall.run(
-                call -> {
-                  InvocationHandler handler =
-                      call.isInTransaction()
-                          ? factory.create(target, withAttempts(call, methods, method))
-                          : plain;
-                  return handler.invoke(proxy, method, arguments);
-                });
+            begin(target, method, arguments)
+                .run(
+                    call -> {
+                      InvocationHandler handler =
+                          call.bindsTransaction()
+                              ? factory.create(target, withAttempts(call, methods, method))
+                              : plain;
+                      return handler.invoke(proxy, method, arguments);
+                    });
         return value == COMPLETED ? null : value;
       };
     };
@@ -92,10 +106,30 @@ public final class PropagatingCapability implements Capability {
   /** A Retryer builds each request from the same template, and so repeats the call. */
   @Override
   public feign.Client enrich(feign.Client client) {
-    return (request, options) ->
-        OutgoingCall.run(
-            Objects.requireNonNullElse(request.requestTemplate(), request),
-            call -> call.attempt(() -> send(call, client, request, options)));
+    return (request, options) -> {
+      Object identity = Objects.requireNonNullElse(request.requestTemplate(), request);
+      return services
+          .beginCall(request.httpMethod().name(), request.url(), identity)
+          .run(call -> call.attempt(() -> send(call, client, request, options)));
+    };
+  }
+
+  /** The call has the name of the Java method, because its request does not exist yet. */
+  private OutgoingCall begin(Target<?> target, Method method, Object[] arguments) {
+    return services.contains(baseUrlOf(target, method, arguments))
+        ? OutgoingCall.begin(target.type().getSimpleName() + "." + method.getName())
+        : OutgoingCall.none();
+  }
+
+  /**
+   * Returns the argument that replaces the target's URL, or else that URL, or "" if it can vary.
+   */
+  private static String baseUrlOf(Target<?> target, Method method, Object[] arguments) {
+    int index = List.of(method.getParameterTypes()).lastIndexOf(URI.class);
+    if (index >= 0) {
+      return Objects.toString(arguments[index], "");
+    }
+    return target instanceof Target.HardCodedTarget ? target.url() : "";
   }
 
   /** Returns the methods, in which each execution of the invoked method is an attempt. */

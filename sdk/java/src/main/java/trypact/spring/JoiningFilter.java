@@ -8,6 +8,7 @@ import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.Objects;
+import java.util.Set;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.util.ContentCachingResponseWrapper;
 import org.springframework.web.util.WebUtils;
@@ -20,18 +21,20 @@ import trypact.TrypactException;
  * Makes the transaction of each request the {@link Transaction#current} one. Spring Boot installs
  * it.
  *
- * <p>A request joins only if its code uses the transaction, with {@link Transaction#current}, a
- * propagating call or {@link Client#join}. After any other request the caller cannot commit,
- * because the route may have written rows that no Cancel undoes.
+ * <p>A successful request leaves the receipt that its caller needs if its code has used the
+ * transaction, or if the {@link RouteInterceptor} has seen its route return.
  *
  * <p>If a request has added branches, an exception or a status of 400 or above cancels the
  * transaction. An exception behind a status below 400 always does. An uncaught {@link
- * TrypactException.Cancelled} gets the status 409.
+ * TrypactException.Cancelled} gets the status 409, and so does a request that lacks a required
+ * participant or the receipt of a further call.
  */
 public class JoiningFilter extends OncePerRequestFilter {
   // Spring MVC sets it when an exception handler has written the response, possibly with 200.
   private static final String HANDLED_EXCEPTION =
       "org.springframework.web.servlet.DispatcherServlet.EXCEPTION";
+  // After a 500, the caller would report an unknown result instead of the reason of the Cancel.
+  private static final Set<String> INCOMPLETE = Set.of("PARTICIPANT_MISSING", "CALL_NOT_JOINED");
 
   /** Holds the response back, because the caller may commit only after the end of the call. */
   private static final class HeldResponse extends ContentCachingResponseWrapper {
@@ -40,6 +43,11 @@ public class JoiningFilter extends OncePerRequestFilter {
     HeldResponse(HttpServletResponse response, IncomingCall call) {
       super(response);
       this.call = call;
+    }
+
+    void sendConflict(String reason) throws IOException {
+      resetBuffer();
+      sendError(HttpServletResponse.SC_CONFLICT, reason);
     }
   }
 
@@ -65,6 +73,13 @@ public class JoiningFilter extends OncePerRequestFilter {
 
   public JoiningFilter(Client client) {
     this.client = client;
+  }
+
+  static void markRouteReturned(HttpServletResponse response) {
+    HeldResponse held = WebUtils.getNativeResponse(response, HeldResponse.class);
+    if (held != null) {
+      held.call.markRouteReturned();
+    }
   }
 
   /** An asynchronous request ends in its last dispatch. */
@@ -103,11 +118,14 @@ public class JoiningFilter extends OncePerRequestFilter {
     } catch (ServletException | IOException | RuntimeException error) {
       Throwable cause = error instanceof ServletException ? error.getCause() : error;
       call.endWithException(cause == null ? error : cause);
-      if (!(cause instanceof TrypactException.Cancelled cancelled)) {
+      if (cause instanceof TrypactException.Cancelled cancelled) {
+        held.sendConflict(cancelled.reason());
+      } else if (cause instanceof TrypactException failed && INCOMPLETE.contains(failed.code())) {
+        logger.warn(failed.getMessage());
+        held.sendConflict(failed.getMessage());
+      } else {
         throw error;
       }
-      held.resetBuffer();
-      held.sendError(HttpServletResponse.SC_CONFLICT, cancelled.reason());
     }
   }
 

@@ -3,6 +3,7 @@ package trypact.spring;
 import java.io.IOException;
 import java.io.InputStream;
 import java.util.List;
+import java.util.Objects;
 import java.util.TreeMap;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
@@ -12,12 +13,13 @@ import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import trypact.OutgoingCall;
+import trypact.Services;
 import trypact.Transaction;
 import trypact.internal.BodyWatcher;
 
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of a RestClient or a
- * RestTemplate, with the checks of {@link OutgoingCall}.
+ * RestTemplate to the given services, with the checks of {@link OutgoingCall}.
  */
 public final class PropagatingInterceptor implements ClientHttpRequestInterceptor {
   private record WatchedResponse(ClientHttpResponse response, BodyWatcher watcher)
@@ -48,19 +50,33 @@ public final class PropagatingInterceptor implements ClientHttpRequestIntercepto
     }
   }
 
+  private final Services services;
+
+  public PropagatingInterceptor(Services services) {
+    this.services = Objects.requireNonNull(services, "services");
+  }
+
   @Override
   public ClientHttpResponse intercept(
       HttpRequest request, byte[] body, ClientHttpRequestExecution execution) throws IOException {
-    return OutgoingCall.run(
-        originalOf(request),
-        call -> {
-          HttpHeaders headers = request.getHeaders();
-          return call.attempt(
-              () -> {
-                call.writeHeaders(headers::getFirst, headers::set, name -> remove(headers, name));
-                return receive(call, request, execution.execute(request, body));
-              });
-        });
+    return begin(request)
+        .run(
+            call -> {
+              HttpHeaders headers = request.getHeaders();
+              return call.attempt(
+                  () -> {
+                    call.writeHeaders(
+                        headers::getFirst, headers::set, name -> remove(headers, name));
+                    return receive(call, request, execution.execute(request, body));
+                  });
+            });
+  }
+
+  /** A load balancer before this interceptor has replaced the service's name by an address. */
+  private OutgoingCall begin(HttpRequest request) {
+    HttpRequest original = originalOf(request);
+    HttpRequest addressed = services.contains(original.getURI().toString()) ? original : request;
+    return services.beginCall(request.getMethod().name(), addressed.getURI().toString(), original);
   }
 
   private static ClientHttpResponse receive(

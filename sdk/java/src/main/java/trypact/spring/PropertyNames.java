@@ -18,6 +18,8 @@ final class PropertyNames {
   private static final String PREFIX = "trypact";
   // A variable of the coordinator that resembles TRYPACT_PARTICIPANT_PORT.
   private static final Set<String> SIMILAR_VARIABLES = Set.of("TRYPACT_PARTICIPANT_CERT");
+  // An element of the only property that is a list, as from YAML.
+  private static final String LIST_ELEMENT = "trypact\\.services\\[\\d+]|TRYPACT_SERVICES_\\d+_?";
   // A name with fewer letters is misspelt with one wrong letter, and any other with up to two.
   private static final int LONG_NAME_LETTERS = 15;
 
@@ -27,6 +29,9 @@ final class PropertyNames {
     for (PropertySource<?> source : environment.getPropertySources()) {
       if (source instanceof EnumerablePropertySource<?> listed) {
         for (String name : listed.getPropertyNames()) {
+          if (name.matches(LIST_ELEMENT)) {
+            continue;
+          }
           if (name.startsWith("TRYPACT_")) {
             checkVariable(name, known);
           } else if (name.toLowerCase(Locale.ROOT).startsWith(PREFIX + ".")) {

@@ -20,6 +20,7 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Lazy;
 import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.web.servlet.handler.MappedInterceptor;
 import trypact.Client;
 import trypact.Participant;
 import trypact.feign.PropagatingCapability;
@@ -158,17 +159,29 @@ public class TrypactAutoConfiguration {
     }
   }
 
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+  @ConditionalOnClass(name = "org.springframework.web.servlet.DispatcherServlet")
+  static class Mvc {
+    /** Unlike a WebMvcConfigurer, this bean also applies under a WebMvcConfigurationSupport. */
+    @Bean
+    MappedInterceptor trypactRouteInterceptor() {
+      return new MappedInterceptor(null, new RouteInterceptor());
+    }
+  }
+
   /**
-   * The builders of Spring Boot do not get the interceptor, because they also build the clients for
-   * third parties. These would receive the transaction's headers, and prevent each commit.
+   * The builders of Spring Boot do not get the interceptor, because any interceptor makes a client
+   * buffer the bodies of its requests, and because its position among the others matters.
    */
   @Configuration(proxyBeanMethods = false)
   @ConditionalOnClass(name = "org.springframework.http.client.ClientHttpRequestInterceptor")
   static class Rest {
     @Bean
     @ConditionalOnMissingBean
-    PropagatingInterceptor trypactPropagatingInterceptor() {
-      return new PropagatingInterceptor();
+    @Lazy // so that only an application which uses it needs trypact.services
+    PropagatingInterceptor trypactPropagatingInterceptor(TrypactProperties properties) {
+      return new PropagatingInterceptor(properties.services());
     }
   }
 
@@ -177,8 +190,9 @@ public class TrypactAutoConfiguration {
   static class Feign {
     @Bean
     @ConditionalOnMissingBean
-    PropagatingCapability trypactPropagatingCapability() {
-      return new PropagatingCapability();
+    @Lazy // so that only an application which uses it needs trypact.services
+    PropagatingCapability trypactPropagatingCapability(TrypactProperties properties) {
+      return new PropagatingCapability(properties.services());
     }
   }
 }

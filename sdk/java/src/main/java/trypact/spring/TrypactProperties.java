@@ -9,6 +9,7 @@ import java.util.List;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.convert.DurationStyle;
 import org.springframework.core.env.ConfigurableEnvironment;
+import trypact.Services;
 
 /**
  * The properties `trypact.*`, which `spring-configuration-metadata.json` describes for IDEs. A
@@ -20,6 +21,7 @@ final class TrypactProperties {
   static final String TOKEN_FILE = "trypact.token-file";
   static final String DEADLINE = "trypact.deadline";
   static final String SSL_BUNDLE = "trypact.ssl-bundle";
+  static final String SERVICES = "trypact.services";
   static final String PORT = "trypact.participant.port";
   static final String HOST = "trypact.participant.host";
   static final String PARTICIPANT_SSL_BUNDLE = "trypact.participant.ssl-bundle";
@@ -31,10 +33,15 @@ final class TrypactProperties {
           TOKEN_FILE,
           DEADLINE,
           SSL_BUNDLE,
+          SERVICES,
           PORT,
           HOST,
           PARTICIPANT_SSL_BUNDLE,
           SIGNING_SECRET);
+
+  private static final String ALLOWED_SERVICES =
+      "; allowed: the base URLs of the services that receive transactions, such as"
+          + " http://storage,https://account:8443, or the word none";
 
   // A name, or an address of IPv4 or IPv6.
   private static final String HOST_PATTERN = "[A-Za-z0-9.-]+|[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,}";
@@ -49,6 +56,7 @@ final class TrypactProperties {
   final String host;
   final String participantSslBundle;
   final String signingSecret;
+  private final Services services;
   private final Binder binder;
 
   /** Throws IllegalStateException for a misspelt, missing, invalid or contradictory property. */
@@ -60,6 +68,7 @@ final class TrypactProperties {
     tokenFile = readTokenFile();
     deadline = readDeadline();
     sslBundle = read(SSL_BUNDLE);
+    services = readServices();
     port = readPort();
     host = readHost();
     participantSslBundle = read(PARTICIPANT_SSL_BUNDLE);
@@ -72,6 +81,16 @@ final class TrypactProperties {
     return signingSecret != null;
   }
 
+  /** Throws if the property is missing, so that no client silently propagates to no service. */
+  Services services() {
+    if (services == null) {
+      throw invalid(
+          SERVICES,
+          "is missing, but Feign or the PropagatingInterceptor needs it" + ALLOWED_SERVICES);
+    }
+    return services;
+  }
+
   static IllegalStateException invalid(String name, String problem) {
     return new IllegalStateException(
         "the property %s (or %s) %s".formatted(name, PropertyNames.variableOf(name), problem));
@@ -79,11 +98,29 @@ final class TrypactProperties {
 
   private String read(String name) {
     String value = binder.bind(name, String.class).orElse("").strip();
+    rejectPlaceholder(name, value);
+    return value.isEmpty() ? null : value;
+  }
+
+  private static void rejectPlaceholder(String name, String value) {
     // Spring Boot keeps such a placeholder as text, which would then serve as a secret.
     if (value.matches(".*\\$\\{.+}.*")) {
       throw invalid(name, "has a placeholder without a value; set the variable that it names");
     }
-    return value.isEmpty() ? null : value;
+  }
+
+  private Services readServices() {
+    String[] urls = binder.bind(SERVICES, String[].class).orElse(new String[0]);
+    if (urls.length == 0) {
+      return null;
+    }
+    String text = String.join(",", urls);
+    rejectPlaceholder(SERVICES, text);
+    try {
+      return text.equals("none") ? Services.none() : Services.of(urls);
+    } catch (IllegalArgumentException malformed) {
+      throw invalid(SERVICES, "is invalid" + ALLOWED_SERVICES);
+    }
   }
 
   private URI readUrl() {

@@ -28,7 +28,11 @@ class OrderService {
 
   Result place(Order order) {
     String xid = client.attempt("order-" + order.id());
-    Transaction transaction = client.transaction("order", xid).timeout(Duration.ofSeconds(20));
+    Transaction transaction =
+        client
+            .transaction("order", xid)
+            .requires("account", "storage")
+            .timeout(Duration.ofSeconds(20));
     try {
       return transaction.run(
           tx -> {
