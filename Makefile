@@ -50,7 +50,8 @@ test: $(TEST_PACKAGES) ## Run the fast tests, which need only Python
 .PHONY: test-all
 test-all: .venv/.dev ## Run all tests except soak; as root it installs the servers first
 	@tools/servers.sh
-	@$(PYTEST) -m "not (soak or combinations)" $(ARGS)
+	@PYTHONPATH="$${PYTHONPATH:+$$PYTHONPATH:}$(CURDIR)/tests/support/fast_start" \
+		$(PYTEST) -m "not (soak or combinations)" $(ARGS)
 
 .PHONY: test-jitter
 test-jitter: ## Run tests with random delays, to find those that depend on timing

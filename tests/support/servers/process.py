@@ -24,7 +24,7 @@ from tests.support import process_output
 from tests.support.waiting import SECONDS_MAX
 
 BIN = Path(sys.executable).parent
-# PYTHONPATH passes the delays of `make test-jitter` on.
+# PYTHONPATH passes the `sitecustomize` of `make test-all` or `make test-jitter` on.
 MINIMAL_ENVIRONMENT = {
     "PATH": f"{BIN}:/usr/bin:/bin",
     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
