@@ -75,6 +75,19 @@ def pytest_collection() -> Generator[None]:
         gc.enable()
 
 
+class NamespacePackage(pytest.Package):
+    """A folder without `__init__.py` that ends the fixtures of the scope "package"."""
+
+    def setup(self) -> None:
+        """Skip the import of `__init__.py`."""
+
+
+def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
+    """Stop the shop's processes after its last test, because they use 4 % of a core when idle."""
+    is_shop = path == Path(__file__).parent / "shop"
+    return NamespacePackage.from_parent(parent, path=path) if is_shop else None
+
+
 @pytest.fixture(scope="session", autouse=True)
 def grpc_poller() -> None:
     """Keep the poller thread of `grpc.aio` for the whole run.

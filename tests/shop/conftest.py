@@ -18,6 +18,7 @@ from tests.shop.storefront_user import (
     register_platform,
     register_seller,
 )
+from tests.support.servers.kafka import KafkaServer
 from tests.support.shop.buyer import TIMEOUT, USER_IDS, Buyer, add_users
 from tests.support.shop.deployments import (
     CLUSTERS,
@@ -60,7 +61,7 @@ def harness_of(
     return opens
 
 
-@pytest.fixture(scope="session", params=CLUSTERS)
+@pytest.fixture(scope="package", params=CLUSTERS)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, processes: None
 ) -> Iterator[ShopCluster]:
@@ -99,6 +100,14 @@ def cluster(
         made.close()
 
 
+@pytest.fixture(scope="package")
+def kafka_server() -> Iterator[KafkaServer]:
+    """A Kafka server that stops after the shop's tests, because it uses 3 % of a core when idle."""
+    server = KafkaServer()
+    yield server
+    server.remove()
+
+
 @pytest.fixture
 def no_periodic_query(cluster: ShopCluster) -> Iterator[None]:
     """The payment service searches for lost callbacks only on request."""
@@ -106,7 +115,7 @@ def no_periodic_query(cluster: ShopCluster) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def storefront(cluster: ShopCluster) -> str:
     """The URL of the web pages."""
     child = cluster.children.add_storefront(cluster.storefront, cluster.payment_http)
