@@ -13,11 +13,13 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, sync_playwright
 
-from tests.support.repository import ROOT
+from tests.support.repository import ROOT, files
 from tests.support.sdk_reference import documented_modules, exported
 from tests.support.servers.programs import require
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+
+SITE = "build/site/html"
 
 
 def build(repository: Path) -> subprocess.CompletedProcess[str]:
@@ -53,22 +55,33 @@ def test_site_build_reports_broken_links_and_unlisted_pages(
     assert (built.returncode == 0) == (complaint == "No issues found")
 
 
+def is_up_to_date(site: Path) -> bool:
+    index = site / "index.html"
+    if not (index.exists() and (ROOT / ".git").exists()):
+        return False
+    return index.stat().st_mtime > max((ROOT / path).stat().st_mtime for path in files())
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The folder of the site, built from a copy so that test processes do not share it."""
+    """The folder of the site, which `make lint` has built unless a file has changed since."""
+    if is_up_to_date(ROOT / SITE):
+        yield ROOT / SITE
+        return
+    # Test processes must not build in the same folder.
     repository = tmp_path_factory.mktemp("site") / "repository"
     ignored = shutil.ignore_patterns(".venv", ".git", ".*cache", "build", "node_modules")
     shutil.copytree(ROOT, repository, ignore=ignored)
     built = build(repository)
     assert built.returncode == 0, built.stdout + built.stderr
-    yield repository / "build/site/html"
+    yield repository / SITE
     shutil.rmtree(repository)
 
 
 @pytest.fixture
 def address(site: Path) -> Iterator[str]:
-    files = partial(SimpleHTTPRequestHandler, directory=site)
-    with ThreadingHTTPServer(("127.0.0.1", 0), files) as server:
+    handler = partial(SimpleHTTPRequestHandler, directory=site)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
