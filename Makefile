@@ -31,6 +31,10 @@ SHOP_PACKAGES := $(or $(wildcard $(TEST_PACKAGES)),.venv/.shop)
 .PHONY: setup
 setup: .venv/.dev ## Create .venv with all pinned dependencies
 
+.PHONY: servers
+servers: .venv/.dev ## Install the servers and other programs that test-all needs
+	@tools/servers.sh
+
 .PHONY: demo
 demo: $(SHOP_PACKAGES) ## Run the sample application with crashes and recovery
 	@$(PYTHON_IN_VENV) -m trypact_shop.demo $(ARGS)
@@ -48,8 +52,7 @@ test: $(TEST_PACKAGES) ## Run the fast tests, which need only Python
 	@echo "or Node, the tests that start or kill processes, and the other slow tests."
 
 .PHONY: test-all
-test-all: .venv/.dev ## Run all tests except soak; as root it installs the servers first
-	@tools/servers.sh
+test-all: servers ## Run all tests except soak; as root it installs the servers first
 	@PYTHONPATH="$${PYTHONPATH:+$$PYTHONPATH:}$(CURDIR)/tests/support/fast_start" \
 		$(PYTEST) -m "not (soak or combinations)" $(ARGS)
 
@@ -60,8 +63,7 @@ test-jitter: ## Run tests with random delays, to find those that depend on timin
 NEWEST ?= build/newest
 
 .PHONY: test-newest
-test-newest: .venv/.dev ## Run test-all with the newest libraries, ignoring their upper bounds
-	@tools/servers.sh
+test-newest: servers ## Run test-all with the newest libraries, ignoring their upper bounds
 	@$(PYTHON_IN_VENV) -m tools.library_versions newest $(NEWEST)
 	@# tools/servers.sh puts promtool into .venv.
 	@PATH="$$PATH:$(CURDIR)/$(BIN)" $(NEWEST)/bin/pytest -n $(JOBS) --dist worksteal \
@@ -74,8 +76,7 @@ OLDEST_PARTS ?= sdk coordinator shop
 NEED_LATER_VERSIONS := (redis and cluster) or (cancelled_waiting_task and psycopg)
 
 .PHONY: test-oldest
-test-oldest: .venv/.dev ## Run the tests of each part with the lower bounds of its libraries
-	@tools/servers.sh
+test-oldest: servers ## Run the tests of each part with the lower bounds of its libraries
 	@for part in $(OLDEST_PARTS); do \
 		$(PYTHON_IN_VENV) -m tools.library_versions $$part $(OLDEST)/$$part; \
 		PATH="$$PATH:$(CURDIR)/$(BIN)" $(OLDEST)/$$part/bin/pytest -n $(JOBS) --dist worksteal \
@@ -118,8 +119,7 @@ shop-sim: .venv/.dev ## Simulate the shop; SEED=17 replays a run, ARGS="--second
 	@$(PYTHON_IN_VENV) -m tests.shop.sim $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
 
 .PHONY: bench
-bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
-	@tools/servers.sh
+bench: servers ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
@@ -128,8 +128,7 @@ soak: .venv/.dev ## Run all that is too long for CI; PART=fence-tests runs one p
 	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.soak $(PART) $(ARGS)
 
 .PHONY: reliability
-reliability: .venv/.dev ## Update docs/reliability.md, reusing the results of soak
-	@tools/servers.sh
+reliability: servers ## Update docs/reliability.md, reusing the results of soak
 	@PYTHONUNBUFFERED=1 $(PYTHON_IN_VENV) -m tests.system.reliability
 
 .PHONY: ci

@@ -88,7 +88,7 @@ def test_ci_script_runs_all_tiers_without_a_job(tmp_path: Path) -> None:
     assert make_calls(tmp_path) == [
         f"test {REPORTS}",
         "setup",
-        f"lint {REPORTS}",
+        f"-j lint servers {REPORTS}",
         f"test-all {REPORTS} --require-all -m extended",
     ]
 
