@@ -94,19 +94,18 @@ class MariaDb:
 
 
 DURABLE = {"innodb-flush-log-at-trx-commit": "2"}
-POSTGRES = pytest.param(Database, marks=pytest.mark.postgres, id="postgres")
-MARIADB = pytest.param(MariaDb, marks=[pytest.mark.mariadb, pytest.mark.soak], id="mariadb")
+DATABASES = {"postgres": Database, "mariadb": MariaDb}
 
 
-@pytest.fixture(params=[POSTGRES, MARIADB])
+@pytest.fixture(params=DATABASES)
 async def database(request: pytest.FixtureRequest) -> AsyncIterator[Database]:
-    database = await asyncio.to_thread(request.param)
+    database = await asyncio.to_thread(DATABASES[request.param])
     async with database.proxy:
         yield database
     await asyncio.to_thread(database.remove)
 
 
-@pytest.mark.parametrize("database", [POSTGRES], indirect=True)
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
 async def test_lost_takeover_is_detected(database: Database) -> None:
     """The standby's journal shows that the failed coordinator still has its lease."""
     url = database.url
