@@ -67,7 +67,7 @@ async def probes(url: str) -> list[int]:
 
 async def assert_rejects_and_resumes(journal: str, fault: Fault, problem: str) -> None:
     flags = {"journal": journal, "listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}
-    settings = load_settings({**flags, "admin_socket": "off", "lease": "2s"}, {})
+    settings = load_settings({**flags, "admin_socket": "off"}, {})
     async with running(settings) as server, ScriptedParticipant() as participant:
         harness = Harness(server.server, server.coordinator, participant)
         async with harness.channel, trypact.Client(server.address, request_timeout=90) as client:
