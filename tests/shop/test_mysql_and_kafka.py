@@ -66,6 +66,7 @@ def is_consumed(kafka: KafkaServer, topic: str) -> bool:
 
 # The limit includes the starts of MySQL, Kafka and all services.
 @pytest.mark.timeout(300)
+@pytest.mark.soak
 def test_order_goes_from_the_cart_to_its_refund_and_each_event_is_consumed_once(
     shop: ShopCluster, kafka_server: KafkaServer
 ) -> None:

@@ -291,9 +291,7 @@ def test_order_list_is_paged_by_age(buyer: Buyer, oldest_first: bool) -> None:
     assert found == (placed if oldest_first else placed[::-1])
 
 
-@pytest.mark.parametrize(
-    "name", soak_except(["inventory", "coupon", "balance", "order"], "inventory", "order")
-)
+@pytest.mark.parametrize("name", soak_except(["inventory", "coupon", "balance", "order"], "order"))
 def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, name: str) -> None:
     verbs = {"inventory": "reserve", "coupon": "use", "balance": "freeze", "order": "create"}
     cluster, child = buyer.cluster, buyer.cluster.participants[name]

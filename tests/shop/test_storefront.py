@@ -572,7 +572,11 @@ def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
 
 @pytest.mark.usefixtures("no_periodic_query")
 @pytest.mark.parametrize(
-    ("path", "text"), [("/orders", "Waiting for payment"), ("/orders/{}", "If you have paid")]
+    ("path", "text"),
+    [
+        pytest.param("/orders", "Waiting for payment", marks=pytest.mark.soak),
+        ("/orders/{}", "If you have paid"),
+    ],
 )
 def test_page_of_an_unpaid_order_finds_its_lost_callback(
     cluster: ShopCluster, user: StorefrontUser, goods: Buyer, path: str, text: str

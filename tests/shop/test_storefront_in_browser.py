@@ -165,6 +165,7 @@ def return_piece(page: Page, office: Page, platform: str) -> None:
     expect(page.locator("section", has_text="Payments")).to_contain_text("−¥8.00")
 
 
+@pytest.mark.soak
 def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     cluster: ShopCluster, open_shop: Open, goods: Buyer
 ) -> None:
@@ -296,6 +297,7 @@ def test_browser_shows_the_order_that_is_paid_at_wechat(
     expect_status(page, "Paid")
 
 
+@pytest.mark.soak
 def test_browser_publishes_a_rating_on_a_phone(
     cluster: ShopCluster, open_shop: Open, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -324,7 +326,9 @@ PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("returns", "payments", "
 
 
 @pytest.mark.parametrize("screen", soak_except([WIDE, NARROW], NARROW), ids=["wide", "narrow"])
-@pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
+@pytest.mark.parametrize(
+    "paths", soak_except([BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES], BUYER_PAGES)
+)
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,

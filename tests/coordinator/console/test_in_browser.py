@@ -247,7 +247,7 @@ async def test_long_branch_name_stays_in_its_column(
     assert not await page.locator(".row .branch").evaluate(overflows)
 
 
-@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize("view", soak_except(VIEWS, "narrow"))
 async def test_dotted_name_is_not_broken_within_a_word(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:

@@ -9,7 +9,7 @@ from typing import TypeVar
 from tests.support.virtual_loop import StandaloneLoop
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200")) // 10
-CHUNK = 10
+CHUNK = 5
 
 ResultT = TypeVar("ResultT")
 

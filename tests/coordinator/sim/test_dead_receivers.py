@@ -20,6 +20,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
+from tests.support.marks import soak_except
 from tests.support.virtual_loop import StandaloneLoop
 
 SETTINGS = RuntimeSettings(
@@ -103,7 +104,9 @@ async def order_during_outage(loop: StandaloneLoop, dead_receiver: EndpointHandl
     assert not (await coordinator.operators.backlog()).open
 
 
-@pytest.mark.parametrize("dead_receiver", [refuses_connections, never_answers])
+@pytest.mark.parametrize(
+    "dead_receiver", soak_except([refuses_connections, never_answers], never_answers)
+)
 def test_coordinator_admits_transactions_when_messages_exceed_its_memory(
     dead_receiver: EndpointHandler,
 ) -> None:

@@ -133,7 +133,7 @@ def test_subscriptions_of_the_last_live_instances_outlast_a_restart(
 
 
 @on_one_and_three
-@pytest.mark.parametrize("end", [Site.stop, Site.crash])
+@pytest.mark.parametrize("end", soak_except([Site.stop, Site.crash], Site.crash))
 def test_restart_loses_no_message_when_a_crashed_canary_has_not_lapsed(
     end: Callable[[Site, str], Awaitable[None]], coordinators: int
 ) -> None:

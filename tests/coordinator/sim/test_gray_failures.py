@@ -20,6 +20,7 @@ from trypact_coordinator.ports import Credential, Instance
 
 from tests.coordinator.sim.cluster import CLUSTER_SETTINGS, ClusterProcess, ClusterSimulation, Gate
 from tests.coordinator.sim.workload import SITES
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
@@ -192,7 +193,7 @@ def test_healthy_coordinator_takes_over_when_two_others_miss_different_participa
         assert run.problems == ["", "", ""]
 
 
-@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("count", soak_except([2, 3], 3))
 def test_coordinators_take_turns_when_each_cannot_reach_a_participant(count: int):
     def gates(run: GrayFailure) -> list[Gate]:
         return [run.routes[host, (A, B)[host % 2]] for host in range(count)]

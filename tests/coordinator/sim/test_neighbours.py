@@ -108,7 +108,10 @@ def check_isolation(neighbour: str, fault: str, rate: float, seed: int) -> None:
     ids=["one seed", "more seeds"],
 )
 @pytest.mark.parametrize("rate", soak_except([0.3, 5], 5), ids=["nearly idle", "busy"])
-@pytest.mark.parametrize("fault", ["down", "hangs", "raises", "slow", "overloaded"])
+@pytest.mark.parametrize(
+    "fault",
+    soak_except(["down", "hangs", "raises", "slow", "overloaded"], "down", "hangs", "overloaded"),
+)
 @pytest.mark.parametrize(
     "neighbour",
     ["participant", "action", "actions", "tenant", "tenants", "unnamed tenant", "interactive"],
@@ -120,7 +123,7 @@ def test_healthy_transactions_are_neither_rejected_nor_delayed_by_a_neighbour(
         check_isolation(neighbour, fault, rate, seed)
 
 
-@pytest.mark.parametrize("seed", range(2, 8))
+@pytest.mark.parametrize("seed", soak_except(range(2, 8), 2, 3))
 def test_busy_action_keeps_its_share_beside_two_slow_actions(seed: int) -> None:
     check_isolation("actions", "raises", 5, seed)
 

@@ -27,6 +27,7 @@ from trypact_coordinator.transport.loopback import EndpointHandler
 from tests.coordinator.sim.one_coordinator import BOOK, NOTE, hangs, run
 from tests.coordinator.sim.open_load import SETTINGS, now
 from tests.coordinator.sim.slow_participants import SlowInstance
+from tests.support.marks import soak_except
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
@@ -135,8 +136,8 @@ async def is_down() -> Answer:
     ("capacity", "variant"),
     [
         (4, "plain"),
-        (4, "runs expired calls"),
-        (4, "clients retry"),
+        pytest.param(4, "runs expired calls", marks=pytest.mark.soak),
+        pytest.param(4, "clients retry", marks=pytest.mark.soak),
         (4, "interactive"),
         (4, "tenants"),
         pytest.param(40, "plain", marks=pytest.mark.soak),
@@ -173,7 +174,7 @@ def test_calls_are_answered_when_their_stall_ends() -> None:
     assert max(each.at - int(each.xid) / 15 for each in load.ended) < 10
 
 
-@pytest.mark.parametrize("outage", [is_down, hangs])
+@pytest.mark.parametrize("outage", soak_except([is_down, hangs], hangs))
 def test_outage_costs_few_calls_and_little_memory(outage: Callable[[], Awaitable[Answer]]) -> None:
     failed: list[Call] = []
 
@@ -227,7 +228,7 @@ def test_calls_that_hang_on_one_row_do_not_slow_the_others() -> None:
     assert load.slowest(lambda each: not each.xid.endswith("0")) < 0.1
 
 
-@pytest.mark.parametrize("outage", [is_down, hangs])
+@pytest.mark.parametrize("outage", soak_except([is_down, hangs], is_down))
 @pytest.mark.parametrize("tenants", [2, pytest.param(200, marks=pytest.mark.soak)])
 def test_outage_of_half_of_the_tenants_does_not_stop_the_others(
     outage: Callable[[], Awaitable[Answer]], tenants: int

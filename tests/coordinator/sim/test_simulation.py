@@ -41,7 +41,7 @@ def test_simulation_depends_on_the_seed():
     assert len({Simulation(seed).run() for seed in range(1, 6)}) == 5
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_simulation_covers_every_fault_and_outcome():
     expected = (
         "crashed between two events",

@@ -15,9 +15,6 @@ from tests.coordinator.sim import slow_participants
 from tests.coordinator.sim.oracle import OracleFailed
 from tests.coordinator.sim.slow_participants import Slowdown
 
-SEEDS = range(1, 13)
-
-
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("silent_log")]
 
 
@@ -34,8 +31,9 @@ def assert_detected(failure: str) -> None:
     detecting_seeds.assert_detected(is_detected, range(1, 201))
 
 
-def test_transactions_settle_after_a_slowdown_with_few_calls():
-    late_answers = sum(Slowdown(seed).run().late_answers for seed in SEEDS)
+@pytest.mark.parametrize("seeds", [range(1, 5), pytest.param(range(5, 13), marks=pytest.mark.soak)])
+def test_transactions_settle_after_a_slowdown_with_few_calls(seeds: range):
+    late_answers = sum(Slowdown(seed).run().late_answers for seed in seeds)
     assert late_answers > 0
 
 

@@ -61,7 +61,12 @@ def test_only_slow_calls_are_late_from_a_cold_start(
 
 @pytest.mark.parametrize(
     ("mean_s", "stalls_at"),
-    [(1.5, 10), (4, 10), (1.5, 0), pytest.param(0.01, 10, marks=pytest.mark.soak)],
+    [
+        (1.5, 10),
+        pytest.param(4, 10, marks=pytest.mark.soak),
+        pytest.param(1.5, 0, marks=pytest.mark.soak),
+        pytest.param(0.01, 10, marks=pytest.mark.soak),
+    ],
 )
 @pytest.mark.parametrize("stall", ["waits", "hangs", "times out", "fails", "fills the workers"])
 def test_former_rate_returns_within_15_s_after_a_stall(
@@ -121,7 +126,15 @@ def test_former_rate_returns_within_15_s_after_repeated_stalls(mean_s: float) ->
     assert {each.outcome for each in payments.since(105)} == {"CONFIRM"}
 
 
-@pytest.mark.parametrize(("workers", "seconds"), [(8, 1.5), (8, 3), (32, 3), (64, 4)])
+@pytest.mark.parametrize(
+    ("workers", "seconds"),
+    [
+        (8, 1.5),
+        pytest.param(8, 3, marks=pytest.mark.soak),
+        (32, 3),
+        pytest.param(64, 4, marks=pytest.mark.soak),
+    ],
+)
 def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(
     workers: int, seconds: float
 ) -> None:
@@ -135,7 +148,9 @@ def test_slow_participant_works_at_its_capacity_when_it_is_overloaded(
     assert payments.rate(0, 120) > 0.9 * capacity
 
 
-@pytest.mark.parametrize(("workers", "seconds"), [(8, 2), (2, 1.5)])
+@pytest.mark.parametrize(
+    ("workers", "seconds"), [pytest.param(8, 2, marks=pytest.mark.soak), (2, 1.5)]
+)
 def test_overloaded_participant_works_at_its_capacity_when_it_runs_expired_calls(
     workers: int, seconds: float
 ) -> None:

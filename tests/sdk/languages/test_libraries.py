@@ -92,6 +92,7 @@ def test_go_code_passes_staticcheck_and_revive() -> None:
 
 @pytest.mark.go
 @pytest.mark.processes
+@pytest.mark.soak
 async def test_go_example_passes_all_conformance_cases(postgres_url: str) -> None:
     install_fence(postgres_url)
     with start_limits(postgres_url) as limits:
@@ -119,6 +120,7 @@ def test_typescript_code_passes_prettier() -> None:
 
 @pytest.mark.node
 @pytest.mark.processes
+@pytest.mark.soak
 async def test_typescript_example_passes_all_conformance_cases(postgres_url: str) -> None:
     install_fence(postgres_url)
     with start_seats(postgres_url) as seats:

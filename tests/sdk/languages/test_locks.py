@@ -49,7 +49,7 @@ async def wallet_at(service: Service, route: str) -> AsyncIterator[Wallet]:
     ("library", "server"),
     [
         pytest.param("go", "postgres", marks=pytest.mark.go),
-        pytest.param("typescript", "postgres", marks=pytest.mark.node),
+        pytest.param("typescript", "postgres", marks=[pytest.mark.node, pytest.mark.soak]),
         # At REPEATABLE READ, a snapshot that the fence began would be older than the lock.
         pytest.param("java", "mariadb", marks=pytest.mark.maven),
         pytest.param("java", "mysql", marks=pytest.mark.maven),

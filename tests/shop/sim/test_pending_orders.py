@@ -10,6 +10,7 @@ from trypact_shop.v1 import order_pb2
 
 from tests.shop.sim.actions import Purchase, cancel, submit
 from tests.shop.sim.market import OFFSETS_S, Market, after
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
@@ -31,7 +32,10 @@ async def submit_in_outage(market: Market, **fields: Any) -> Purchase:
     return purchase
 
 
-@pytest.mark.parametrize("form", ["SUBMIT_FORM_ONE_SHOT", "SUBMIT_FORM_INTERACTIVE"])
+@pytest.mark.parametrize(
+    "form",
+    soak_except(["SUBMIT_FORM_ONE_SHOT", "SUBMIT_FORM_INTERACTIVE"], "SUBMIT_FORM_INTERACTIVE"),
+)
 async def test_pending_order_has_one_outcome_when_it_is_cancelled_and_repeated(
     market: Market, form: str
 ) -> None:
@@ -44,7 +48,7 @@ async def test_pending_order_has_one_outcome_when_it_is_cancelled_and_repeated(
     assert {each.answers[-1].refusal.code for each in market.purchases} == {"", "failed"}
 
 
-@pytest.mark.parametrize("outage_s", [0, 300])
+@pytest.mark.parametrize("outage_s", soak_except([0, 300], 300))
 async def test_pending_order_ends_without_a_repetition(market: Market, outage_s: int) -> None:
     purchase = await submit_in_outage(market)
     await asyncio.sleep(outage_s)

@@ -52,6 +52,7 @@ from tests.shop.sim.market import (
     pay,
     return_all,
 )
+from tests.support.marks import soak_except
 
 pytestmark = pytest.mark.long
 
@@ -71,13 +72,13 @@ async def pay_any_price(purchase: Purchase) -> None:
         ([], pay, cancel, {"PAID", "CANCELLED"}),
         ([], pay, PAY_WITHIN_S, {"PAID", "CANCELLED"}),
         ([], pay_any_price, reprice, {"PAID"}),
-        ([], cancel, cancel, {"CANCELLED"}),
-        ([], cancel, PAY_WITHIN_S, {"CANCELLED"}),
+        pytest.param([], cancel, cancel, {"CANCELLED"}, marks=pytest.mark.soak),
+        pytest.param([], cancel, PAY_WITHIN_S, {"CANCELLED"}, marks=pytest.mark.soak),
         ([pay], refund, refund, {"CLOSED"}),
         # A shipped order is received and settled by its timers in the end.
         ([pay], refund, ship, {"CLOSED", "COMPLETED"}),
-        ([pay], ship, ship, {"COMPLETED"}),
-        ([pay, ship], receive, RECEIVED_AFTER_S, {"COMPLETED"}),
+        pytest.param([pay], ship, ship, {"COMPLETED"}, marks=pytest.mark.soak),
+        pytest.param([pay, ship], receive, RECEIVED_AFTER_S, {"COMPLETED"}, marks=pytest.mark.soak),
     ],
 )
 async def test_order_has_one_outcome_when_two_actions_race(
@@ -189,7 +190,7 @@ async def test_order_is_received_by_its_timer_while_a_return_begins(market: Mark
     assert set(await market.settle()) == {"COMPLETED"}
 
 
-@pytest.mark.parametrize("sku_id", [VOUCHER, BOOKING])
+@pytest.mark.parametrize("sku_id", soak_except([VOUCHER, BOOKING], VOUCHER))
 @pytest.mark.parametrize("second", [refund, redeem])
 async def test_code_is_redeemed_once_or_refunded(market: Market, sku_id: int, second: Step) -> None:
     async def race(offset_s: float) -> None:

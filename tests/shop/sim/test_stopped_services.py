@@ -102,7 +102,7 @@ async def has_status_after(
     return order_pb2.OrderStatus.Name(purchase.answers[-1].status) == f"ORDER_STATUS_{status}"
 
 
-@pytest.mark.parametrize("service", soak_except(ENDPOINTS, "balance", "member", "notification"))
+@pytest.mark.parametrize("service", soak_except(ENDPOINTS, "balance"))
 async def test_shop_continues_flows_that_do_not_need_a_stopped_service(
     market: Market, service: str
 ) -> None:

@@ -15,6 +15,7 @@ from trypact.v1 import admin_pb2, admin_pb2_grpc
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.support.counting_participant import TOTAL, Account, participant_of
+from tests.support.marks import soak_except
 from tests.support.servers.process import OutputNotFound
 from tests.system.crash.coordinators import Coordinators
 from tests.timeouts import LONG_S
@@ -73,7 +74,11 @@ async def test_confirmed_transaction_is_atomic_after_a_coordinator_crash(
     assert account.balance() == (TOTAL - 19, 0, 19)
 
 
-@pytest.mark.parametrize("failpoint", Failpoint, ids=lambda failpoint: failpoint.value)
+@pytest.mark.parametrize(
+    "failpoint",
+    soak_except(Failpoint, Failpoint.BEFORE_DECISION, Failpoint.AFTER_DECISION),
+    ids=lambda failpoint: failpoint.value,
+)
 async def test_refused_transaction_is_undone_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:

@@ -9,6 +9,7 @@ import trypact
 from trypact.ids import new_xid
 
 from tests.support.counting_participant import TOTAL, Account
+from tests.support.marks import soak_except
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess
 from tests.system.crash.coordinators import Coordinators
@@ -33,7 +34,10 @@ def start_participant(database: Path, coordinator: str, listen: str) -> ServerPr
 
 
 @pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
-@pytest.mark.parametrize("crash_at", ["try", "after try", "confirm", "after confirm"])
+@pytest.mark.parametrize(
+    "crash_at",
+    soak_except(["try", "after try", "confirm", "after confirm"], "after try", "after confirm"),
+)
 async def test_confirmed_transaction_is_atomic_after_a_participant_crash(
     crash_at: str, coordinators: Coordinators, tmp_path: Path
 ) -> None:

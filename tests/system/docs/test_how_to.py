@@ -146,6 +146,7 @@ def start_shop(sandbox: Sandbox, up: Block, export: Block) -> ServerProcess:
     return shop
 
 
+@pytest.mark.soak
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
     tour, page = sections("docs/how-to/sample-application.md"), sections("participants/README.md")
     sandbox.start_coordinator()

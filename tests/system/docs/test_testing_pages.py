@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.support.pages import Block, sections
 from tests.support.sandbox import Sandbox
 
@@ -30,6 +32,7 @@ def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> 
     run_as_shown(sandbox, page["Open an environment in a fixture"])
 
 
+@pytest.mark.soak
 def test_conformance_page_shows_the_output_of_the_command(sandbox: Sandbox) -> None:
     page = sections(CONFORMANCE_PAGE)
     sandbox.save(page[""])
@@ -53,6 +56,7 @@ def with_actual_port(sandbox: Sandbox, start: Block, command: Block) -> str:
     return re.sub(r"127\.0\.0\.1:702\d", address, command.text)
 
 
+@pytest.mark.soak
 def test_fault_injection_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:
     sandbox.save(sections(CONFORMANCE_PAGE)[""])
     page = sections(SIMULATION_PAGE)
