@@ -2,10 +2,11 @@
 
 Many tests are repeated for each server and driver, and all these cases would take hours. So:
 
-* A test runs on each database with one driver. MySQL and MariaDB count as one database.
-* A test that starts processes runs on only one of the SQL databases.
+* A test runs on each database with one driver. The SQL servers (PostgreSQL, MySQL and MariaDB)
+  count as one database.
+* A test that starts processes runs either on SQLite or on an SQL server.
 
-A hash of the case's id selects the driver. Different tests therefore use different drivers, but
+A hash of the case's id selects the server and the driver. They therefore differ between tests, but
 each run selects the same cases, and a commit fails only for its own change. The other cases form
 the tier `combinations`, which `make soak` runs.
 """
@@ -40,10 +41,9 @@ SHOP_ON_SERVERS = "servers"
 
 _DATABASE_OF_DRIVER = {
     **{driver: server for server, drivers in DRIVERS.items() for driver in drivers},
-    **dict.fromkeys(DRIVERS["mariadb"], "mysql"),
+    **dict.fromkeys(DRIVERS["postgres"] | DRIVERS["mysql"] | DRIVERS["mariadb"], "sql"),
     **dict.fromkeys((SHOP_ON_SERVERS, "swapped"), "sql"),
 }
-_SQL_DATABASES = {"sqlite", "postgres", "mysql"}
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ def _id_without_drivers(case: Case) -> str:
     test, _, parameters = case.id.partition("[")
     for value in sorted(case.values, key=len, reverse=True):
         if database := _DATABASE_OF_DRIVER.get(value):
-            if case.starts_processes and database in _SQL_DATABASES:
+            if case.starts_processes and database == "sqlite":
                 database = "sql"
             # Capitals keep a shorter driver from matching the replacement.
             parameters = parameters.replace(value, database.upper())

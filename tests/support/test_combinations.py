@@ -3,7 +3,7 @@
 from tests.combinations import DRIVERS, LARGE_CLUSTERS, Case, not_selected
 
 ALL_DRIVERS = sorted(set().union(*DRIVERS.values()))
-MYSQL_FAMILY = DRIVERS["mysql"] | DRIVERS["mariadb"]
+SQL_SERVERS = DRIVERS["postgres"] | DRIVERS["mysql"] | DRIVERS["mariadb"]
 
 
 def cases_of(test: str, drivers: list[str], mode: str = "alone", *, processes=False) -> list[Case]:
@@ -18,9 +18,9 @@ def selected_drivers(cases: list[Case]) -> set[str]:
 def test_rule_selects_one_driver_of_each_database() -> None:
     drivers = selected_drivers(cases_of("test_try", ALL_DRIVERS))
 
-    for server in ("sqlite", "postgres", "redis", "mongodb"):
+    for server in ("sqlite", "redis", "mongodb"):
         assert len(drivers & DRIVERS[server]) == 1
-    assert len(drivers & MYSQL_FAMILY) == 1
+    assert len(drivers & SQL_SERVERS) == 1
 
 
 def test_rule_selects_one_sql_database_when_the_test_starts_processes() -> None:
