@@ -5,6 +5,7 @@ Many tests are repeated for each server and driver, and all these cases would ta
 * A test runs on each database with one driver. The SQL servers (PostgreSQL, MySQL and MariaDB)
   count as one database.
 * A test that starts processes runs either on SQLite or on an SQL server.
+* Tests with the marker `shares_processes` run on PostgreSQL, so that their processes start once.
 
 A hash of the case's id selects the server and the driver. They therefore differ between tests, but
 each run selects the same cases, and a commit fails only for its own change. The other cases form
@@ -54,6 +55,7 @@ class Case:
     """pytest's node id, such as `tests/test_stock.py::test_try[asyncpg-in a batch]`."""
     values: tuple[str, ...]
     starts_processes: bool
+    shares_processes: bool = False
 
 
 def not_selected(cases: Iterable[Case]) -> set[str]:
@@ -80,4 +82,5 @@ def _id_without_drivers(case: Case) -> str:
 
 
 def _rank(case: Case) -> tuple[bool, bytes]:
-    return SHOP_ON_SERVERS in case.values, hashlib.sha256(case.id.encode()).digest()
+    preferred = "postgres" if case.shares_processes else SHOP_ON_SERVERS
+    return preferred in case.values, hashlib.sha256(case.id.encode()).digest()

@@ -43,6 +43,7 @@ MARKERS = {
     "soak": "tier of `make soak`: takes too long to run for each commit",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
+    "shares_processes": "uses processes that start once for each database; see combinations.py",
     "smoke": "runs in `make test` although it starts processes",
     "long": "runs in one process, but takes too long for `make test`",
     "real_time": "depends on real time, so a very busy machine can make it fail",
@@ -117,7 +118,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
             item.add_marker(name)
     markers = {item: _markers(item) for item in items}
     combinations = not_selected(
-        Case(item.nodeid, _selecting_values(item), "processes" in markers[item])
+        Case(
+            item.nodeid,
+            _selecting_values(item),
+            starts_processes="processes" in markers[item],
+            shares_processes="shares_processes" in markers[item],
+        )
         for item in items
         if "soak" not in markers[item]
     )

@@ -1,5 +1,7 @@
 """The rule of tests/combinations.py."""
 
+from dataclasses import replace
+
 from tests.combinations import DRIVERS, LARGE_CLUSTERS, Case, not_selected
 
 ALL_DRIVERS = sorted(set().union(*DRIVERS.values()))
@@ -35,6 +37,14 @@ def test_rule_selects_the_shop_on_servers_for_each_test() -> None:
 
     for number in range(20):
         assert selected_drivers(cases_of(f"test_{number}", shops, processes=True)) == {"servers"}
+
+
+def test_rule_selects_postgres_for_each_test_that_shares_processes() -> None:
+    for number in range(20):
+        cases = cases_of(f"test_{number}", ["mysql", "postgres", "mariadb"], processes=True)
+        sharing = [replace(case, shares_processes=True) for case in cases]
+
+        assert selected_drivers(sharing) == {"postgres"}
 
 
 def test_rule_keeps_cases_that_differ_in_more_than_their_driver() -> None:

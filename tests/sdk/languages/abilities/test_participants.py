@@ -33,7 +33,7 @@ from tests.support.language_services import (
 from tests.support.servers.process import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.timeout(TOOL_SECONDS_MAX)
+pytestmark = [pytest.mark.shares_processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 TestT = TypeVar("TestT", bound=Callable[..., Any])
 TABLE = read_table("Participants")
