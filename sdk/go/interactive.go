@@ -310,18 +310,15 @@ func (t *ActiveTransaction) unsettledError(subject string, cause error) error {
 // abandon requests a Cancel. The deadline has the same effect, so an error is only logged.
 func (t *ActiveTransaction) abandon(ctx context.Context, path, field string, body any) {
 	_, _ = t.end()
+	t.opening.isAbandoned.Store(true)
 	// After a rejected begin, the xid may belong to a transaction with other content.
 	if !t.opening.mayHaveBegun() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), briefTimeout)
 	defer cancel()
-	// Otherwise a delayed first Try could begin the transaction after its rollback.
-	err := t.ensureBegun(ctx)
-	if err == nil {
-		_, err = t.client.send(ctx, http.MethodPost, t.Xid, path, body, field)
-	}
-	if err != nil {
+	// A rollback also cancels an unknown xid, so that a delayed first Try cannot begin it.
+	if _, err := t.client.send(ctx, http.MethodPost, t.Xid, path, body, field); err != nil {
 		slog.Warn("trypact: a rollback has failed", "xid", t.Xid, "error", err)
 	}
 }
@@ -330,10 +327,14 @@ func (t *ActiveTransaction) whileOpen(change func() error) error {
 	t.mutex.Lock()
 	defer t.mutex.Unlock()
 	if t.hasEnded {
-		return fmt.Errorf("trypact: the block of %s has ended; add branches and make calls inside "+
-			"the block, or use trypact.Outside for a call that needs no transaction", t.Xid)
+		return t.endedError()
 	}
 	return change()
+}
+
+func (t *ActiveTransaction) endedError() error {
+	return fmt.Errorf("trypact: the block of %s has ended; add branches and make calls inside "+
+		"the block, or use trypact.Outside for a call that needs no transaction", t.Xid)
 }
 
 func (t *ActiveTransaction) settle(id string, err error) {

@@ -16,6 +16,8 @@ type opening struct {
 	granted atomic.Pointer[string]
 	// The number of requests that are in flight, or whose outcome is unknown.
 	ambiguous atomic.Int32
+	// The block has failed, so no further request may begin the transaction.
+	isAbandoned atomic.Bool
 }
 
 func (o *opening) setBegun(secret string) { o.granted.CompareAndSwap(nil, &secret) }
@@ -38,7 +40,12 @@ func (t *ActiveTransaction) ensureBegun(ctx context.Context) error {
 
 // put sends a request that begins the transaction if no earlier request has.
 func (t *ActiveTransaction) put(ctx context.Context, path string, body any, field string) ([]byte, error) {
+	// Counted first, so that abandon either sees this request or prevents it.
 	t.opening.ambiguous.Add(1)
+	if t.opening.isAbandoned.Load() {
+		t.opening.ambiguous.Add(-1)
+		return nil, t.endedError()
+	}
 	// The context of a Try need not be that of the block, which has the traceparent.
 	response, err := t.client.send(t.bind(ctx), http.MethodPut, t.Xid, path, body, field)
 	if err == nil && !t.opening.hasBegun() {

@@ -12,7 +12,6 @@ from trypact.errors import (
     CoordinatorUnavailable,
     OutcomeUnknown,
     Overloaded,
-    ParticipantMissing,
     ParticipantUnavailable,
     TransactionCancelled,
     TransactionFailed,
@@ -36,16 +35,16 @@ class HttpAnswer(NamedTuple):
 def status_of(error: TrypactError) -> HttpAnswer:
     """Return the HTTP response for an error.
 
-    409 with the reason of a refusal; 503 if a participant failed or is missing; 503 with a
-    Retry-After if a retry with the same xid returns the outcome; 429 with a Retry-After if the
-    transaction was not started; 422 if the xid was used with other content; 410 if the transaction
-    is confirmed and its results are deleted; 500 otherwise.
+    409 with the reason of a refusal; 503 if a participant failed; 503 with a Retry-After if a retry
+    with the same xid returns the outcome; 429 with a Retry-After if the transaction was not
+    started; 422 if the xid was used with other content; 410 if the transaction is confirmed and its
+    results are deleted; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
     """
     match error:
-        case TransactionFailed() | ParticipantMissing():
+        case TransactionFailed():
             # Without a Retry-After: the outcome of this xid is final.
             return HttpAnswer(503, "failed; nothing was changed", {})
         case TransactionCancelled(refused_branch_id=""):
