@@ -2,7 +2,7 @@ import { TrypactError } from "./errors.js";
 import { checkOptions, checkSpelling } from "./options.js";
 import { watchBody } from "./response-body.js";
 import { NO_RESPONSE, notSentError, scope } from "./run.js";
-import { Services } from "./services.js";
+import { parseUrl, Services } from "./services.js";
 
 const CALL_HEADERS = ["trypact-xid", "trypact-call", "trypact-secret", "trypact-run"];
 
@@ -133,8 +133,8 @@ export function propagating(
     checkSpelling("a propagating fetch", init, ["callId"]);
     const request = input as Partial<Request>;
     const headers = new Headers(init.headers ?? request.headers);
-    const url = new URL(request.url ?? `${input}`);
-    if (!listed.includes(url)) {
+    const url = parseUrl(request.url ?? `${input}`);
+    if (!url || !listed.includes(url)) {
       resetHeaders(headers, scope.getStore()?.traceparent);
       return base(input, { ...init, headers });
     }

@@ -28,6 +28,11 @@ export class Services {
 
 function parseBaseUrl(text: string): URL | undefined {
   if (!/^https?:\/\/[^@/]+(\/|$)/i.test(text) || /[?#*]/.test(text)) return undefined;
+  return parseUrl(text);
+}
+
+/** Returns undefined for a malformed or relative URL, which names no service. */
+export function parseUrl(text: string): URL | undefined {
   try {
     return new URL(text);
   } catch {

@@ -35,7 +35,8 @@ test("instance registers when its server listens, and its stop waits for a call"
   shop.saga("second.work", { ...ACTION, try: slow, callTimeoutMs: 30_000 });
   const address = variable("INSTANCE_ADDRESS");
   const instance = shop.register(server, `http://${address}/trypact`);
-  const execute = (action: string) => new Client().execute("order", [{ action, kind: "saga" }]);
+  const execute = (action: string, timeoutMs?: number) =>
+    new Client().execute("order", [{ action, kind: "saga" }], { timeoutMs });
   await assert.rejects(execute("first.work"), { code: "UNKNOWN_PARTICIPANT" });
   assert.throws(() => shop.saga("first.late", ACTION), /add all actions first/);
   assert.throws(() => shop.register(server, ANY_URL), /already registered/);
@@ -47,8 +48,9 @@ test("instance registers when its server listens, and its stop waits for a call"
   await until(() => finish);
   let hasStopped = false;
   const stopped = instance.stop().then(() => (hasStopped = true));
+  // An order that is admitted just before the deregistration waits for its deadline.
   await until(() =>
-    execute("first.work").then(
+    execute("first.work", 1000).then(
       () => false,
       ({ code }) => code === "PARTICIPANT_UNAVAILABLE",
     ),
