@@ -1,5 +1,6 @@
 """`trypact explain`: describes an error reason and its fix. Needs no coordinator."""
 
+import re
 from difflib import get_close_matches
 
 import click
@@ -31,8 +32,9 @@ def explain(reason: str | None) -> None:
 
 
 def _normalized(reason: str) -> str:
-    """Return XID_CONFLICT for `xid-conflict`, `Xid Conflict` and the like."""
-    return "_".join(reason.upper().replace("-", " ").replace("_", " ").split())
+    """Return XID_CONFLICT for `xid-conflict`, `XidConflict` and the like."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", reason)
+    return "_".join(words.upper().replace("-", " ").replace("_", " ").split())
 
 
 def _unknown_reason(reason: str, known: list[str]) -> CommandError:

@@ -35,11 +35,13 @@ Run = CallEnded | CommitRequested
 _QUOTED_BYTES_MAX = 160
 
 _SKIPPED_CALL_CAUSES = (
-    "A fallback or a cache may have replaced the call, its thread or its client may not propagate "
-    "the transaction, or the service may have added no branch"
+    "If every run fails, check the spelling of the name, the services to which the client "
+    "propagates, and the thread of the call. Otherwise a fallback or a cache has replaced the "
+    "call, or the service has added no branch"
 )
 _FAILED_CALL_REMEDY = (
-    "Repeat it with the same call id, or declare it optional if the block is complete without it"
+    "A block commits after such a call only if it has repeated the call successfully with the same "
+    "id, or has declared it optional"
 )
 _MISSING_RECEIPT_REMEDY = (
     "Join the transaction in the called service, or make the call outside of the transaction if it "
@@ -58,8 +60,9 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
         added: the deliveries that are added together with this request.
 
     Raises ParticipantMissing, CallNotJoined for a call that has failed or lacks its receipt, and
-    XidConflict for other branches. After a Confirm, AlreadyConfirmed replaces the first two,
-    because the caller must not report that the order has failed.
+    XidConflict for other branches. After a Confirm, a run that accounts for all branches gets
+    AlreadyConfirmed in place of the first two, because it must not report that the order has
+    failed. Any other run gets XidConflict, because it may be another order with the same xid.
     """
     missing = _missing_participants(tx, run)
     unproven = _first_unproven_call(tx, run)

@@ -26,6 +26,8 @@ class Request(NamedTuple):
     method: str
     url: str
     headers: MutableMapping[str, Any]
+    # The call during whose sending the client has made this request, as for a redirect.
+    enclosing_call: CallState | None = None
 
     @property
     def description(self) -> str:
@@ -108,13 +110,19 @@ def _call_in(request: Request) -> CallState | None:
 def _is_repetition(request: Request) -> bool:
     """Return whether a request repeats a call that has failed, or follows its redirect.
 
-    A client keeps the headers in both cases. It also keeps them if the application sends one
-    request object twice, which is a second call if the first has succeeded.
+    A client keeps the headers in both cases. It also keeps them if the application uses one request
+    object twice, which is a second call after a success, or with another method or URL.
     """
     call = _call_in(request)
     if call is None:
         return False
-    return not call.has_succeeded or (call.status in range(300, 400) and request.url != call.url)
+    # A call without targets has had its headers written by the application.
+    if call is request.enclosing_call or not call.targets:
+        return True
+    target = request.method, request.url
+    if call.status in range(300, 400):
+        return target != call.targets[0]
+    return not call.has_succeeded and target in call.targets
 
 
 def _start(request: Request) -> CallState | None:
@@ -123,5 +131,5 @@ def _start(request: Request) -> CallState | None:
     if scope.transaction is not None and call is not None:
         scope.transaction.start_request(call)
         call.is_optional &= scope.is_optional
-        call.url = request.url
+        call.targets.append((request.method, request.url))
     return call

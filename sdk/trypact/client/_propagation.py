@@ -61,8 +61,8 @@ class CallState:
     # The last request over a synchronous gRPC channel. Its callbacks would be too late, because
     # gRPC runs them after the caller has its result.
     future: Any = None
-    # The URL of the last request of a propagating HTTP client.
-    url: str = field(default="", repr=False)
+    # The method and URL of each request of a propagating HTTP client, including redirects.
+    targets: list[tuple[str, str]] = field(default_factory=list, repr=False)
 
     @property
     def last_status(self) -> int | str | None:
@@ -168,9 +168,10 @@ class TransactionContext:
         reasons = list(self.unsettled.values())
         reasons += [f"the call '{call}' has no definite status" for call in ambiguous]
         remedy = (
-            ". A call needs the status of a response. To repeat a call that has had none, or a "
-            "status such as 502, make its requests inside one `trypact.call_id(...)`. If the block "
-            "is complete without the call, make it inside `trypact.optional()`"
+            ". Without a response, or after a status such as 503, the service may or may not have "
+            "done its work. To retry inside the block, make the requests in one "
+            "`trypact.call_id(...)`; use `trypact.optional()` only if the block is complete "
+            "without the call"
         )
         return "; ".join(reasons) + (remedy if ambiguous else "")
 

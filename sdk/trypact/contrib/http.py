@@ -9,9 +9,11 @@ from typing import NamedTuple
 from trypact.errors import (
     AlreadyConfirmed,
     BranchRefused,
+    CallNotJoined,
     CoordinatorUnavailable,
     OutcomeUnknown,
     Overloaded,
+    ParticipantMissing,
     ParticipantUnavailable,
     TransactionCancelled,
     TransactionFailed,
@@ -35,10 +37,10 @@ class HttpAnswer(NamedTuple):
 def status_of(error: TrypactError) -> HttpAnswer:
     """Return the HTTP response for an error.
 
-    409 with the reason of a refusal; 503 if a participant failed; 503 with a Retry-After if a retry
-    with the same xid returns the outcome; 429 with a Retry-After if the transaction was not
-    started; 422 if the xid was used with other content; 410 if the transaction is confirmed and its
-    results are deleted; 500 otherwise.
+    409 with the reason of a refusal, or after another Cancel; 503 if a participant failed; 503 with
+    a Retry-After if a retry with the same xid returns the outcome; 429 with a Retry-After if the
+    transaction was not started; 422 if the xid was used with other content; 410 if the transaction
+    is confirmed and its results are deleted; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
@@ -49,6 +51,9 @@ def status_of(error: TrypactError) -> HttpAnswer:
             return HttpAnswer(503, "failed; nothing was changed", {})
         case TransactionCancelled(refused_branch_id=""):
             # The reason is that of an operator, the initiator or the deadline.
+            return HttpAnswer(409, "cancelled", {})
+        case ParticipantMissing() | CallNotJoined():
+            # After a definite status, the block of a caller reports why it was cancelled.
             return HttpAnswer(409, "cancelled", {})
         case TransactionCancelled() | BranchRefused():
             return HttpAnswer(409, error.reason, {})

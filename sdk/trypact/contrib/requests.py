@@ -1,6 +1,7 @@
 """Propagation of transactions through the sessions of requests."""
 
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -15,6 +16,8 @@ __all__ = ["propagate"]
 SessionT = TypeVar("SessionT", bound=requests.Session)
 
 _propagating: WeakSet[requests.Session] = WeakSet()
+# `Session.send` calls itself for a redirect, before the first request has a status.
+_sending: ContextVar[CallState | None] = ContextVar("trypact.requests", default=None)
 
 
 def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
@@ -44,12 +47,16 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
 
     def send_in_transaction(request: requests.PreparedRequest, **options: Any) -> requests.Response:
         call = propagation.prepare_sync(
-            Request(str(request.method), str(request.url), request.headers)
+            Request(str(request.method), str(request.url), request.headers, _sending.get())
         )
         if call is None:
             return send(request, **options)
-        with call.reading_body():
-            response = send(request, **options)
+        token = _sending.set(call)
+        try:
+            with call.reading_body():
+                response = send(request, **options)
+        finally:
+            _sending.reset(token)
         call.status = response.status_code
         if options.get("stream", session.stream):
             _watch_body(response, call)

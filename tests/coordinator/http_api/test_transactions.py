@@ -336,7 +336,9 @@ async def test_statuses_agree_with_those_of_the_sdk() -> None:
         assert overloaded.headers["retry-after"] == status_of(Overloaded()).headers["Retry-After"]
 
 
-@pytest.mark.parametrize("name", ["AlreadyConfirmed", "ParticipantUnavailable"])
+@pytest.mark.parametrize(
+    "name", ["AlreadyConfirmed", "CallNotJoined", "ParticipantMissing", "ParticipantUnavailable"]
+)
 def test_status_of_an_error_agrees_with_that_of_the_sdk(name: str) -> None:
     response = problem_of(errors.status_of(getattr(core_errors, name)())).response()
     expected = status_of(getattr(trypact.errors, name)("a test"))

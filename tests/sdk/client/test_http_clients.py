@@ -176,8 +176,8 @@ async def test_http_client_cancels_an_order_that_lacks_a_call(
     assert world.bank.account == (100, 0)
 
 
-def offline_client() -> httpx.Client:
-    return httpx.Client(transport=httpx.MockTransport(lambda request: httpx.Response(200)))
+def offline_client(status: int = 200) -> httpx.Client:
+    return httpx.Client(transport=httpx.MockTransport(lambda request: httpx.Response(status)))
 
 
 @pytest.mark.parametrize(
@@ -210,6 +210,16 @@ def test_http_client_propagates_only_below_a_base_url(url: str, is_propagated: b
 def test_http_client_rejects_services_that_are_no_base_urls(services: Any) -> None:
     with pytest.raises(errors.InvalidRequest, match="allowed: a list of base URLs"):
         trypact.contrib.httpx.propagate(offline_client(), to=services)
+
+
+def test_http_client_takes_no_other_request_for_the_repetition_of_a_failed_call() -> None:
+    http = trypact.contrib.httpx.propagate(offline_client(429), to=["http://stock"])
+
+    with bind_transaction(TransactionContext("17")):
+        failed = http.post("http://stock/take?line=1").request
+        later = [http.post(f"http://stock/take?line={n}", headers=failed.headers) for n in (1, 2)]
+
+    assert [each.request.headers["trypact-call"] for each in later] == ["call", "call-2"]
 
 
 def test_http_client_rejects_a_second_list_of_services() -> None:

@@ -86,7 +86,7 @@ async def test_joined_branch_is_cancelled_when_its_call_fails(
     xid = new_xid()
     async with trypact.Client(coordinators.address) as client, calling(service.address) as take:
         with pytest.raises(grpc.aio.AioRpcError):
-            async with client.transaction("purchase", xid=xid):
+            async with client.transaction("purchase", xid=xid, requires=[]):
                 await take(Move(7, crash_at))
         await service.restart()
         outcome = await client.wait(xid)
@@ -107,7 +107,7 @@ async def test_joined_call_runs_once_when_repeated_with_its_call_id(
     async with (
         trypact.Client(coordinators.address) as client,
         calling(service.address) as take,
-        client.transaction("purchase", xid=xid) as tx,
+        client.transaction("purchase", xid=xid, requires=[]) as tx,
     ):
         with trypact.call_id("first"):
             with pytest.raises(grpc.aio.AioRpcError):
@@ -129,7 +129,7 @@ async def test_joined_branch_is_confirmed_once_when_its_service_crashes(
     xid = new_xid()
     async with trypact.Client(coordinators.address) as client, calling(service.address) as take:
         restarting = asyncio.create_task(service.restart())
-        async with client.transaction("purchase", xid=xid) as tx:
+        async with client.transaction("purchase", xid=xid, requires=[]) as tx:
             await take(Move(7, crash_at))
         await restarting
     account = service.close()
@@ -168,7 +168,7 @@ async def test_joined_transaction_confirms_after_a_coordinator_crash(
         served(tmp_path, coordinators.address) as (account, take),
     ):
         replacing = asyncio.create_task(replace(crashing, coordinators))
-        async with client.transaction("purchase", xid=xid) as tx:
+        async with client.transaction("purchase", xid=xid, requires=[]) as tx:
             await take(Move(7))
             await tx.try_("account.ship", Move(5), kind="saga")
         await replacing
@@ -193,7 +193,7 @@ async def test_joined_transaction_cancels_after_a_coordinator_crash(
     ):
         replacing = asyncio.create_task(replace(crashing, coordinators))
         with pytest.raises(trypact.BranchRefused):
-            async with client.transaction("purchase", xid=xid) as tx:
+            async with client.transaction("purchase", xid=xid, requires=[]) as tx:
                 await take(Move(7))
                 await tx.try_("account.ship", Move(5), kind="saga")
                 await tx.try_("account.take", Move(TOTAL + 1), id="too-much")

@@ -550,7 +550,9 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
     with_requests, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
     (optional,) = fragments("docs/how-to/existing-services.md", "Optional calls")
     (by_hand,) = fragments("docs/how-to/existing-services.md", "Other clients")
-    participants = [trypact.Participant(name, fence=rows) for name in ("inventory", "account")]
+    participants = [
+        trypact.Participant(name, fence=rows) for name in ("inventory", "account", "points")
+    ]
     for participant in participants:
         participant.tcc("reserve")(Anything)
     limited: set[str] = set()
@@ -567,7 +569,7 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
         names["httpx"] = SimpleNamespace(
             AsyncClient=plain_client, TransportError=httpx.TransportError
         )
-        for fragment in ordering, requiring, optional:
+        for fragment in ordering, requiring:
             await run(fragment, names)
             assert actions(names["tx"]) == ["inventory.reserve", "account.reserve"]
 
@@ -575,6 +577,9 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
         for fragment in ordering, requiring:
             with pytest.raises(trypact.errors.ParticipantMissing, match="'account', but this run"):
                 await run(fragment, names)
+        await run(optional, names)
+        assert actions(names["tx"]) == ["inventory.reserve", "points.reserve"]
+        limited.add("points")
         await run(optional, names)
         assert actions(names["tx"]) == ["inventory.reserve"]
 

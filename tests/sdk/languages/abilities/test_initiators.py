@@ -510,13 +510,13 @@ def check_spring_routes_without_work(system: System, service: Initiator) -> None
     # The coordinator rejects these receipts, which changes neither the response nor the order.
     proxied = call(f"{service.url}/proxy?to={service.join}", pay())
     check(peer, script(proxied), [[5]], {"call/pay": "confirm"})
-    victim = script(pay(), system.gate.pause)
+    victim = script(pay(), system.gate.pause, call(peer.join, pay()))
     (run,) = system.pause_all(service, [victim])
     for xid in victim["key"], "unknown":
         forged = {"trypact-xid": xid, "trypact-call": "call", "trypact-run": "0" * 16}
         assert service.post("/join-lazily", {"steps": []}, **forged) == []
     system.gate.open()
-    assert run.result() == [5, None]
+    assert run.result() == [5, None, [5]]
 
 
 @pytest.mark.parametrize(
