@@ -26,8 +26,6 @@ class Request(NamedTuple):
     method: str
     url: str
     headers: MutableMapping[str, Any]
-    # The call during whose sending the client has made this request, as for a redirect.
-    enclosing_call: CallState | None = None
 
     @property
     def description(self) -> str:
@@ -81,6 +79,19 @@ class Propagation:
             call.write_headers(request.headers)
         return _start(request)
 
+    def follow(self, redirect: Request, call: CallState | None) -> None:
+        """Prepare a request that follows a redirect. `call` is that of the first request, if any.
+
+        No headers are added, so that a third party cannot redirect a request into the transaction.
+        But the last response is the call's result even if it comes from a third party, because the
+        application sees only that response.
+        """
+        if not self._is_for_service(redirect) or _call_in(redirect) is None:
+            remove_headers(redirect.headers)
+        if call is not None:
+            call.status = None
+            call.targets.append((redirect.method, redirect.url))
+
     def _is_for_service(self, request: Request) -> bool:
         address = _Address.of(request.url)
         return any(service.contains(address) for service in self._services)
@@ -108,21 +119,16 @@ def _call_in(request: Request) -> CallState | None:
 
 
 def _is_repetition(request: Request) -> bool:
-    """Return whether a request repeats a call that has failed, or follows its redirect.
+    """Return whether a request repeats a call that has failed, as after a 401.
 
-    A client keeps the headers in both cases. It also keeps them if the application uses one request
-    object twice, which is a second call after a success, or with another method or URL.
+    Such a request still has the call's headers. So does a request object that the application uses
+    twice, which is a second call after a success, or with another method or URL.
     """
     call = _call_in(request)
-    if call is None:
+    if call is None or call.has_succeeded:
         return False
-    # A call without targets has had its headers written by the application.
-    if call is request.enclosing_call or not call.targets:
-        return True
-    target = request.method, request.url
-    if call.status in range(300, 400):
-        return target != call.targets[0]
-    return not call.has_succeeded and target in call.targets
+    # A call has no targets if the application has written its headers.
+    return not call.targets or (request.method, request.url) in call.targets
 
 
 def _start(request: Request) -> CallState | None:

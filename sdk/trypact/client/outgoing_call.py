@@ -145,7 +145,7 @@ def optional() -> AbstractContextManager[None]:
     >>> tx.outcome.confirmed
     True
     """
-    return bind_scope(current_scope()._replace(is_optional=True))
+    return _ChangedScope(is_optional=True)
 
 
 def outside() -> AbstractContextManager[None]:
@@ -182,7 +182,25 @@ def call_id(id: str) -> AbstractContextManager[None]:  # noqa: A002
     """
     if not isinstance(id, str) or not _is_id(id):
         raise InvalidRequest(f"id: is {id!r}; allowed: visible ASCII without a slash")
-    return bind_scope(current_scope()._replace(explicit_id=ExplicitId(id)))
+    return _ChangedScope(explicit_id=ExplicitId(id))
+
+
+class _ChangedScope(AbstractContextManager[None]):
+    """Changes fields of the scope that is current when it is entered.
+
+    Unlike the result of `contextmanager`, it is no decorator, which would silently have no effect
+    on a coroutine function.
+    """
+
+    def __init__(self, **fields: Any) -> None:
+        self._fields = fields
+
+    def __enter__(self) -> None:
+        self._bound = bind_scope(current_scope()._replace(**self._fields))
+        self._bound.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self._bound.__exit__(None, None, None)
 
 
 def _register(transaction: TransactionContext, scope: Scope, method: str, name: str) -> CallState:

@@ -1,10 +1,12 @@
 """Propagation of transactions through the clients of httpx."""
 
+import sys
+import weakref
 from collections.abc import AsyncIterator, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache
+from types import ModuleType
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary, WeakSet
-
-import httpx
 
 from trypact.client._http_propagation import Propagation, Request
 from trypact.client._propagation import CallState
@@ -12,12 +14,16 @@ from trypact.errors import InvalidRequest
 
 __all__ = ["propagate"]
 
-ClientT = TypeVar("ClientT", bound=httpx.Client | httpx.AsyncClient)
+ClientT = TypeVar("ClientT")
 
-_propagating: WeakSet[httpx.Client | httpx.AsyncClient] = WeakSet()
+# Starlette's TestClient is built on httpx2 if that is installed, which has classes of its own.
+_PACKAGES = ("httpx", "httpx2")
+_EXTENSION = "trypact"
+
+_propagating: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def propagate(client: ClientT, *, to: Iterable[str | httpx.URL]) -> ClientT:
+def propagate(client: ClientT, *, to: Iterable[str]) -> ClientT:
     """Make a client propagate the current transaction to the given services, and return it.
 
     Each request to such a service is a call, which must succeed unless it is made inside
@@ -37,42 +43,87 @@ def propagate(client: ClientT, *, to: Iterable[str | httpx.URL]) -> ClientT:
     >>> http = propagate(httpx.Client(timeout=10), to=["http://account:8000"])
     >>> http.close()
     """
-    hooks = _Hooks(Propagation(to))
+    package = _package_of(client)
+    hooks = _Hooks(Propagation(to), _body_class_of(package))
     if client in _propagating:
         raise InvalidRequest("client: already propagates; allowed: one list of all its services")
     _propagating.add(client)
-    is_async = isinstance(client, httpx.AsyncClient)
-    # Next to the transport, because the application's hooks may copy headers or raise for a status.
-    client.event_hooks["request"].append(hooks.prepare if is_async else hooks.prepare_sync)
-    client.event_hooks["response"].insert(0, hooks.record if is_async else hooks.record_sync)
+    hooks.install(client, is_async=isinstance(client, package.AsyncClient))
     return client
+
+
+def _package_of(client: object) -> ModuleType:
+    for package in map(sys.modules.get, _PACKAGES):
+        if package is not None and isinstance(client, (package.Client, package.AsyncClient)):
+            return package
+    raise InvalidRequest(f"client: is a {type(client).__name__}; allowed: a client of httpx")
+
+
+@dataclass
+class _Sent:
+    """The extension of a request that was sent. The request for its redirect inherits it."""
+
+    request: weakref.ref[Any]
+    call: CallState | None
+    is_redirected: bool = False
 
 
 class _Hooks:
     """The event hooks, which httpx also calls for each redirect and each step of a login."""
 
-    def __init__(self, propagation: Propagation) -> None:
+    def __init__(self, propagation: Propagation, body_class: type) -> None:
         self._propagation = propagation
-        self._calls: WeakKeyDictionary[httpx.Request, CallState | None] = WeakKeyDictionary()
+        self._body_class = body_class
 
-    async def prepare(self, request: httpx.Request) -> None:
-        outgoing = Request(request.method, str(request.url), request.headers)
-        self._calls[request] = await self._propagation.prepare(outgoing)
+    def install(self, client: Any, *, is_async: bool) -> None:
+        """Add the hooks next to the transport, because others may copy headers or raise errors."""
+        client.event_hooks["request"].append(self._prepare if is_async else self._prepare_sync)
+        client.event_hooks["response"].insert(0, self._record if is_async else self._record_sync)
 
-    def prepare_sync(self, request: httpx.Request) -> None:
-        outgoing = Request(request.method, str(request.url), request.headers)
-        self._calls[request] = self._propagation.prepare_sync(outgoing)
+    async def _prepare(self, request: Any) -> None:
+        if not self._follow_redirect(request):
+            _mark_sent(request, await self._propagation.prepare(_parts_of(request)))
 
-    async def record(self, response: httpx.Response) -> None:
-        self.record_sync(response)
+    def _prepare_sync(self, request: Any) -> None:
+        if not self._follow_redirect(request):
+            _mark_sent(request, self._propagation.prepare_sync(_parts_of(request)))
 
-    def record_sync(self, response: httpx.Response) -> None:
-        if call := self._calls.pop(response.request, None):
-            call.status = response.status_code
-            response.stream = _WatchedBody(response.stream, call)
+    def _follow_redirect(self, request: Any) -> bool:
+        """Prepare a request if it follows a redirect, and return whether it does."""
+        earlier = request.extensions.get(_EXTENSION)
+        if earlier is None or not earlier.is_redirected or earlier.request() is request:
+            return False
+        self._propagation.follow(_parts_of(request), earlier.call)
+        _mark_sent(request, earlier.call)
+        return True
+
+    async def _record(self, response: Any) -> None:
+        self._record_sync(response)
+
+    def _record_sync(self, response: Any) -> None:
+        sent = response.request.extensions[_EXTENSION]
+        sent.is_redirected = response.has_redirect_location
+        if sent.call is not None:
+            sent.call.status = response.status_code
+            response.stream = self._body_class(response.stream, sent.call)
 
 
-class _WatchedBody(httpx.SyncByteStream, httpx.AsyncByteStream):
+def _parts_of(request: Any) -> Request:
+    return Request(request.method, str(request.url), request.headers)
+
+
+def _mark_sent(request: Any, call: CallState | None) -> None:
+    # A new dict, because requests can share theirs.
+    request.extensions = {**request.extensions, _EXTENSION: _Sent(weakref.ref(request), call)}
+
+
+@cache
+def _body_class_of(package: ModuleType) -> type:
+    """Return `_WatchedBody` with the base classes that the package's responses check for."""
+    return type("WatchedBody", (_WatchedBody, package.SyncByteStream, package.AsyncByteStream), {})
+
+
+class _WatchedBody:
     """The body of a response, whose failure is also that of its call."""
 
     def __init__(self, body: Any, call: CallState) -> None:

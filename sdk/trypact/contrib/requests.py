@@ -1,23 +1,33 @@
 """Propagation of transactions through the sessions of requests."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
-
-import requests
 
 from trypact.client._http_propagation import Propagation, Request
 from trypact.client._propagation import CallState
 from trypact.errors import InvalidRequest
 
+if TYPE_CHECKING:
+    from requests import PreparedRequest, Response, Session
+
 __all__ = ["propagate"]
 
-SessionT = TypeVar("SessionT", bound=requests.Session)
+SessionT = TypeVar("SessionT", bound="Session")
 
-_propagating: WeakSet[requests.Session] = WeakSet()
-# `Session.send` calls itself for a redirect, before the first request has a status.
-_sending: ContextVar[CallState | None] = ContextVar("trypact.requests", default=None)
+
+class _Sending(NamedTuple):
+    """A request whose `Session.send` has not returned."""
+
+    request: "PreparedRequest"
+    call: CallState | None
+
+
+_propagating: "WeakSet[Session]" = WeakSet()
+_sending: ContextVar[_Sending | None] = ContextVar("trypact.requests", default=None)
 
 
 def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
@@ -40,26 +50,23 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
     >>> http.close()
     """
     propagation = Propagation(to)
+    if not hasattr(session, "get_adapter"):
+        raise InvalidRequest(f"session: is a {type(session).__name__}; allowed: a requests.Session")
     if session in _propagating:
         raise InvalidRequest("session: already propagates; allowed: one list of all its services")
     _propagating.add(session)
-    send = session.send
+    earlier_wrapper = vars(session).get("send")
 
-    def send_in_transaction(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        call = propagation.prepare_sync(
-            Request(str(request.method), str(request.url), request.headers, _sending.get())
-        )
-        if call is None:
-            return send(request, **options)
-        token = _sending.set(call)
-        try:
-            with call.reading_body():
-                response = send(request, **options)
-        finally:
-            _sending.reset(token)
-        call.status = response.status_code
-        if options.get("stream", session.stream):
-            _watch_body(response, call)
+    def send_in_transaction(request: "PreparedRequest", **options: Any) -> "Response":
+        # Looked up now, because tracing libraries replace the method of the class.
+        send = earlier_wrapper or partial(type(session).send, session)
+        call = _prepare(propagation, request)
+        with _in_flight(request, call):
+            response = send(request, **options)
+        if call is not None:
+            call.status = response.status_code
+            if options.get("stream", session.stream):
+                _watch_body(response, call)
         return response
 
     # A session has no hook for requests. An adapter would be replaced by a later `mount`, and would
@@ -68,7 +75,34 @@ def propagate(session: SessionT, *, to: Iterable[str]) -> SessionT:
     return session
 
 
-def _watch_body(response: requests.Response, call: CallState) -> None:
+def _prepare(propagation: Propagation, request: "PreparedRequest") -> CallState | None:
+    """Write the headers of a request, and return the call that needs its status, if any."""
+    parts = Request(str(request.method), str(request.url), request.headers)
+    outer = _sending.get()
+    # For a redirect, `send` calls itself with a copy of its request, and only copies share `hooks`.
+    if outer is not None and request.hooks is outer.request.hooks:
+        propagation.follow(parts, outer.call)
+        return outer.call
+    return propagation.prepare_sync(parts)
+
+
+@contextmanager
+def _in_flight(request: "PreparedRequest", call: CallState | None) -> Iterator[None]:
+    """Enclose the sending of a request. After an error, its call is no success."""
+    token = _sending.set(_Sending(request, call))
+    try:
+        yield
+    except BaseException as error:
+        if call is not None:
+            # The error has a response if a hook has called `raise_for_status`.
+            status = getattr(getattr(error, "response", None), "status_code", None)
+            call.status = status if status in range(400, 600) else None
+        raise
+    finally:
+        _sending.reset(token)
+
+
+def _watch_body(response: "Response", call: CallState) -> None:
     """Let a failure of a streamed body fail its call. All readers except `raw` use this method."""
     iter_content = response.iter_content
 

@@ -42,7 +42,13 @@ def issue_token(client: trypact.SyncClient) -> Any:
 
 def pay_and_leave(client: trypact.SyncClient) -> Any:
     pay(client)
-    return flask.redirect("/token", 307)
+    return flask.redirect(flask.request.args.get("to", "/token"), 307)
+
+
+def pay_with_cookie(client: trypact.SyncClient) -> Any:
+    if flask.request.cookies:
+        return pay(client)
+    return "", 307, {"location": flask.request.path, "set-cookie": "visited=1"}
 
 
 VIEWS: dict[str, Any] = {
@@ -52,7 +58,10 @@ VIEWS: dict[str, Any] = {
     "shop/leaving": pay_and_leave,
     "shop/moved": lambda client: flask.redirect("/shop/pay", 307),
     "shop/limited": lambda client: ("slow down", 429),
+    "shop/cookie": pay_with_cookie,
     "token": issue_token,
+    "down": lambda client: ("unavailable", 503),
+    "webhook": lambda client: flask.redirect("/shop/pay", 307),
 }
 
 
@@ -143,7 +152,7 @@ async def buyer(request: pytest.FixtureRequest, world: World) -> AsyncIterator[B
 async def test_http_client_pays_once_for_each_call_through_redirects_and_logins(
     world: World, buyer: Buyer
 ) -> None:
-    paying = ["/shop/pay", "/shop/moved", "/shop/guarded", "/shop/leaving"] * 2
+    paying = ["/shop/pay", "/shop/moved", "/shop/guarded", "/shop/leaving"] * 2 + ["/shop/cookie"]
 
     await buyer.order(*paying, "/token", "/shop/limited", optional="/shop/limited")
 
@@ -154,11 +163,12 @@ async def test_http_client_pays_once_for_each_call_through_redirects_and_logins(
 @pytest.mark.parametrize(
     ("paths", "error", "message"),
     [
-        (["/token"], errors.ParticipantMissing, "requires the participant 'bank'"),
+        (["/webhook"], errors.ParticipantMissing, "requires the participant 'bank'"),
         (["/shop/pay", "/shop/limited?key=1"], errors.CallNotJoined, "'POST /shop/limited (429)'"),
         (["/shop/broken", "/shop/pay"], errors.TryUnsettled, "'POST /shop/broken'"),
+        (["/shop/leaving?to=/down", "/shop/pay"], errors.TryUnsettled, "/shop/leaving (503)"),
     ],
-    ids=["skipped", "rejected", "broken"],
+    ids=["redirected by a third party", "rejected", "broken", "redirected to a failure"],
 )
 async def test_http_client_cancels_an_order_that_lacks_a_call(
     world: World,
@@ -231,3 +241,13 @@ def test_http_client_rejects_a_second_list_of_services() -> None:
         module.propagate(http, to=["http://account"])
         with pytest.raises(errors.InvalidRequest, match="already propagates"):
             module.propagate(http, to=["http://storage"])
+
+
+def test_http_client_of_the_other_library_is_rejected() -> None:
+    clients: dict[Any, Any] = {
+        trypact.contrib.httpx: requests.Session(),
+        trypact.contrib.requests: offline_client(),
+    }
+    for module, http in clients.items():
+        with pytest.raises(errors.InvalidRequest, match=f"is a {type(http).__name__}; allowed"):
+            module.propagate(http, to=["http://account"])

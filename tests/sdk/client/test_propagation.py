@@ -205,6 +205,14 @@ def test_call_is_optional_only_if_all_its_requests_are() -> None:
     assert transaction.report()["failed_call_ids"] == ["debit"]
 
 
+def test_contexts_of_calls_keep_the_transaction_in_which_they_are_entered() -> None:
+    transaction = TransactionContext("17")
+    for context in trypact.optional(), trypact.call_id("debit"):
+        assert not callable(context)
+        with bind_transaction(transaction), context:
+            assert current_transaction() is transaction
+
+
 def test_optional_context_does_not_apply_in_an_inner_block() -> None:
     transaction = TransactionContext("17")
     with trypact.optional(), bind_transaction(transaction):

@@ -192,7 +192,9 @@ def test_error_help_is_complete_and_printed(
     assert "](" not in output
 
 
-@pytest.mark.parametrize("typed", ["XID_CONFLICT", "xid_conflict", "xid-conflict", "Xid Conflict"])
+@pytest.mark.parametrize(
+    "typed", ["XID_CONFLICT", "xid_conflict", "xid-conflict", "Xid Conflict", "XidConflict"]
+)
 def test_explain_accepts_error_codes_in_other_spellings(
     typed: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
