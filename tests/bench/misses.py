@@ -4,6 +4,10 @@ import re
 
 # A pattern for the start of a budget's name -> the reason. Delete an entry when its budget is met.
 REASONS = {
+    r"Spring over HTTP, interactive, 64 clients: rate": (
+        "Each of the block's two further requests costs about 0.6 ms in the coordinator, and as "
+        "much in the client; [the profile](profile.md#blocks-over-http) has no single cause."
+    ),
     r"statement, 1 client: banks' Python calls / in 0\.3": (
         "Each Try now checks that no column would alter its values, which takes about 150 of the "
         "200 further calls. With 64 clients, the CPU has not grown."
