@@ -74,6 +74,7 @@ def test_interactive_try_is_retried_with_the_same_request() -> None:
 def test_interactive_empty_block_sends_nothing() -> None:
     script = Script([])
     tx = opened(script)
+    tx.require()
     script.run(tx._end_steps(None))
     script.run(tx._rollback("why"))
 
@@ -410,6 +411,7 @@ def test_transaction_rejects_values_that_protobuf_cannot_encode(
 
 def test_outgoing_calls_get_their_ids_before_the_replies_to_begin() -> None:
     tx = opened(Script([]))
+    tx.require("bank")
     first, second = tx._outgoing("sell"), tx._outgoing("sell")
     next(first), next(second)
 

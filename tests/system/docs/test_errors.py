@@ -205,7 +205,7 @@ def test_explain_accepts_error_codes_in_other_spellings(
 @pytest.mark.parametrize(
     ("typed", "nearest"),
     [
-        ("UnknownParticipant", "similar reasons: UNKNOWN_PARTICIPANT"),
+        ("UnknownParticipants", "similar reasons: UNKNOWN_PARTICIPANT"),
         ("order-17", "no reason is similar to it"),
     ],
 )
