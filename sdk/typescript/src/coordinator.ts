@@ -152,6 +152,7 @@ export class Coordinator {
     const { xid, signal } = waiting;
     const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.url, cause);
     let mayHaveEffect = false;
+    let cause: unknown;
     for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 2000)) {
       const response = await this.attempt(request, ATTEMPT_TIMEOUT_MS, signal);
       const { status, type, body } = response;
@@ -163,8 +164,10 @@ export class Coordinator {
         throw mayHaveEffect && request.method !== "GET" ? unknown(problem) : problem;
       }
       mayHaveEffect ||= !problem || status >= 500;
+      // An attempt that the deadline has cut short must not hide why the earlier attempts failed.
+      cause = problem ?? (signal.aborted ? cause : undefined) ?? response.cause;
       await sleep(response.retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        const error = waiting.interruption ?? problem ?? response.cause;
+        const error = waiting.interruption ?? cause;
         throw mayHaveEffect ? unknown(error) : error;
       });
     }

@@ -243,7 +243,8 @@ test("client verifies the server, and presents its certificate", async (t) => {
   assert.equal(await new Client({ url, tls }).attempt("first"), "first");
 
   const deadline = new AbortController();
-  server.once("tlsClientError", () => deadline.abort());
+  // The first attempt has failed when the second one connects.
+  server.once("connection", () => server.once("connection", () => deadline.abort()));
   const distrustful = new Client({ url, tls: { cert: pem, key: pem } });
   await assert.rejects(distrustful.get("first", { signal: deadline.signal }), /self.signed/);
 });
