@@ -54,8 +54,8 @@ if TYPE_CHECKING:
     from trypact.ids import new_xid
     from trypact.outcome import BranchOutcome, Outcome
     from trypact.participant.handlers.bound import batch_handler, shares_commit
-    from trypact.participant.handlers.statements import statement
     from trypact.participant.participant import Participant
+    from trypact.participant.sql.statement import statement
     from trypact.payload.places import Places
 
 __all__ = [
@@ -135,7 +135,7 @@ __getattr__ = lazy_exports(
         "instrumentation": ["instrumentation"],
         "outcome": ["BranchOutcome", "Outcome"],
         "participant.handlers.bound": ["batch_handler", "shares_commit"],
-        "participant.handlers.statements": ["statement"],
+        "participant.sql.statement": ["statement"],
         "participant.participant": ["Participant"],
         "payload.places": ["Places"],
     },

@@ -36,10 +36,10 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from trypact._optional_imports import requires_extra
-from trypact.participant.handlers.counter_declaration import Declaration, declaration
+from trypact.participant.sql.counter_declaration import Declaration, declaration
 
 if TYPE_CHECKING:
-    from trypact.participant.handlers.counters import Counter
+    from trypact.participant.sql.counter import Counter
 
 __all__ = ["add", "take"]
 
@@ -114,6 +114,6 @@ def _counter(
 ) -> "Counter":
     # Imported here, because this module must load without SQLAlchemy.
     with requires_extra("trypact.counter"):
-        from trypact.participant.handlers.counters import Counter
+        from trypact.participant.sql.counter import Counter
 
     return Counter(declared, takes=takes, refuse=refuse, missing=missing)

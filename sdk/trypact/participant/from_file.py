@@ -31,11 +31,11 @@ from trypact.enums import Kind
 from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
-from trypact.participant.handlers.column_checks import Catalog, column_problem, inexact_ids
-from trypact.participant.handlers.counter_declaration import declaration
-from trypact.participant.handlers.counters import Counter, CounterStatement
-from trypact.participant.handlers.statements import Statement, statement
 from trypact.participant.participant import Participant
+from trypact.participant.sql.checks import Catalog, column_problem, inexact_ids
+from trypact.participant.sql.counter import Counter, CounterStatement
+from trypact.participant.sql.counter_declaration import declaration
+from trypact.participant.sql.statement import Statement, statement
 from trypact.payload.encoding import JSON_SYNTAX, decode, encode
 from trypact.payload.models import join_path
 from trypact.payload.places import NULL_IS_DEFAULT, Annotation, Places

@@ -13,7 +13,7 @@ from trypact.call import IncomingCall, Ok, Refused
 from trypact.errors import TryTooLate
 from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.fence.sql import rows
-from trypact.participant.handlers import statement_batch
+from trypact.participant.sql.batch import ATTEMPTS_MAX
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, TWO, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.proxy_thread import ProxyThread
@@ -120,7 +120,7 @@ def test_group_gives_up_when_its_orders_fail_one_at_a_time(inventory: Inventory)
     inventory.sql("ALTER TABLE stock ADD CHECK (nextval('updates') > 0) NOT VALID")
 
     assert inventory.together(*orders) == [RUN_INDIVIDUALLY] * 20
-    assert inventory.sql("SELECT last_value FROM updates") == [(statement_batch.ATTEMPTS_MAX,)]
+    assert inventory.sql("SELECT last_value FROM updates") == [(ATTEMPTS_MAX,)]
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from trypact.participant.handlers.bound import BoundHandler, run_handler
 from trypact.participant.handlers.running import RunningHandlers
 
 if TYPE_CHECKING:
-    from trypact.participant.handlers.statements import Statement
+    from trypact.participant.sql.statement import Statement
 
 # The batch key of all statements.
 _STATEMENTS = "statements"

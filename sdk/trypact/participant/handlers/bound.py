@@ -37,8 +37,8 @@ from trypact.protocol.results import result_difference
 from trypact.replays import forbid_replay, handling
 
 if TYPE_CHECKING:
-    from trypact.participant.handlers.column_checks import ColumnChecks
-    from trypact.participant.handlers.statements import Statement, TryChecks
+    from trypact.participant.sql.checks import ColumnChecks
+    from trypact.participant.sql.statement import Statement, TryChecks
 
 Handler = Callable[..., object]
 MarkedT = TypeVar("MarkedT", bound=Handler)
@@ -115,7 +115,7 @@ def is_batch_handler(handler: object) -> bool:
 
 def is_statement(handler: object) -> "TypeGuard[Statement]":
     """Whether a handler is the result of `trypact.statement`."""
-    return is_loaded_type(handler, "trypact.participant.handlers.statements", "Statement")
+    return is_loaded_type(handler, "trypact.participant.sql.statement", "Statement")
 
 
 def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:
@@ -266,7 +266,7 @@ def _call(
     """Return what the user's function or statements have returned for each call."""
     first = handlers[0]
     if first.statement is not None and is_batch:
-        from trypact.participant.handlers.statement_batch import run_statements
+        from trypact.participant.sql.batch import run_statements
 
         return run_statements([one.statement for one in handlers if one.statement], calls, handle)
     if not first.takes_many:

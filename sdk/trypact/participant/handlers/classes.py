@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
 
-    from trypact.participant.handlers.counters import Counter
+    from trypact.participant.sql.counter import Counter
 
 # The method names of handler classes.
 METHODS: Mapping[Kind, Mapping[Operation, str]] = {
@@ -124,7 +124,7 @@ def find_handlers(
 
     Raises TypeError if an operation has no handler, or if a method would never be called.
     """
-    if is_loaded_type(target, "trypact.participant.handlers.counters", "Counter"):
+    if is_loaded_type(target, "trypact.participant.sql.counter", "Counter"):
         return cast("Counter", target).statements(action, kind, compensation=compensation)
     if kind not in METHODS:
         return {Operation.DELIVER: target}

@@ -16,7 +16,7 @@ from trypact._database.queries import Result
 from trypact.call import Call
 from trypact.errors import Refuse
 from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
-from trypact.participant.handlers.statements import (
+from trypact.participant.sql.statement import (
     Returned,
     Statement,
     StatementRun,

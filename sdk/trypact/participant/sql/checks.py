@@ -20,7 +20,7 @@ from trypact._database.columns import (
 from trypact.call import Call, IncomingCall
 from trypact.enums import Operation
 from trypact.fence.fence import Fence
-from trypact.participant.handlers.sql_expressions import (
+from trypact.participant.sql.expressions import (
     ARITHMETIC,
     CONDITIONS,
     EQUALITIES,

@@ -3,7 +3,7 @@
 In SQL, `cents + NULL` is NULL, and the database stores it without an error.
 """
 
-from trypact.participant.handlers.sql_expressions import (
+from trypact.participant.sql.expressions import (
     ARITHMETIC,
     CONDITIONS,
     Expression,

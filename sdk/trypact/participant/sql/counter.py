@@ -18,9 +18,9 @@ from trypact.enums import Kind, Operation
 from trypact.errors import Refuse, RetryLater
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
-from trypact.participant.handlers.attribute_types import parameter_types
-from trypact.participant.handlers.column_checks import Catalog
-from trypact.participant.handlers.counter_columns import (
+from trypact.participant.sql.attribute_types import parameter_types
+from trypact.participant.sql.checks import Catalog
+from trypact.participant.sql.counter_columns import (
     EXACT,
     CounterColumns,
     Number,
@@ -29,14 +29,14 @@ from trypact.participant.handlers.counter_columns import (
     request_fields,
     require_unambiguous,
 )
-from trypact.participant.handlers.counter_declaration import Declaration
-from trypact.participant.handlers.sql_expressions import (
+from trypact.participant.sql.counter_declaration import Declaration
+from trypact.participant.sql.expressions import (
     Expression,
     Form,
     ParsedStatement,
     TableName,
 )
-from trypact.participant.handlers.statements import (
+from trypact.participant.sql.statement import (
     Statement,
     StatementRun,
     UnprovenRefusal,

@@ -32,13 +32,13 @@ from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
-from trypact.participant.handlers.attribute_types import (
+from trypact.participant.sql.attribute_types import (
     COLLECTIONS,
     attribute_types,
     model_attributes,
     parameter_types,
 )
-from trypact.participant.handlers.column_checks import (
+from trypact.participant.sql.checks import (
     Catalog,
     CheckedStatement,
     ColumnChecks,
@@ -46,10 +46,10 @@ from trypact.participant.handlers.column_checks import (
     id_problem,
     inexact_ids,
 )
-from trypact.participant.handlers.column_values import ColumnValues, times_in
-from trypact.participant.handlers.key_parameters import parameters_by_column, probable_key
-from trypact.participant.handlers.null_operands import null_operands
-from trypact.participant.handlers.sql_expressions import ParsedStatement, parse_statement
+from trypact.participant.sql.expressions import ParsedStatement, parse_statement
+from trypact.participant.sql.key_parameters import parameters_by_column, probable_key
+from trypact.participant.sql.null_operands import null_operands
+from trypact.participant.sql.values import ColumnValues, times_in
 from trypact.payload import decode, encode
 from trypact.payload.places import (
     Annotation,

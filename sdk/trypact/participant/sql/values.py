@@ -14,8 +14,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, NamedTuple
 
 from trypact._database.columns import Column
-from trypact.participant.handlers.column_checks import Catalog
-from trypact.participant.handlers.sql_expressions import (
+from trypact.participant.sql.checks import Catalog
+from trypact.participant.sql.expressions import (
     CONDITIONS,
     Expression,
     Form,

@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 from trypact._database.columns import Column, TableDefinition
-from trypact.participant.handlers.attribute_types import attribute_types, parameter_types
-from trypact.participant.handlers.column_values import INTEGER_BITS
-from trypact.participant.handlers.counter_declaration import Declaration
+from trypact.participant.sql.attribute_types import attribute_types, parameter_types
+from trypact.participant.sql.counter_declaration import Declaration
+from trypact.participant.sql.values import INTEGER_BITS
 from trypact.payload.places import Annotation, allows_null, alternatives
 
 Number = int | Decimal

@@ -1,0 +1,1 @@
+"""Handlers that are declared instead of written as functions: statements and counters."""
