@@ -21,6 +21,7 @@ _EXTRAS = {
     "redis": "redis",
     "rocketmq": "rocketmq",
     "sqlalchemy": "sqlalchemy",
+    "sqlglot": "sqlalchemy",
 }
 
 

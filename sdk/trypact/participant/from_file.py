@@ -22,7 +22,6 @@ from sqlalchemy import text as sql_text
 from sqlalchemy.exc import DBAPIError
 
 from trypact._database.adapters.join import transaction_of
-from trypact._database.adapters.sql_text import without_quoted
 from trypact._database.compiled import compiled
 from trypact._database.dialects import DRIVERS
 from trypact._database.engine_connections import EngineConnections
@@ -73,7 +72,6 @@ _ENGINE = sql_text(
 # The notation of Python in errors, and that of the file.
 _NOTATION = {
     "(1, None)": '[1, "any"]',
-    ", as SQL text or a statement of SQLAlchemy Core": "",
     ", or a plain handler": "",
     "Connection.__init__() got ": "",
     "version=False": "version=false",
@@ -310,6 +308,7 @@ def _statement(key: str, table: Table, request: Table, result: Table, db: Connec
     refuse = _reason(table.get("refuse"))
     with _at(key):
         one = statement(table["sql"], refuse=refuse, each=each, rows=rows, places=places)
+        one.parsed(transaction_of(db).backend)
     with _at(f"{key}.sql"):
         if unknown := [name for name in one.parameters if name not in fields]:
             raise ValueError(
@@ -355,9 +354,6 @@ def _check_in_database(one: Statement, fields: Table, connection: Connection) ->
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql(f"EXPLAIN {text}", (*nulls,))
         return
-    # The servers would accept a parameter within quotes, and store its placeholder.
-    if without_quoted(text).count(")s") != text.count(")s"):
-        raise ValueError("has a parameter within quotes; allowed: :NAME without quotes")
     if connection.dialect.name == "postgresql":
         send = partial(connection.exec_driver_sql, execution_options={"no_parameters": True})
         marks = {name: _mark(n, name, fields.get(name)) for n, name in enumerate(one.parameters, 1)}
@@ -366,14 +362,15 @@ def _check_in_database(one: Statement, fields: Table, connection: Connection) ->
         send(f"EXPLAIN EXECUTE trypact_check {arguments}")
         send("DEALLOCATE trypact_check")
         return
-    # MySQL would accept these too, and read `@sku` as a variable whose value is NULL.
-    if "@" in without_quoted(text.replace("?", "@")).replace("@@", ""):
-        raise ValueError("has ? or @NAME; allowed: parameters such as :sku")
+    parsed = one.parsed(transaction_of(connection).backend)
+    # MySQL would read `@sku` as a variable whose value is NULL.
+    if parsed.variables:
+        raise ValueError("has @NAME; allowed: parameters such as :sku")
     # Its EXPLAIN may call stored functions.
     marked = text % dict.fromkeys(one.parameters, "?")
     connection.exec_driver_sql("PREPARE trypact_check FROM %s", (marked,))
-    if engine := connection.scalar(_ENGINE, {"table": one.table}):
-        raise ValueError(f"{one.table} uses {engine}, which cannot roll back; allowed: InnoDB")
+    if engine := connection.scalar(_ENGINE, {"table": parsed.table}):
+        raise ValueError(f"{parsed.table} uses {engine}, which cannot roll back; allowed: InnoDB")
 
 
 def _mark(number: int, name: str, declared: object) -> str:

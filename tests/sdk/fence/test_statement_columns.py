@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from trypact import Participant, Places, statement
+from trypact._database.dialects import backend_of
 from trypact.call import Ok, Refused
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import SqlAlchemyFence
@@ -302,7 +303,7 @@ NULLED: list[Any] = [
     "INSERT INTO account (cents) VALUES (:n + :tip)",
     "INSERT INTO account VALUES (1, :tip) ON CONFLICT DO UPDATE SET cents = cents + excluded.cents",
     ACCOUNT.update().values(cents=ACCOUNT.c.cents - sa.bindparam("tip")),
-    *(adding_upsert(dialect, "cents", "tip") for dialect in ("postgresql", "mysql", "sqlite")),
+    adding_upsert("sqlite", "cents", "tip"),
 ]
 NULL_SAFE: list[Any] = [
     *updates("cents = :tip", "cents = COALESCE(:tip, cents)", "cents = cents + IFNULL(:tip, 0)"),
@@ -325,6 +326,9 @@ def test_action_is_rejected_when_a_statement_computes_with_an_optional_field(
             declare(inventory, Tipped, cancel=statement(sql))
     with pytest.raises(TypeError, match="its try computes with :extra"):
         declare(inventory, Tipped, statement(*updates("cents = cents + :extra"), each="lines"))
+    for dialect in "postgresql", "mysql":
+        upsert = statement(adding_upsert(dialect, "cents", "tip"))
+        assert upsert.null_operands(backend_of(dialect)) == {"tip"}
     for sql in NULL_SAFE:
         declare(inventory, Tipped, cancel=statement(sql))
 

@@ -13,6 +13,7 @@ import pytest
 import sqlalchemy as sa
 from google.protobuf.descriptor_pb2 import EnumDescriptorProto
 from trypact import Call, Participant, Places, statement
+from trypact._database.dialects import backend_of
 from trypact.call import IncomingCall, Ok, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError
@@ -73,7 +74,7 @@ def test_statement_rejects_anything_but_one_insert_update_or_delete(sql: Any) ->
     ],
 )
 def test_statement_accepts_comments_strings_and_core(sql: Any) -> None:
-    assert not statement(sql).returns
+    assert not statement(sql).parsed(backend_of("sqlite")).returned
 
 
 def test_participant_rejects_parameter_that_typed_request_lacks(shop: Participant) -> None:

@@ -22,6 +22,8 @@ READ_ONLY = "trypact_reads"
 class Backend:
     """A kind of SQL database. It has no state."""
 
+    # The name of its dialect in SQLAlchemy. MariaDB has that of MySQL.
+    dialect: str
     # Without a server, there are no sockets, replicas, row locks or isolation levels.
     has_server = True
     # Whether DDL commits the open transaction, and a temporary table hides a qualified name.
@@ -41,8 +43,6 @@ class Backend:
     infers_types = False
     # Whether the usual collations find the same row for a key in any case.
     ignores_case = False
-    # Whether the name of a table without quotes means that name in lower case.
-    folds_names = False
     # The functions that ignore a null among their arguments, unlike those of other databases.
     functions_skipping_null: tuple[str, ...] = ()
     # Selects whether the connection and the database hold every character; "" if they always do.

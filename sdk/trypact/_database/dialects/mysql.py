@@ -29,6 +29,7 @@ _SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait
 
 
 class MySql(Backend):
+    dialect = "mysql"
     commits_ddl = True
     has_update_returning = False
     has_variables = True

@@ -68,9 +68,9 @@ WHERE attrelid >= 16384 AND atttypid IN (to_regtype('timestamp'), to_regtype('ti
 
 
 class PostgreSql(Backend):
+    dialect = "postgresql"
     insert = staticmethod(insert)
     infers_types = aborts_at_error = True
-    folds_names = True
     holds_unicode = (
         "SELECT pg_client_encoding() = 'UTF8' AND getdatabaseencoding() IN ('UTF8', 'SQL_ASCII')"
     )

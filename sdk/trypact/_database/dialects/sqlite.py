@@ -42,6 +42,7 @@ def _adapt_value(value: object) -> object:
 
 
 class Sqlite(Backend):
+    dialect = "sqlite"
     has_server = False
     has_decimals = False
     insert = staticmethod(insert)

@@ -135,7 +135,12 @@ class Runner:
             raise Rehearsed
 
         lone = None
-        if is_batch and len(calls) == 1 and handler.statement and handler.statement.is_simple:
+        if (
+            is_batch
+            and len(calls) == 1
+            and handler.statement
+            and handler.statement.is_simple(fence.dialect)
+        ):
             lone = self._lone_statement(handler, handler.statement, first)
         work = Work(
             rehearse if first.rehearsal else run,

@@ -134,7 +134,8 @@ def _result(job: _Job, executed: Sequence[Result | None], transaction: SqlTransa
     except UnprovenRefusal:
         return RUN_INDIVIDUALLY
     except Refuse as refusal:
-        return RUN_INDIVIDUALLY if job.statement.is_refused_alone else refusal
+        reads_clock = job.statement.parsed(transaction.backend).reads_clock
+        return RUN_INDIVIDUALLY if reads_clock else refusal
 
 
 def _must_undo(result: _Result, executed: Sequence[Result | None]) -> bool:

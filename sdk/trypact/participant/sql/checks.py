@@ -45,7 +45,7 @@ _LAX_MODE = (
     "with ?sql_mode=STRICT_TRANS_TABLES in the URL"
 )
 _ROUNDING = ("ROUND", "TRUNC", "TRUNCATE")
-_WHOLE = ("FLOOR", "CEIL", "CEILING", "SIGN", "COUNT", "LENGTH", "DIV")
+_WHOLE = ("FLOOR", "CEIL", "SIGN", "COUNT", "LENGTH", "DIV")
 
 
 class CheckedStatement(NamedTuple):
@@ -312,6 +312,6 @@ def _number(arguments: tuple[Expression, ...]) -> int:
 
 def _scale_of_type(type_: Expression) -> float:
     if type_.form is Form.CALL:
-        return _number(type_.arguments[1:]) if type_.text in ("NUMERIC", "DECIMAL") else math.inf
+        return _number(type_.arguments[1:]) if type_.text == "DECIMAL" else math.inf
     is_integer = any("int" in part.text or "signed" in part.text for part in type_.parts())
     return 0 if is_integer else math.inf

@@ -172,8 +172,6 @@ class CounterStatement(Statement):
         self._changed_columns = [name for name in (change.decreases, change.increases) if name]
         self._select_row = _select_row(declared)
         self._table_name = TableName(declared.schema, declared.table, declared.table.lower())
-        self.table = declared.table.lower()
-        self.is_refused_alone = False
         self._amount = _parameter(declared.amount)
         # The parameter of each column of the key.
         self._key = {column: _parameter(field) for column, field in declared.key.items()}
@@ -196,7 +194,7 @@ class CounterStatement(Statement):
     def require_translated(self, action: str, schemas: "Schemas") -> None:
         """Accept any `schema_translate_map`, because the statement is on a `Table`."""
 
-    def parsed(self, backend: "Backend") -> ParsedStatement:
+    def _read(self, backend: "Backend") -> ParsedStatement:
         """Return its table and the comparisons of its key, whatever characters the names have."""
         tables = (self._table_name,)
         conditions = []
@@ -204,7 +202,9 @@ class CounterStatement(Statement):
             name = Expression(Form.NAME, column.lower(), (), tables)
             sides = name, Expression(Form.PARAMETER, parameter)
             conditions.append(Expression(Form.OPERATOR, "=", sides))
-        return ParsedStatement(list(tables), [], conditions)
+        return ParsedStatement(
+            "SELECT" if self.sql.is_select else "UPDATE", list(tables), [], conditions
+        )
 
     def fit(self, database: str, catalog: Catalog) -> str:
         """Keep the types of a database's columns; return why they do not fit, or ""."""

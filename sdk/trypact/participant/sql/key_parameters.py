@@ -1,63 +1,67 @@
 """Finds the parameters that select a statement's row, by which calls are sorted for locking."""
 
-import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-_WHERE = re.compile(r"\bWHERE\b", re.IGNORECASE)
-# "column = :parameter", in both orders.
-_PARAMETER = r":(?P<name>\w+)"
-_EQUALITIES = (
-    re.compile(rf"(?P<column>\w+)\s*=\s*{_PARAMETER}"),
-    re.compile(rf"{_PARAMETER}\S*\s*=\s*(?:\w+\.)?(?P<column>\w+)"),
-)
-_INSERTED = re.compile(r"(?is)\s*INSERT\b[^(]*?(?:\(([^()]*)\)\s*)?\b(?:VALUES\s*\(|SELECT\b)(.*)")
+from trypact.participant.sql.expressions import Expression, Form, ParsedStatement, pairs_of
 
 
-def parameters_by_column(text: str, columns: list[str], named: Sequence[str]) -> dict[str, str]:
+def parameters_by_column(
+    statement: ParsedStatement, columns: list[str], named: Sequence[str]
+) -> dict[str, str]:
     """Return the columns that a statement compares with a parameter, or inserts from one.
 
     `columns` are those of its table, for an INSERT that lists none.
     """
-    condition = _WHERE.split(text, maxsplit=1)[-1]
-    return _equalities(condition, named) | _inserted(text, columns, named)
+    return _compared(statement, named) | _inserted(statement, columns, named)
 
 
-def probable_key(text: str, named: Sequence[str]) -> tuple[str, ...]:
+def probable_key(statement: ParsedStatement, named: Sequence[str]) -> tuple[str, ...]:
     """Return the parameters that probably select the row, in the order of their columns."""
-    before, *where = _WHERE.split(text, maxsplit=1)
-    if not where:
+    if not statement.has_where:
         # A unique key of an INSERT is usually among its first columns.
         return tuple(named)
-    assigned = set(re.findall(_PARAMETER, before))
+    assigned = {name for one in statement.assignments for name in one.value.parameters()}
     selecting = [name for name in named if name not in assigned]
-    columns = _equalities(where[0], selecting)
+    columns = _compared(statement, selecting)
     return tuple(columns[column] for column in sorted(columns)) or tuple(selecting)
 
 
-def _inserted(text: str, columns: list[str], parameters: Sequence[str]) -> dict[str, str]:
+def _inserted(
+    statement: ParsedStatement, columns: list[str], named: Sequence[str]
+) -> dict[str, str]:
     """Return the columns that an INSERT fills from one of the parameters, and its name."""
-    if not (found := _INSERTED.match(text)):
-        return {}
-    row = found[2]
-    # The commas within parentheses separate no values.
-    while inner := re.search(r"\(([^()]*)\)", row):
-        row = row.replace(inner[0], f" {inner[1].replace(',', ' ')} ")
-    values = re.split(r"(?i)\)|(?<!:)\b(?:FROM|WHERE)\b", row)[0].split(",")
-    return {
-        column.lower(): name
-        for column, value in zip(
-            re.findall(r"\w+", found[1] or "") or columns, values, strict=False
-        )
-        for name in re.findall(_PARAMETER, value)[:1]
-        if name in parameters
-    }
+    found: dict[str, str] = {}
+    unlisted = dict(enumerate(columns))
+    for column, value, position in statement.assignments if statement.verb == "INSERT" else ():
+        for name in value.parameters()[:1]:
+            if name in named:
+                found.setdefault(column.text or unlisted.get(position, ""), name)
+    return found
 
 
-def _equalities(condition: str, parameters: Sequence[str]) -> dict[str, str]:
+def _compared(statement: ParsedStatement, named: Sequence[str]) -> dict[str, str]:
     """Return the columns that a condition compares with one of the parameters, and its name."""
+    # The changed table comes last, so that it prevails over a column of the same name in another.
+    pairs = sorted(_equations(statement), key=lambda pair: pair[0].tables[0] == statement.tables[0])
     return {
-        found["column"].lower(): found["name"]
-        for pattern in _EQUALITIES
-        for found in pattern.finditer(condition)
-        if found["name"] in parameters
+        column.text: name
+        for column, value in pairs
+        for name in value.parameters()[:1]
+        if name in named
     }
+
+
+def _equations(statement: ParsedStatement) -> Iterator[tuple[Expression, Expression]]:
+    """Yield each column that a condition equates with a value, and that value."""
+    for part in (part for each in statement.conditions for part in each.parts()):
+        if (part.form, part.text) == (Form.OPERATOR, "="):
+            for left, right in pairs_of(*map(_without_collation, part.arguments)):
+                for column, value in (left, right), (right, left):
+                    if column.tables and value.text != "SELECT":
+                        yield column, value
+
+
+def _without_collation(side: Expression) -> Expression:
+    """Return the column of `BINARY sku` or `sku COLLATE ...`, and any other side unchanged."""
+    is_binary = side.text == "CAST" and side.arguments[1].text == "binary"
+    return side.arguments[0] if is_binary or side.text == "COLLATE" else side

@@ -3,6 +3,8 @@
 In SQL, `cents + NULL` is NULL, and the database stores it without an error.
 """
 
+from functools import lru_cache
+
 from trypact.participant.sql.expressions import (
     ARITHMETIC,
     CONDITIONS,
@@ -11,19 +13,21 @@ from trypact.participant.sql.expressions import (
     ParsedStatement,
 )
 
-_REPLACE_NULL = ("COALESCE", "IFNULL", "NVL")
 # These compute as an operator does.
 _COMPUTE = frozenset(
-    {"MOD", "POW", "POWER", "ADDDATE", "SUBDATE", "DATE_ADD", "DATE_SUB", "TIMESTAMPADD"}
+    {"MOD", "POWER", "ADDDATE", "SUBDATE", "DATE_ADD", "DATE_SUB", "TIMESTAMPADD", "TIMESTAMP_ADD"}
     | {"JSONB_SET", "REPLACE", "GREATEST", "LEAST", "MAX", "MIN", "CONCAT"}
 )
 # The beginnings of the names of functions that have a value even if an argument is null.
 _SKIP_NULL = ("CONCAT_WS", "JSON_", "JSONB_BUILD_", "ARRAY")
+# The exceptions among them, which read from a document or an array.
+_PASS_NULL = ("JSON_EXTRACT", "ARRAY_SIZE")
 
 # The names of parameters, each with whether it is an operand or is only passed on.
 _Nulls = set[tuple[str, bool]]
 
 
+@lru_cache(maxsize=1024)
 def null_operands(statement: ParsedStatement, skipping: tuple[str, ...]) -> frozenset[str]:
     """Return the parameters whose null would become the result of a computation.
 
@@ -46,13 +50,13 @@ def _nulls(expression: Expression, skipping: tuple[str, ...]) -> _Nulls:
     arguments = expression.arguments
     each = [_nulls(argument, skipping) for argument in arguments]
     nulls = set().union(*each)
-    if text in _REPLACE_NULL:
+    if text == "COALESCE":
         return each[-1] if each and all(each) else set()
-    if text.startswith(skipping):
+    if text.startswith(skipping) and not text.startswith(_PASS_NULL):
         return set()
     if text == "CASE":
         return _of_branches(arguments[::2], each[1::2])
-    if text in ("IF", "IIF"):
+    if text == "IF":
         return _of_branches((*arguments[:1], Expression(Form.OTHER)), each[1:])
     if text in CONDITIONS:
         tested = _tested_for_null(expression)

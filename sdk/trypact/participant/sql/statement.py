@@ -3,7 +3,6 @@
 import dataclasses
 import logging
 import math
-import re
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -22,7 +21,6 @@ from typing import (
 )
 from uuid import UUID
 
-from trypact._database.adapters.sql_text import reads_clock, without_quoted, without_strings
 from trypact._database.errors import constraint_name, driver_message, is_violation
 from trypact._database.queries import Result
 from trypact._database.running_handler import running_transaction
@@ -46,7 +44,7 @@ from trypact.participant.sql.checks import (
     id_problem,
     inexact_ids,
 )
-from trypact.participant.sql.expressions import ParsedStatement, parse_statement
+from trypact.participant.sql.expressions import NotUnderstood, ParsedStatement
 from trypact.participant.sql.key_parameters import parameters_by_column, probable_key
 from trypact.participant.sql.null_operands import null_operands
 from trypact.participant.sql.values import ColumnValues, times_in
@@ -80,22 +78,6 @@ _TRY_PREFIX = "try_"
 _AFTER_TRY = (Operation.CONFIRM, Operation.CANCEL)
 
 _ALLOWED = "allowed: one INSERT, UPDATE or DELETE, as SQL text or a statement of SQLAlchemy Core"
-_VERB = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
-_TABLE = re.compile(
-    r"(?is)\s*(?:INSERT|UPDATE|DELETE.*?\bFROM)\s+(?:(?:OR\s+\w+|\w+_PRIORITY|INTO|ONLY)\s+)*"
-    r'((?:"[^"]*"|`[^`]*`|[^\s(,])+)'
-)
-_IGNORE = re.compile(r"\s*(INSERT|UPDATE)\s+(\w+_PRIORITY\s+)?IGNORE\b", re.IGNORECASE)
-_SEVERAL_ROWS = re.compile(r"\bFROM\b|\bUNION\b|\)\s*,\s*\(", re.IGNORECASE)
-_OPERAND = re.compile(r"[-+*][\s(]*:(\w+)|:(\w+)(?=\s*[-+*])")
-# A call that leaves a parameter the operand of the operator beside it.
-_AROUND_OPERAND = re.compile(
-    r"""(?ix) \b (?: COALESCE | IFNULL ) \s* \( \s* (:\w+) \s* , [^()]* \)
-    | \b CAST \s* \( \s* (:\w+) \s+ AS \s+ (?: NUMERIC | DECIMAL ) \s* (?: \( [^()]* \) )? \s* \)"""
-)
-_RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
-_ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
-_VARIABLE = re.compile(r"(?<![@\w])@(\w+)")
 _MISSING = object()
 _SAVEPOINT = "SAVEPOINT trypact_statement"
 # The key of a table is read again after this time, because a migration may have changed it.
@@ -155,13 +137,11 @@ def statement(
             RETURNING, a `dict` or protobuf: `{"try_amount": 2}`.
 
     Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter that already
-    has a value, for RETURNING with `each` or other `rows`, for MySQL's IGNORE, and for `refuse`
-    with MySQL's ON DUPLICATE KEY UPDATE.
+    has a value, for RETURNING with `each` or other `rows`, for MySQL's IGNORE, for `refuse` with
+    MySQL's ON DUPLICATE KEY UPDATE, and for SQL that sqlglot cannot read.
 
-    >>> from dataclasses import dataclass
-    >>> @dataclass
-    ... class Booking:
-    ...     seat: int
+    >>> from dataclasses import make_dataclass
+    >>> Booking = make_dataclass("Booking", [("seat", int)])
     >>> rows = fence.SqlAlchemyFence(engine)
     >>> rows.create_tables()
     >>> with engine.begin() as connection:
@@ -182,7 +162,26 @@ def statement(
     confirmed
     taken
     """
-    return Statement(_executable(sql), declared_reason("refuse", refuse), each, rows, places or {})
+    reason = declared_reason("refuse", refuse)
+    return _readable(Statement(_executable(sql), reason, each, rows, places or {}))
+
+
+def _readable(one: "Statement") -> "Statement":
+    """Return a statement that is valid in some dialect. Raises ValueError for any other.
+
+    Its database is not known yet. If only a function calls the statement, the next chance to reject
+    it would be that call, which may be a Cancel.
+    """
+    errors = []
+    for dialect in ("postgresql", "mysql", "sqlite"):
+        try:
+            one.parsed(backend_named(dialect))
+        except ValueError as error:
+            errors.append(error)
+        else:
+            return one
+    # An error from a dialect in which the SQL could be read names the actual mistake.
+    raise min(errors, key=lambda error: isinstance(error, NotUnderstood))
 
 
 class Statement:
@@ -205,7 +204,7 @@ class Statement:
         self._rows_min, self._rows_max = _row_limits(rows)
         self.is_one_row = each is None and self._rows_min == self._rows_max == 1
         # Without column keys, an INSERT without `values()` has a parameter for each column.
-        compiled = _with_named_parameters(self.sql)
+        compiled = sql.compile()
         types = {name: one.type for one, name in compiled.bind_names.items() if one.required}
         self._types = types
         self.parameters = tuple(types)
@@ -217,31 +216,11 @@ class Statement:
         self.converted = {name for name in types if hasattr(types[name], "process_bind_param")}
         self.places = {name: Places(places[name]).decimal_places for name in places}
         self.scales = [(name, _scale(one.type)) for one, name in compiled.bind_names.items()]
-        text = without_quoted(compiled.string)
-        self.verb = "SELECT" if sql.is_select else _verb(text, compiled.string)
-        inserted, *upsert = _ON_DUPLICATE_KEY.split(text)
-        if self._refuse and upsert:
-            raise ValueError(
-                "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
-                "refuses; allowed: a plain INSERT, or a statement without `refuse`"
-            )
         _reject_defaults(self.sql)
-        self.returns = _RETURNING.search(text) is not None
-        if self.returns and not self.is_one_row:
-            raise ValueError("sql: the result is one row; allowed: RETURNING without each or rows")
-        self._upserts_one_row = bool(upsert) and not _SEVERAL_ROWS.search(inserted)
-        self.variables = _VARIABLE.findall(text)
-        self._operands = _operands(text)
-        text = without_strings(compiled.string)
-        self._table_sql = table[1] if (table := _TABLE.match(text)) else ""
-        self.table = self._table_sql.rpartition(".")[2].strip('"`').lower()
-        self._text = re.sub('["`]', "", text)
+        self._parsed: dict[Backend, ParsedStatement] = {}
         # The parameters that select the row, and when the table's keys were last read for them.
         self._row_key: tuple[str, ...] = ()
         self._key_read_at = -math.inf
-        self._string = compiled.string
-        # Whether a group can cause its refusal, so that only a run of its own can refuse it.
-        self.is_refused_alone = reads_clock(self._text)
         # By the name of a database, each with the time at which it was read.
         self._column_values: dict[str, tuple[ColumnValues, float]] = {}
         # By each action and database in which a plain handler has called it with fitting columns:
@@ -249,8 +228,31 @@ class Statement:
         self._fitting: dict[tuple[str, str], dict[str, str]] = {}
 
     def parsed(self, backend: "Backend") -> ParsedStatement:
-        """Return its assignments and conditions."""
-        return _parsed(self._string, backend)[0]
+        """Return its facts in the dialect of a database. Raises ValueError as `statement` does."""
+        if backend not in self._parsed:
+            self._parsed[backend] = self._read(backend)
+        return self._parsed[backend]
+
+    def _read(self, backend: "Backend") -> ParsedStatement:
+        with requires_extra("trypact.statement"):
+            from trypact.participant.sql.reading import read_statement
+
+        compiled = _compiled_for(self.sql, backend)
+        names = [compiled.escaped_bind_names.get(name, name) for name in self.parameters]
+        parsed = read_statement(compiled.string, names, backend.dialect)
+        if self._refuse and parsed.updates_duplicates:
+            raise ValueError(
+                "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
+                "refuses; allowed: a plain INSERT, or a statement without `refuse`"
+            )
+        if parsed.returned and not self.is_one_row:
+            raise ValueError("sql: the result is one row; allowed: RETURNING without each or rows")
+        return parsed
+
+    @property
+    def verb(self) -> str:
+        """Its first word, which is the same in each dialect in which it was read."""
+        return next(iter(self._parsed.values())).verb
 
     def require_request(
         self, action: str, operation: Operation, request: Annotation, backend: "Backend"
@@ -275,7 +277,7 @@ class Statement:
 
     def null_operands(self, backend: "Backend") -> frozenset[str]:
         """Return the parameters whose null would become the result of a computation."""
-        return _parsed(self._string, backend)[1]
+        return null_operands(self.parsed(backend), backend.functions_skipping_null)
 
     def converts(self, name: str, value: object) -> bool:
         """Whether a parameter's type of SQLAlchemy sends a value in another form."""
@@ -296,10 +298,10 @@ class Statement:
             if isinstance(type_, sa.Enum) and type_.enum_class
         }
 
-    @cached_property
-    def is_simple(self) -> bool:
+    def is_simple(self, dialect: str) -> bool:
         """Whether it changes one row, and neither returns nor reads the result of a Try."""
-        return self.is_one_row and not self.returns and not self.try_fields
+        returned = self.parsed(backend_named(dialect)).returned
+        return self.is_one_row and not returned and not self.try_fields
 
     def __call__(self, call: Call[Any], connection: "SqlHandle", /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.
@@ -314,6 +316,8 @@ class Statement:
             TryChecks({call.operation: self}, transaction.dialect.name).check(
                 call, None, connection
             )
+        else:
+            self._read_after_try(call, transaction.backend)
         self._require_fitting_columns(call, transaction)
         # The caller may catch the refusal, and commit.
         transaction.send(_SAVEPOINT)
@@ -324,6 +328,15 @@ class Statement:
             raise
         transaction.send(f"RELEASE {_SAVEPOINT}")
         return result
+
+    def _read_after_try(self, call: Call[object], backend: "Backend") -> None:
+        """Use the facts from another dialect if necessary, because the branch has to finish."""
+        try:
+            self.parsed(backend)
+        except NotUnderstood as error:
+            message = "%s %s runs with the checks of another dialect: %s"
+            logger.warning(message, call.action, call.operation, error)
+            self._parsed[backend] = next(iter(self._parsed.values()))
 
     def _require_fitting_columns(self, call: Call[object], connection: "SqlConnection") -> None:
         """Raise no Refuse, because a handler that catches it would hide the remedy."""
@@ -370,12 +383,13 @@ class Statement:
             self._read_key(connection)
         runs = []
         backend = connection.backend
+        table = self.parsed(backend).table
         for index, values in enumerate(self.values(call, backend)):
             key = [_sort_key(values[name], backend) for name in self._row_key]
             for name in set(times_in(values)) - self.converted - set(_OF_CALL):
                 rules = self.column_values(call.database, connection)
                 values[name] = rules.bound(name, values[name], connection)
-            runs.append(StatementRun((self.table, *key), index, values))
+            runs.append(StatementRun((table, *key), index, values))
         return sorted(runs)
 
     def lone(self, call: Call[object], fence: Fence) -> LoneStatement:
@@ -401,6 +415,7 @@ class Statement:
         connection: "SqlConnection",
     ) -> Returned:
         """Return the row of RETURNING. Raises the first refusal or error of an execution."""
+        parsed = self.parsed(connection.backend)
         remaining = iter(results)
         for run in runs:
             element = self.element(run.element, run.values)
@@ -410,11 +425,11 @@ class Statement:
                 self._refuse_violation(call, error, element)
                 raise
             # MySQL counts a row twice if an upsert has updated it.
-            changed = min(result.changed, 1) if self._upserts_one_row else result.changed
+            changed = min(result.changed, 1) if parsed.upserts_one_row else result.changed
             if changed < self._rows_min:
                 raise self.too_few_rows(call, run, changed, connection)
             self._reject_further_rows(call, changed, element)
-            if self.returns and result.columns:
+            if parsed.returned and result.columns:
                 return dict(zip((each[0] for each in result.columns), result.rows[0], strict=True))
         return None
 
@@ -493,7 +508,9 @@ class Statement:
                 value = self._parsers[name](value)
             except PayloadError as error:
                 raise Refuse(f"invalid payload: {name} {error}", failed=True) from None
-        elif isinstance(value, str) and (name in self._operands or name in self.places):
+        elif isinstance(value, str) and (
+            name in self.parsed(backend).operands or name in self.places
+        ):
             # A decimal of a Try's result or of protobuf. MySQL would compute with it as a float.
             # PostgreSQL infers the type of digits, which may also be the key in `jsonb - :key`.
             with suppress(ArithmeticError):
@@ -501,7 +518,11 @@ class Statement:
         elif isinstance(value, float) and backend.has_decimals and name not in self.converted:
             # With a float, the server would also convert the column's value to a float.
             is_untyped = backend.infers_types and not self.sql.is_dml
-            value = Decimal(repr(value)) if is_untyped or name in self._operands else value
+            value = (
+                Decimal(repr(value))
+                if is_untyped or name in self.parsed(backend).operands
+                else value
+            )
         return value
 
     def refusal(self, call: Call[object], changed: int = 0) -> str:
@@ -521,20 +542,21 @@ class Statement:
 
     def _read_key(self, connection: "SqlConnection") -> None:
         """Order by the table's unique keys only, because other fields differ between requests."""
-        from sqlalchemy import Table
+        from sqlalchemy import MetaData, Table
 
         from trypact._database.compiled import table_name
 
-        table = self._table_sql
-        if isinstance(target := getattr(self.sql, "table", None), Table):
-            table = table_name(target, connection.dialect, connection.schemas)
+        parsed = self.parsed(connection.backend)
+        schema, name, _ = parsed.tables[0]
+        target = Table(name, MetaData(), schema=schema, quote=True)
+        table = table_name(target, connection.dialect, connection.schemas)
         columns = connection.backend.read_columns(connection.send, table)
         ranks = {name.lower(): rank for name, rank in columns.items()}
-        names = parameters_by_column(self._text, list(ranks), self.parameters)
+        names = parameters_by_column(parsed, list(ranks), self.parameters)
         key = sorted((rank, column) for column in names if (rank := ranks.get(column)))
         named = tuple(names[column] for _, column in key if names[column] not in _OF_CALL)
         of_request = [name for name in self.parameters if name not in _OF_CALL]
-        self._row_key = named or probable_key(self._text, of_request)
+        self._row_key = named or probable_key(parsed, of_request)
         self._key_read_at = time.monotonic()
 
 
@@ -551,9 +573,10 @@ class TryChecks:
         columns: ColumnChecks | None = None,
     ) -> None:
         self._columns = columns
-        self._try_returns = Operation.TRY in statements and statements[Operation.TRY].returns
         self._of_result = {name: 0 for one in statements.values() for name in one.try_fields}
         self._backend = backend_named(dialect)
+        tried = statements.get(Operation.TRY)
+        self._try_returns = bool(tried and tried.parsed(self._backend).returned)
         self._statements = list(dict.fromkeys(statements.values()))
 
     def check(
@@ -698,32 +721,37 @@ def _places(
     return {name: n for name, n in declared.items() if n and name not in one.converted}
 
 
-@lru_cache(maxsize=1024)
-def _parsed(sql: str, backend: "Backend") -> tuple[ParsedStatement, frozenset[str]]:
-    parsed = parse_statement(sql, folds_names=backend.folds_names)
-    return parsed, null_operands(parsed, backend.functions_skipping_null)
-
-
 def require_runnable(
     action: str, statements: Mapping[Operation, Statement], request: Annotation, dialect: str
 ) -> None:
-    """Raise TypeError for statements that would fail at each call."""
+    """Raise TypeError for statements that would fail at each call, and ValueError for bad SQL."""
     backend = backend_named(dialect)
+    parsed = {}
+    for operation, one in statements.items():
+        try:
+            parsed[one] = one.parsed(backend)
+        except ValueError as error:
+            raise ValueError(f"{action} {operation}: {error}") from None
     for operation, one in statements.items():
         one.require_request(action, operation, request, backend)
-        if one.returns and one.verb == "UPDATE" and not backend.has_update_returning:
+        if parsed[one].returned and one.verb == "UPDATE" and not backend.has_update_returning:
             raise TypeError(
                 f"{action}: its {operation} is an UPDATE with RETURNING, which MySQL and MariaDB "
                 "do not have; allowed: a statement without it, or a plain handler"
             )
         tried = statements.get(Operation.TRY)
         is_undeclared = not (one.each or one.declares_rows)
-        if tried is not None and tried.each and tried.table == one.table and is_undeclared:
+        if (
+            tried is not None
+            and tried.each
+            and parsed[tried].table == parsed[one].table
+            and is_undeclared
+        ):
             raise TypeError(
                 f"{action}: its Try changes a row for each of {tried.each}, but its {operation} "
                 f"expects one row; allowed: each={tried.each!r}, or rows=(1, None)"
             )
-        if one.try_fields and tried is not None and not tried.returns:
+        if one.try_fields and tried is not None and not parsed[tried].returned:
             raise TypeError(
                 f"{action}: its {operation} has a parameter :{_TRY_PREFIX}..., but the Try has no "
                 "result; allowed: a Try with RETURNING"
@@ -746,7 +774,7 @@ def _require_typed(
             f"{subject} has each={one.each!r}; allowed: a field of a typed request, such as "
             f"`{one.each}: list[Line]`"
         )
-    for name in one.variables if backend.has_variables else ():
+    for name in one.parsed(backend).variables if backend.has_variables else ():
         if name in fields or name.startswith(_TRY_PREFIX):
             raise TypeError(
                 f"{subject} has @{name}, which MySQL reads as a variable that is NULL unless it is "
@@ -828,6 +856,7 @@ def _scale(type_: "TypeEngine[object]") -> float:
     return math.inf if scale is None else scale
 
 
+@cache
 def backend_named(dialect: str) -> "Backend":
     """Return the backend of a dialect's name."""
     # Imported here, because this module must load without SQLAlchemy.
@@ -891,23 +920,19 @@ def _executable(sql: "str | Sql") -> Sql:
     raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
 
 
-def _with_named_parameters(sql: AnySql) -> "SQLCompiler":
-    """Compile a statement with parameters such as `:sku`.
+def _compiled_for(sql: AnySql, backend: "Backend") -> "SQLCompiler":
+    """Compile a statement in the dialect of a database, with parameters such as `:sku`."""
+    from sqlalchemy import URL, BindTyping
+    from sqlalchemy.exc import CompileError
 
-    An upsert selects the dialect of its database, which would print `%s` or `?`, or add casts.
-    """
-    from sqlalchemy import BindTyping
-
-    dialect_class = cast("type[DefaultDialect]", type(sql.compile().dialect))
+    dialect_class = cast("type[DefaultDialect]", URL.create(backend.dialect).get_dialect())
     dialect = dialect_class(paramstyle="named")
     dialect.bind_typing = BindTyping.NONE
-    return sql.compile(dialect=dialect)
-
-
-def _operands(text: str) -> set[str]:
-    """Return the parameters that a statement adds, subtracts or multiplies."""
-    found = _OPERAND.findall(_AROUND_OPERAND.sub(r"\1\2", text))
-    return {left or right for left, right in found}
+    try:
+        return sql.compile(dialect=dialect)
+    # The upserts of PostgreSQL and SQLite have the same name, but other attributes.
+    except (CompileError, NotImplementedError, AttributeError) as error:
+        raise NotUnderstood(f"its form for {backend.dialect} ({error})") from error
 
 
 @cache
@@ -918,20 +943,6 @@ def _formats(sql_type: type, value_type: type) -> bool:
     if issubclass(value_type, dict | list | tuple):
         return sql_type is not NullType
     return issubclass(sql_type, Uuid)
-
-
-def _verb(text: str, whole: str) -> str:
-    """Return the first word of a text without quoted parts. Raises ValueError for other SQL."""
-    verb = _VERB.match(text)
-    if verb is None or ";" in text:
-        why = "has several statements" if verb else "begins with another word"
-        raise ValueError(f"sql: {whole[:60]!r} {why}; {_ALLOWED}")
-    if _IGNORE.match(text):
-        raise ValueError(
-            "sql: IGNORE alters the values that do not fit their columns; allowed: the "
-            "statement without it, whose Try is refused for a duplicate key"
-        )
-    return verb[1].upper()
 
 
 def _bind_parameters(sql: AnySql) -> "list[BindParameter[object]]":

@@ -17,6 +17,7 @@ from trypact._database.columns import Column
 from trypact.participant.sql.checks import Catalog
 from trypact.participant.sql.expressions import (
     CONDITIONS,
+    ORDERINGS,
     Expression,
     Form,
     ParsedStatement,
@@ -31,9 +32,8 @@ _MYSQL = ("mysql", "mariadb")
 _CLOCKS = ("now", "current_timestamp", "sysdate", "localtimestamp")
 _CLOCK = Column("NOW()", "timestamp(6)", is_nullable=False)
 _CLAMPS = ("GREATEST", "LEAST")
-_ORDERINGS = ("<", ">", "<=", ">=", "BETWEEN")
 # A cast to one of these types keeps all digits of a time, and all of a text.
-_WHOLE_TYPE = re.compile(r"timestamp(tz| with(out)? time zone)?|text|varchar|jsonb?")
+_WHOLE_TYPE = re.compile(r"timestamp(n?tz)?|text|varchar|jsonb?")
 _JSON_OR_TEXT = re.compile(r"(json|text|character)(?!.*\[)")
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -78,13 +78,9 @@ class ColumnValues:
             self._uses.setdefault(text, []).append(use)
         elif form is Form.PARAMETER:
             self._unplaced.add(text)
-        elif between := _between_before(expression):
-            # The parser takes the upper bound for a further condition.
-            self._add(arguments[0], None)
-            self._add(arguments[1], self._compared(between.arguments[0]))
         elif form is Form.CALL and text == "CASE":
             self._add_branches(arguments[::2], arguments[1::2], use)
-        elif form is Form.CALL and text in ("IF", "IIF"):
+        elif form is Form.CALL and text == "IF":
             self._add_branches(arguments[:1], arguments[1:], use)
         elif form is Form.OPERATOR and text in CONDITIONS:
             for left, right in pairs_of(*arguments) if text != "IS" else ():
@@ -104,7 +100,7 @@ class ColumnValues:
         for condition in conditions:
             self._add(condition, None)
             for part in condition.parts():
-                limited.update(part.parameters() if part.text in _ORDERINGS else ())
+                limited.update(part.parameters() if part.text in ORDERINGS else ())
         for result in results:
             is_clamped = limited.intersection(result.parameters())
             self._add(result, use._replace(is_clamped=True) if use and is_clamped else use)
@@ -253,21 +249,12 @@ class ColumnValues:
 def _passed_on(expression: Expression) -> tuple[Expression, ...]:
     """Return the arguments that can become the value of an expression unchanged."""
     form, text, arguments, _ = expression
-    if form is Form.ROW or text in ("COALESCE", "IFNULL", *_CLAMPS):
+    if form is Form.ROW or text in ("COALESCE", *_CLAMPS):
         return arguments
     if text == "CAST":
         type_ = " ".join(filter(None, (part.text for part in arguments[1].parts())))
         return arguments[:1] if _WHOLE_TYPE.fullmatch(type_) else ()
     return arguments[:1] if text == "NULLIF" else ()
-
-
-def _between_before(condition: Expression) -> Expression | None:
-    """Return the BETWEEN whose upper bound is the right side of this AND."""
-    if (condition.form, condition.text) != (Form.OPERATOR, "AND"):
-        return None
-    left = condition.arguments[0]
-    last = left.arguments[1] if (left.form, left.text) == (Form.OPERATOR, "AND") else left
-    return last if (last.form, last.text) == (Form.OPERATOR, "BETWEEN") else None
 
 
 def _is_temporal(column: Column) -> bool:
