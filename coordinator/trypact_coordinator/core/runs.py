@@ -66,7 +66,7 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
     """
     missing = _missing_participants(tx, run)
     unproven = _first_unproven_call(tx, run)
-    # Checked first, because such a call is often the cause of the other branches.
+    # Checked first, because a skipped or unproven call often explains the unlisted branches.
     if missing and not tx.decided:
         cause = (
             _SKIPPED_CALL_CAUSES

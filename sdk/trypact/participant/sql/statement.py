@@ -518,11 +518,8 @@ class Statement:
         elif isinstance(value, float) and backend.has_decimals and name not in self.converted:
             # With a float, the server would also convert the column's value to a float.
             is_untyped = backend.infers_types and not self.sql.is_dml
-            value = (
-                Decimal(repr(value))
-                if is_untyped or name in self.parsed(backend).operands
-                else value
-            )
+            if is_untyped or name in self.parsed(backend).operands:
+                value = Decimal(repr(value))
         return value
 
     def refusal(self, call: Call[object], changed: int = 0) -> str:
