@@ -29,11 +29,11 @@ LONG_MS = LONG_S * 1_000
 
 # The constants of each module that reads them. A name with `_MS` is in milliseconds.
 CONSTANTS = {
-    "trypact._database.adapters.turns": ["TURN_MAX_MS"],
     "trypact._database.dialects.sqlite": ["_BUSY_TIMEOUT_MS"],
     "trypact.client._interactive": ["ROLLBACK_TIMEOUT_S"],
     "trypact.client._rpc": ["CONNECT_TIMEOUT_S", "FINAL_STATUS_TIMEOUT_S"],
-    "trypact.fence.sql.in_turn": ["BATCH_MAX_S"],
+    "trypact.fence.sql.shared_commit.in_turn": ["BATCH_MAX_S"],
+    "trypact.fence.sql.shared_commit.turns": ["TURN_MAX_MS"],
     "trypact.participant.calls.inspection": [
         "_COLUMNS_TIMEOUT_S",
         "_HEALTH_TIMEOUT_S",

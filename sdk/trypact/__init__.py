@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from trypact.contrib.joining import joins
     from trypact.ids import new_xid
     from trypact.outcome import BranchOutcome, Outcome
-    from trypact.participant.handlers.bound import batch_handler, shares_commit
+    from trypact.participant.handlers.marks import batch_handler, shares_commit
     from trypact.participant.participant import Participant
     from trypact.participant.sql.statement import statement
     from trypact.payload.places import Places
@@ -134,7 +134,7 @@ __getattr__ = lazy_exports(
         "ids": ["new_xid"],
         "instrumentation": ["instrumentation"],
         "outcome": ["BranchOutcome", "Outcome"],
-        "participant.handlers.bound": ["batch_handler", "shares_commit"],
+        "participant.handlers.marks": ["batch_handler", "shares_commit"],
         "participant.sql.statement": ["statement"],
         "participant.participant": ["Participant"],
         "payload.places": ["Places"],

@@ -11,6 +11,7 @@ from trypact.call import Answer, IncomingCall
 from trypact.fence import Fence
 from trypact.fence.rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler
 from trypact.fence.store import Work
+from trypact.participant.calls.forms import list_limits
 
 ResultT = TypeVar("ResultT")
 
@@ -57,7 +58,9 @@ def run_batch(
         new = [given[id(one.call)]._replace(try_result=one.try_result) for one in claims]
         return handler(new, handle)
 
-    return fence.run([one.call for one in calls], Work(run, is_batch=True, **work))
+    return fence.run(
+        [one.call for one in calls], Work(run, limits=list_limits, is_batch=True, **work)
+    )
 
 
 def answer_one(participant: Participant, call: IncomingCall) -> Answer:

@@ -26,7 +26,6 @@ from trypact.enums import Kind, Operation
 from trypact.errors import (
     CompletionTooEarly,
     FenceUnavailable,
-    HandlerAnswer,
     InvalidRequest,
     NotPending,
     ParticipantError,
@@ -79,7 +78,7 @@ class Fence(Generic[HandleT]):
     is_async = False
     # Whether the calls of a batch handler can share a local transaction.
     runs_batch_handlers = False
-    # Whether the calls of statements can, and those of handlers with `shares_commit`.
+    # Whether calls that are written for a local transaction of their own can share one.
     groups_calls = False
     # Whether a batch can give up a locked row within a fraction of a second.
     has_short_lock_waits = True
@@ -150,7 +149,7 @@ class Fence(Generic[HandleT]):
             # These rows are final before the handler runs, in case it commits through its driver.
             transaction.store({key: outcome.row for key, outcome in answered.items()}, now)
             if new:
-                results = self._run_handler(transaction, list(new.values()), work)
+                results = work.run(transaction, work.handler, list(new.values()))
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
@@ -158,11 +157,6 @@ class Fence(Generic[HandleT]):
                     self._sleep(SLOW_COMMIT_S)
             transaction.commit()
         return [answered[key] for key in keys]
-
-    def _run_handler(
-        self, transaction: LocalTransaction[HandleT], claims: Sequence[Claim], work: Work[HandleT]
-    ) -> Sequence[HandlerResult]:
-        return transaction.run(partial(work.handler, claims), subject_of(claims[0].call))
 
     def _run_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
         has_run = False
@@ -181,19 +175,18 @@ class Fence(Generic[HandleT]):
             ):
                 # No call has caused this outage, and each one alone would wait for it again.
                 return [FenceUnavailable(driver_message(error))] * len(calls)
-            return self._failed_batch(calls, work, error)
+            return self.fail_batch(calls, work, error)
         return [outcome.result for outcome in outcomes]
 
-    def _failed_batch(
+    def fail_batch(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception
     ) -> list[CallResult]:
         """Report the error of a batch, and return its results."""
         first = calls[0]
         if is_lock_wait(error):
             work.on_lock_wait(first._replace(xid="") if len(calls) > 1 else first)
-        elif not (work.is_statement or work.in_turn or isinstance(error, HandlerAnswer)):
-            message = "the batch handler of %s %s failed for %d calls; they run individually: %s"
-            logger.warning(message, first.action, first.operation, len(calls), type(error).__name__)
+        else:
+            work.on_failed_batch(calls, error)
         logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))
         return [RUN_INDIVIDUALLY] * len(calls)
 
@@ -372,11 +365,6 @@ class Fence(Generic[HandleT]):
         Raises FenceUnavailable.
         """
         return self._retry(lambda: self.store.identity(secrets.token_hex(16)))
-
-
-def subject_of(call: IncomingCall) -> str:
-    """Return the name of a call's handler in error messages."""
-    return f"the handler of {call.action} {call.operation}"
 
 
 def follows_database_error(result: object) -> bool:

@@ -54,7 +54,7 @@ from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse
 from trypact.fence import rules
-from trypact.fence.fence import COMPLETER, Fence, subject_of
+from trypact.fence.fence import COMPLETER, Fence
 from trypact.fence.inspection import (
     CHECKED,
     ExpiredPage,
@@ -65,7 +65,7 @@ from trypact.fence.inspection import (
     RowFilter,
 )
 from trypact.fence.rules import CallResult, Claim, Key, Row, RowColumns
-from trypact.fence.store import UnsupportedDatabase, Work
+from trypact.fence.store import UnsupportedDatabase, Work, subject_of
 
 if pymongo.version_tuple[:2] < (4, 17):
     raise ImportError("the fence on MongoDB needs `ClientSession.bind` of pymongo 4.17 or newer")

@@ -2,9 +2,11 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from trypact._database.errors import ErrorClass
+from trypact._database.time_limits import TimeLimits, user_code_limits
 from trypact.call import IncomingCall
 from trypact.fence.inspection import ExpiredPage, ExpiredRow, FoundRows, InspectQuery, RowFilter
 from trypact.fence.rules import Claim, HandlerResult, Key, Row
@@ -32,26 +34,6 @@ class LoneStatement(NamedTuple):
     values: Mapping[str, object]
     # The reason of the refusal if it changes no row; "" if only the handler can find the reason.
     refusal: str
-
-
-class Work(NamedTuple, Generic[HandleT]):
-    """The participant's part of a local transaction."""
-
-    # Runs the calls that have no stored answer, and returns a result for each in the same order.
-    # An exception rolls back the whole transaction.
-    handler: Callable[[Sequence[Claim], HandleT], Sequence[HandlerResult]]
-    # Whether further calls wait for these. Their waits for locks are then short.
-    is_batch: bool = False
-    # Whether the handler runs only SQL statements, and no code of the user.
-    is_statement: bool = False
-    # Whether the handler runs once for each call of the batch, as if that call were alone.
-    in_turn: bool = False
-    # Receives such a call with the reason why its handler should no longer share commits.
-    on_obstacle: Callable[[IncomingCall, str], None] = lambda call, reason: None
-    # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
-    on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
-    # Provides the handler's statement to a shortcut, which runs it instead of the handler.
-    lone_statement: AbstractContextManager[LoneStatement] | None = None
 
 
 class LocalTransaction(Protocol[HandleT_co]):
@@ -84,6 +66,40 @@ class LocalTransaction(Protocol[HandleT_co]):
     def commit(self) -> None:
         """Commit. Raises the database's error, and FenceUnavailable if the outcome is unknown."""
         ...
+
+
+# Runs the calls that have no stored answer, and returns a result for each in the same order.
+ClaimHandler = Callable[[Sequence[Claim], HandleT], Sequence[HandlerResult]]
+
+
+def subject_of(call: IncomingCall) -> str:
+    """Return the name of a call's handler in error messages."""
+    return f"the handler of {call.action} {call.operation}"
+
+
+def run_guarded(
+    transaction: LocalTransaction[HandleT], handler: ClaimHandler[HandleT], claims: Sequence[Claim]
+) -> Sequence[HandlerResult]:
+    """Run a handler once for all calls, and check that it leaves the transaction intact."""
+    return transaction.run(partial(handler, claims), subject_of(claims[0].call))
+
+
+class Work(NamedTuple, Generic[HandleT]):
+    """The participant's part of a local transaction."""
+
+    handler: ClaimHandler[HandleT]
+    # Runs the handler in the open transaction. An exception rolls back the whole transaction.
+    run: Callable[
+        [LocalTransaction[HandleT], ClaimHandler[HandleT], Sequence[Claim]], Sequence[HandlerResult]
+    ] = run_guarded
+    # Returns the transaction's limits for the calls' timeout. The store sets the wait for locks.
+    limits: Callable[[int], TimeLimits] = user_code_limits
+    # Whether further calls wait for these. They then have one attempt, with short waits for locks.
+    is_batch: bool = False
+    # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
+    on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
+    # Receives the calls of a batch that has failed with any other error.
+    on_failed_batch: Callable[[Sequence[IncomingCall], Exception], None] = lambda calls, error: None
 
 
 class RowStore(Protocol[HandleT]):

@@ -154,8 +154,8 @@ def counter_statements(participant: Participant[Connection]) -> Iterator[str]:
     """Yield the generated statements of a participant's counters, each after its name."""
     for (verb, kind), handlers in participant.runner.actions.handlers.items():
         for operation, handler in handlers.items():
-            if isinstance(handler.statement, CounterStatement) and handler.statement.text:
-                yield f"{kind}.{verb}.{operation}: {handler.statement.text}"
+            if isinstance(handler.function, CounterStatement) and handler.function.text:
+                yield f"{kind}.{verb}.{operation}: {handler.function.text}"
 
 
 def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> None:
@@ -280,7 +280,7 @@ def _add_counter(
         counter = Counter(declaration(**names), takes=takes, refuse=refuse, missing=missing)
         getattr(participant, kind)(verb, handler=counter, request=model, strict=strict)
         for handler in participant.runner.actions.handlers[verb, Kind(kind)].values():
-            one = cast("CounterStatement", handler.statement)
+            one = cast("CounterStatement", handler.function)
             parsed = one.parsed(transaction.backend)
             catalog = Catalog(transaction, [parsed])
             if problem := column_problem(parsed, {}, catalog) or one.fit("", catalog):

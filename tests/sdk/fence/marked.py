@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, shares_commit
-from trypact._database.adapters import turns
-from trypact.fence.sql import in_turn, rows
+from trypact.fence.sql.shared_commit import in_turn, turns
+from trypact.participant.calls import forms as handler_forms
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory
 
@@ -47,7 +47,7 @@ def in_forms(forms: list[tuple[str, str]]) -> pytest.MarkDecorator:
 def remove_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the calls of a batch together, however slow the machine is."""
     monkeypatch.setattr(in_turn, "BATCH_MAX_S", 600)
-    for module in (turns, rows):
+    for module in (turns, handler_forms):
         monkeypatch.setattr(module, "TURN_MAX_MS", 600_000)
 
 

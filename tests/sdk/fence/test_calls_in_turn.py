@@ -16,9 +16,8 @@ from trypact import PENDING, Call, Refuse, RetryLater
 from trypact.call import IncomingCall, Ok, Refused
 from trypact.fence import after_transaction
 from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.fence.sql import in_turn
+from trypact.fence.sql.shared_commit import in_turn, pauses
 from trypact.outbox import Message, Outbox
-from trypact.participant.calls import sharing
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call
 from tests.sdk.fence.marked import (
@@ -308,13 +307,13 @@ def test_paused_handler_shares_commits_again_and_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(sharing, "time", clock)
+    monkeypatch.setattr(pauses, "time", clock)
     declare(inventory, handle, "lock", lambda call, handle: run_sql(handle, "LOCK TABLE stock"))
     calls = tries("lock", 1, 2)
 
     assert inventory.together(*calls) == [ALONE, ALONE]
     assert inventory.participant.runner.batch_key(calls[0]) is None
-    clock.monotonic = lambda: sharing.PAUSE_S
+    clock.monotonic = lambda: pauses.PAUSE_S
     assert inventory.participant.runner.batch_key(calls[0]) is not None
     assert len(warnings(caplog)) == 1
 

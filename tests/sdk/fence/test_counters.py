@@ -147,7 +147,7 @@ def test_lone_operation_of_a_counter_is_one_statement(
 ) -> None:
     create(inventory, 9)
     verbs = [declare(inventory, make("purse", **NAMES)) for make in (counter.take, counter.add)]
-    monkeypatch.setattr("trypact.participant.calls.runner.run_handler", None)
+    monkeypatch.setattr("trypact.participant.calls.forms.run_handler", None)
 
     for verb, end in itertools.product(verbs, ("confirm", "cancel")):
         tried = new_try(verb, Move(1, 2))

@@ -1,7 +1,8 @@
 """SQL statements that a handler in a batch must not run."""
 
 import pytest
-from trypact._database.adapters.sql_text import find_lasting_effect, find_transaction_end, sorted_by
+from trypact._database.adapters.sql_text import find_transaction_end
+from trypact.fence.sql.shared_commit.patterns import find_lasting_effect, sorted_by
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,14 @@ from trypact.enums import Kind, Operation
 from trypact.errors import RetryLater
 from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult
 from trypact.participant.calls import scheduler as scheduler_module
+from trypact.participant.calls.forms import BatchKey
 from trypact.participant.calls.scheduler import Scheduler
 
 from tests.support.stopped_clock import StoppedClock
 from tests.support.waiting import SECONDS_MAX
+
+USUAL = BatchKey()
+OTHER = BatchKey()
 
 
 def call(
@@ -55,9 +59,9 @@ class FakeParticipant:
         # Set once as many async handlers run as there are workers.
         self.full = asyncio.Event()
 
-    def batch_key(self, call: IncomingCall) -> str | None:
+    def batch_key(self, call: IncomingCall) -> BatchKey | None:
         xid = call.xid
-        return None if xid.startswith("single") else "other" if xid.startswith("other") else "usual"
+        return None if xid.startswith("single") else OTHER if xid.startswith("other") else USUAL
 
     def run(self, calls: Sequence[IncomingCall], *, is_batch: bool) -> Sequence[CallResult]:
         if is_batch:

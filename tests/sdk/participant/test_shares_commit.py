@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from trypact.participant.calls.scheduler import Scheduler
 from tests.sdk.fence.marked import remove_time_limits
 from tests.support.waiting import SECONDS_MAX
 
-Submit = Callable[[int], "asyncio.Future[object]"]
+Submit = Callable[..., "asyncio.Future[object]"]
 
 
 def nothing(call: Call[Any], connection: Any) -> None:
@@ -101,9 +101,8 @@ def test_mark_applies_to_functions_and_classes_in_any_order_of_decorators(
 
     assert [
         f"{verb} {operation}"
-        for (verb, _), handlers in bank.runner.actions.handlers.items()
-        for operation, handler in handlers.items()
-        if handler.shares_commit
+        for verb, kind in bank.runner.actions.handlers
+        for operation in bank.runner.forms.marked_operations(f"bank.{verb}", kind)
     ] == [
         "inner try",
         "outer try",
@@ -159,18 +158,22 @@ async def test_start_warns_of_settings_with_which_no_commit_is_shared(
 # ---------------------------------------------------------------- batches
 
 
-@asynccontextmanager
-async def serving(engine: sa.Engine, handler: Any) -> AsyncIterator[Submit]:
-    """Provide a function that delivers a number to a marked handler, with that number as xid."""
+def serving(engine: sa.Engine, handler: Any) -> AbstractAsyncContextManager[Submit]:
     bank = bank_on(engine)
     bank.message("credit", handler=shares_commit(handler))
+    return scheduling(bank)
+
+
+@asynccontextmanager
+async def scheduling(bank: Participant[sa.Connection]) -> AsyncIterator[Submit]:
+    """Provide a function that delivers a number to `bank.credit`, with that number as xid."""
     loop = asyncio.get_running_loop()
     scheduler = Scheduler(bank.runner, loop)
 
-    def submit(number: int) -> "asyncio.Future[object]":
+    def submit(number: int, payload_bytes: int = 0) -> "asyncio.Future[object]":
         answer = loop.create_future()
         call = IncomingCall(str(number), "b", "bank.credit", Kind.MESSAGE, Operation.DELIVER)
-        scheduler.submit(call._replace(payload=b"%d" % number), answer.set_result)
+        scheduler.submit(call._replace(payload=b"%*d" % (payload_bytes, number)), answer.set_result)
         return answer
 
     try:
@@ -202,6 +205,23 @@ async def test_batch_has_at_most_32_calls_in_the_order_of_their_payloads(
         assert await asyncio.gather(*map(submit, range(49, 9, -1))) == [Ok()] * 40
 
     assert sorted(by_transaction.values()) == [list(range(10, 18)), list(range(18, 50))]
+
+
+@on("postgresql")
+async def test_batch_of_statements_ends_at_64_kib_of_payloads(engine: sa.Engine) -> None:
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE log (xid TEXT, tx BIGINT DEFAULT txid_current())")
+    bank = bank_on(engine, workers=1)
+    bank.message("credit", handler=statement("INSERT INTO log (xid) VALUES (:xid)"))
+    half = 32 * 1024
+    sizes = [half, half, 1, half, half, 3 * half, 1, 1]
+
+    async with scheduling(bank) as submit:
+        assert await asyncio.gather(*map(submit, range(8), sizes)) == [Ok()] * 8
+
+    with engine.connect() as connection:
+        batches = "SELECT string_agg(xid, '' ORDER BY xid) FROM log GROUP BY tx ORDER BY tx"
+        assert connection.scalars(sa.text(batches)).all() == ["01", "23", "4", "5", "67"]
 
 
 @on("postgresql")

@@ -81,7 +81,6 @@ class SqlRows(Generic[HandleT]):
         transaction: the open transaction.
         sql: the statements for its database.
         limits: those that the claim applies on PostgreSQL; None in the application's transaction.
-        is_guarded: whether the handler is code of the user. Otherwise it receives `transaction`.
     """
 
     def __init__(
@@ -89,13 +88,10 @@ class SqlRows(Generic[HandleT]):
         transaction: SqlTransaction,
         sql: "Upserts",
         limits: TimeLimits | None = None,
-        *,
-        is_guarded: bool = True,
     ) -> None:
         self.transaction = transaction
         self._sql = sql
         self._limits = limits
-        self._is_guarded = is_guarded
         # The claimed rows, as this transaction has written them; None for a marked row.
         self._written: dict[Key, Row | None] = {}
         self._claimed_at = 0
@@ -118,9 +114,7 @@ class SqlRows(Generic[HandleT]):
         return [Claim(call, before[key_of(call)]) for call in calls]
 
     def run(self, handler: Callable[[HandleT], ResultT], subject: str) -> ResultT:
-        if self._is_guarded:
-            return self.transaction.run(handler, subject)
-        return handler(self.transaction)  # type: ignore[arg-type]
+        return self.transaction.run(handler, subject)
 
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         changed = []

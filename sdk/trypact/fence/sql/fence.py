@@ -1,30 +1,21 @@
 """The base class of the fences in SQL databases."""
 
 import logging
-import math
-import time
-from collections.abc import Callable, Sequence
-from typing import cast
+from collections.abc import Callable
 
 from sqlalchemy import Table
 
 from trypact._database.adapters.guard import SqlConnection, SqlDatabase
-from trypact._database.adapters.turns import TransactionScope
 from trypact._database.dialects import backend_of
 from trypact._database.time_limits import time_limits
 from trypact.call import IncomingCall
 from trypact.fence.fence import Fence
-from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResult
-from trypact.fence.sql.claim import SqlRows
-from trypact.fence.sql.in_turn import CallsInTurn
+from trypact.fence.rules import CallResult
 from trypact.fence.sql.one_round_trip import fits_one_round_trip, run_in_one_round_trip
 from trypact.fence.sql.rows import FenceTable
-from trypact.fence.store import HandleT, LocalTransaction, ResultT, Work
+from trypact.fence.store import HandleT, LoneStatement, ResultT
 
 logger = logging.getLogger("trypact.fence")
-
-# The catalog is read again after this time, because a migration may have added a trigger.
-SCOPE_AGE_MAX_S = 10.0
 
 
 class SqlFence(Fence[HandleT]):
@@ -50,8 +41,6 @@ class SqlFence(Fence[HandleT]):
         self.is_async = database.dialect.is_async
         self.groups_calls = backend_of(self.dialect).has_server
         self._has_checked_level = False
-        self._scope = TransactionScope()
-        self._scope_read_at = -math.inf
 
     def create_tables(self) -> None:
         """Create the fence's table, or add the columns that an earlier version lacks."""
@@ -66,30 +55,14 @@ class SqlFence(Fence[HandleT]):
 
         return self._retry(attempt)
 
-    def run(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
-        """Answer calls as `Fence.run` describes. Only batch handlers share at any level."""
-        try:
-            if work.is_batch and (work.is_statement or work.in_turn):
-                self.check_isolation()
-                if not self.groups_calls:
-                    return [RUN_INDIVIDUALLY] * len(calls)
-                if work.lone_statement and fits_one_round_trip(self.database):
-                    with work.lone_statement as statement:
-                        return [run_in_one_round_trip(self._rows, calls[0], statement, self.now())]
-        except Exception as error:
-            return self._failed_batch(calls, work, error)
-        return super().run(calls, work)
+    @property
+    def fits_one_round_trip(self) -> bool:
+        """Whether the database and its driver allow `run_in_one_round_trip`."""
+        return fits_one_round_trip(self.database)
 
-    def _run_handler(
-        self, transaction: LocalTransaction[HandleT], claims: Sequence[Claim], work: Work[HandleT]
-    ) -> Sequence[HandlerResult]:
-        if not work.in_turn:
-            return super()._run_handler(transaction, claims, work)
-        rows = cast("SqlRows[HandleT]", transaction)
-        if time.monotonic() - self._scope_read_at >= SCOPE_AGE_MAX_S:
-            self._scope = TransactionScope.read(rows.transaction)
-            self._scope_read_at = time.monotonic()
-        return CallsInTurn(rows, work, self._scope).run(claims)
+    def run_in_one_round_trip(self, call: IncomingCall, statement: LoneStatement) -> CallResult:
+        """Answer a call with one SQL statement. Raises TryTooLate and the database's errors."""
+        return run_in_one_round_trip(self._rows, call, statement, self.now())
 
     def check_isolation(self) -> None:
         """Require READ COMMITTED. At a stricter level, a group shares a snapshot and gap locks."""

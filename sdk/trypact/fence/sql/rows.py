@@ -12,9 +12,9 @@ from trypact._database.errors import ErrorClass
 from trypact._database.time_limits import (
     LONG_LOCK_WAIT_MS,
     SHORT_LOCK_WAIT_MS,
-    TURN_MAX_MS,
     TimeLimits,
     time_limits,
+    user_code_limits,
 )
 from trypact.call import IncomingCall
 from trypact.fence.inspection import (
@@ -29,9 +29,6 @@ from trypact.fence.sql.claim import UPSERTS, SqlRows
 from trypact.fence.sql.table import MARKER_XID, Statements, key_values
 from trypact.fence.store import HandleT, Work
 
-# A handler that also writes through a connection of its own can wait for a row that its batch has
-# locked. The server cannot detect this deadlock, because the batch's session is only idle.
-BATCH_IDLE_TIMEOUT_MS = 3_000
 # One page of changed rows scans so many keys, and returns so many rows.
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
@@ -76,17 +73,14 @@ class FenceTable(Generic[HandleT]):
     def begin(
         self, calls: Sequence[IncomingCall] = (), work: Work[HandleT] | None = None
     ) -> Iterator[SqlRows[HandleT]]:
-        is_statement = work is not None and work.is_statement
         timeout_ms = max([call.timeout_ms for call in calls], default=0)
-        limits = time_limits(timeout_ms, runs_user_code=not is_statement)
-        if work is not None and work.is_batch:
-            handler_ms = TURN_MAX_MS if work.in_turn else BATCH_IDLE_TIMEOUT_MS
-            idle_ms = limits.idle_ms if is_statement else handler_ms
-            limits = TimeLimits(limits.deadline_ms, idle_ms).with_lock_wait(SHORT_LOCK_WAIT_MS)
+        limits = work.limits(timeout_ms) if work else user_code_limits(timeout_ms)
+        if work and work.is_batch:
+            limits = limits.with_lock_wait(SHORT_LOCK_WAIT_MS)
         else:
             limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)
         with self.transaction(limits) as opened:
-            yield SqlRows(opened, self._upserts, limits, is_guarded=not is_statement)
+            yield SqlRows(opened, self._upserts, limits)
 
     def join(self, handle: HandleT) -> SqlRows[HandleT]:
         return SqlRows(self.database.join(handle), self._upserts)

@@ -9,7 +9,7 @@ from trypact.call import Answer, IncomingCall, Ok, Refused, decode_result
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.participant.calls.coordinator_clock import CoordinatorClock
 from trypact.participant.calls.databases import DatabaseChosen, OtherFence
-from trypact.participant.calls.runner import Rehearsed
+from trypact.participant.calls.forms import Rehearsed
 from trypact.participant.calls.scheduler import Overloaded
 from trypact.participant.calls.transient import is_transient
 from trypact.participant.handlers.actions import HandlerNotFound

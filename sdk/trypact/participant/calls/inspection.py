@@ -23,7 +23,6 @@ from trypact.participant.calls.answers import error_answer, other_fence_answer
 from trypact.participant.calls.databases import OtherFence
 from trypact.participant.calls.runner import Runner, UnfitColumn
 from trypact.participant.calls.scheduler import ContextFactory
-from trypact.participant.calls.sharing import marked_operations
 from trypact.protocol.ids import PING_BRANCH
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import transaction_pb2
@@ -75,7 +74,7 @@ class FenceInspector:
         if len(request.branches) > INSPECTED_BRANCHES_MAX:
             return _error(f"Inspect names more than {INSPECTED_BRANCHES_MAX} branches")
         if kind := from_wire(Kind, request.shared_commits_of.kind):
-            marked = marked_operations(self._runner.actions, request.shared_commits_of.name, kind)
+            marked = self._runner.forms.marked_operations(request.shared_commits_of.name, kind)
             return InspectResponse(shared_operations=[operation.wire for operation in marked])
         databases = self._runner.databases
         if databases.are_named and not request.database:

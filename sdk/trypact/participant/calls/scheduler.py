@@ -15,8 +15,8 @@ Calls that may share a local transaction wait in one queue, and a batch contains
 arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
 With a `batch_delay`, the next batch also collects calls for as long as the previous one took
-(docs/decisions/0025-one-path-for-a-call.md). If a handler with `shares_commit` hangs, the database
-ends its transaction, and the other calls of its batch run individually without waiting for it.
+(docs/decisions/0025-one-path-for-a-call.md). The `BatchKey` of a queue limits the size of its
+batches, and decides whether the other calls leave a batch in which one call hangs.
 
 Several databases share the workers, and each has queues of its own. The calls to a database that
 has stalled no longer count as workers of the others, so that it does not stop them.
@@ -34,16 +34,16 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple, TypeVarTuple
 
 from trypact._database.errors import causes, is_lock_timeout
-from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS
+from trypact._database.time_limits import TURN_MAX_MS
 from trypact._threads import in_own_thread
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, RetryLater
 from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
 from trypact.participant.calls.databases import DatabaseChosen, OtherFence
+from trypact.participant.calls.forms import BatchKey
 from trypact.participant.calls.lock_waits import LockWaits, retry_of_waiter
-from trypact.participant.calls.runner import IN_TURN, Runner
-from trypact.participant.calls.sharing import CALLS_IN_TURN_MAX
+from trypact.participant.calls.runner import Runner
 
 logger = logging.getLogger("trypact.participant")
 
@@ -107,14 +107,11 @@ class _Database:
 class _Queue:
     """The calls of one database with one batch key, or the individual calls of one handler."""
 
-    def __init__(self, database: _Database, batch_key: Hashable | None, batch_size: int) -> None:
+    def __init__(self, database: _Database, batch_key: BatchKey | None, batch_size: int) -> None:
         self.database = database
-        self.has_batches = batch_key is not None
-        self.runs_in_turn = batch_key == IN_TURN
-        # The number of calls that a worker takes at once.
-        self.size = batch_size if self.has_batches else 1
-        if self.runs_in_turn:
-            self.size = min(batch_size, CALLS_IN_TURN_MAX)
+        self.batch_key = batch_key
+        # The largest number of calls that a worker takes at once.
+        self.size = min(batch_size, batch_key.calls_max) if batch_key else 1
         self.running = 0
         # The last end of a call, or else the start of the first running call.
         self.progressed_at = 0.0
@@ -123,6 +120,21 @@ class _Queue:
         self.delay: TimerHandle | None = None
         # The running batch that the next one waits for.
         self.blocking: _Batch | None = None
+
+    def next_size(self) -> int:
+        """Return the number of calls that the next worker takes."""
+        size = min(self.size, len(self.calls))
+        if self.batch_key and size > 1:
+            free_bytes = self.batch_key.payload_bytes_max
+            # An iterator would fail on a worker's thread when the event loop appends a call.
+            for n in range(size):
+                free_bytes -= len(self.calls[n].call.payload)
+                if free_bytes < 0:
+                    return max(n, 1)
+        return size
+
+    def has_full_batch(self) -> bool:
+        return len(self.calls) >= self.size or self.next_size() < len(self.calls)
 
     def end_delay(self) -> None:
         if self.delay is not None:
@@ -177,8 +189,8 @@ class Scheduler:
         self._collects = False
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
-        # The running batches of several calls in turn, by their `id`.
-        self._in_turn: dict[int, _Batch] = {}
+        # The running batches that have an `on_hanging`, by their `id`.
+        self._watched: dict[int, tuple[_Batch, Callable[[IncomingCall], None]]] = {}
         self._timeout_check: TimerHandle | None = None
         # Running local transactions.
         self._running = 0
@@ -253,7 +265,7 @@ class Scheduler:
             self._add(other)
         _notify(queued, Overloaded())
 
-    def _queue_for(self, queued: _QueuedCall, batch_key: Hashable | None) -> _Queue:
+    def _queue_for(self, queued: _QueuedCall, batch_key: BatchKey | None) -> _Queue:
         call = queued.call
         database = queued.call.database
         key = (database, (call.action, call.operation) if batch_key is None else batch_key)
@@ -281,8 +293,8 @@ class Scheduler:
                 each.running += 1
                 if each.running == 1:
                     each.progressed_at = self._loop.time()
-            if queue.has_batches:
-                self._start_batch(_Batch(queue, queued, self._loop.time()))
+            if queue.batch_key:
+                self._start_batch(_Batch(queue, queued, self._loop.time()), queue.batch_key)
             else:
                 self._start_worker(self._run_individually, queue, queued[0])
 
@@ -304,12 +316,12 @@ class Scheduler:
     def _is_ready(self, queue: _Queue) -> bool:
         if not queue.calls or queue.blocking is not None:
             return False
-        return queue.delay is None or len(queue.calls) >= queue.size
+        return queue.delay is None or queue.has_full_batch()
 
     def _take(self, queue: _Queue) -> list[_QueuedCall]:
         """Remove and return the first calls of a queue; drop those that have waited too long."""
         with self._removal:
-            first = [queue.calls.popleft() for _ in range(min(queue.size, len(queue.calls)))]
+            first = [queue.calls.popleft() for _ in range(queue.next_size())]
         now = self._loop.time()
         for queued in first:
             if queued.start_before <= now:
@@ -325,15 +337,14 @@ class Scheduler:
         limit_ms = self._databases[call.database].lock_waits.limit_ms(call, now, remaining_s)
         return queued._replace(call=call._replace(lock_wait_ms=limit_ms))
 
-    def _start_batch(self, batch: _Batch) -> None:
+    def _start_batch(self, batch: _Batch, key: BatchKey) -> None:
         batch.queue.end_delay()
         if self._runner.batch_size > 1:
             batch.queue.blocking = batch
-        if batch.queue.runs_in_turn and len(batch.queued) > 1:
-            # The rows of a function are unknown, but a payload usually begins with their key. So
-            # this order avoids most deadlocks with the batches of other instances.
+        if key.sorts_payloads:
             batch.queued.sort(key=lambda one: one.call.payload)
-            self._in_turn[id(batch)] = batch
+        if key.on_hanging and len(batch.queued) > 1:
+            self._watched[id(batch)] = batch, key.on_hanging
         timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
         self._start_worker(self._run_batch, batch, timer)
 
@@ -409,7 +420,7 @@ class Scheduler:
     def _on_batch_done(self, batch: _Batch, timer: TimerHandle, finished: list[_Finished]) -> None:
         timer.cancel()
         queue, queued, started_at = batch
-        self._in_turn.pop(id(batch), None)
+        self._watched.pop(id(batch), None)
         if len(queued) < len(finished):
             finished = [(one, result) for one, result in finished if one is queued[0]]
         has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
@@ -489,19 +500,19 @@ class Scheduler:
 
     def _leave_hanging_batches(self) -> None:
         """Queue the calls that share a batch with a hanging handler again, as individual calls."""
-        if not self._in_turn:
+        if not self._watched:
             return
         hanging = self._runner.running.running_for(_HANGING_S)
-        for batch in list(self._in_turn.values()):
+        for batch, on_hanging in list(self._watched.values()):
             cause = next((one for one in batch.queued if key_of(one.call) in hanging), None)
             if cause is None:
                 continue
-            self._runner.pauses.pause(cause.call, TOO_SLOW)
+            on_hanging(cause.call)
             for queued in batch.queued:
                 if queued is not cause:
                     self._queue_for(queued, None).calls.append(queued)
             batch.queued[:] = [cause]
-            del self._in_turn[id(batch)]
+            del self._watched[id(batch)]
 
 
 def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, Union, cast
 
 from trypact._database.loaded_types import is_loaded_type
 from trypact.enums import Kind, Operation
-from trypact.participant.handlers.bound import is_statement
+from trypact.participant.handlers.marks import is_statement
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection

@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
 from trypact.call import Call
 from trypact.fence.fence import Fence
-from trypact.participant.handlers.bound import is_batch_handler, is_statement
+from trypact.participant.handlers.marks import is_batch_handler, is_statement
 
 
 def handler_name(handler: object) -> str:

@@ -15,7 +15,6 @@ from trypact_coordinator.transport import inspection, wire
 from trypact.call import IncomingCall
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import Refuse, TrypactError
-from trypact.participant.calls.sharing import marked_operations
 from trypact.participant.participant import Participant
 from trypact.protocol.channels import connect_timeout
 from trypact.testing.in_process_participant import InProcessParticipant
@@ -159,7 +158,7 @@ class LocalTarget:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
 
     async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
-        return marked_operations(self.participant.runner.actions, action, kind)
+        return self.participant.runner.forms.marked_operations(action, kind)
 
     def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
         """Whether a payload fits the action's request type, with the places that it declares."""

@@ -8,18 +8,19 @@ import logging
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Generic
+from typing import Generic, cast
 
 from trypact._database.adapters.guard import savepoint_problem
-from trypact._database.adapters.turns import TransactionScope, Turns
 from trypact._database.after_transaction import has_callbacks
 from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
 from trypact._database.time_limits import TOO_SLOW
 from trypact.errors import HandlerAnswer
-from trypact.fence.fence import follows_database_error, subject_of
+from trypact.fence.fence import follows_database_error
 from trypact.fence.rules import RUN_INDIVIDUALLY, Claim, HandlerResult, Rerun
 from trypact.fence.sql.claim import SqlRows
-from trypact.fence.store import HandleT, Work
+from trypact.fence.sql.shared_commit.pauses import Pauses
+from trypact.fence.sql.shared_commit.turns import ScopeCache, Turns
+from trypact.fence.store import ClaimHandler, HandleT, LocalTransaction, subject_of
 
 logger = logging.getLogger("trypact.fence")
 
@@ -30,16 +31,31 @@ BATCH_MAX_S = 0.2
 _USES_CALLBACKS = "uses after_transaction"
 
 
-class CallsInTurn(Generic[HandleT]):
+def run_in_turn(
+    scope: ScopeCache,
+    pauses: Pauses,
+    transaction: LocalTransaction[HandleT],
+    handler: ClaimHandler[HandleT],
+    claims: Sequence[Claim],
+) -> list[HandlerResult]:
+    """Run the handler once for each call. Raises an error that affects the whole transaction."""
+    rows = cast("SqlRows[HandleT]", transaction)
+    turns = Turns(rows.transaction, scope.get(rows.transaction))
+    return _CallsInTurn(rows, turns, handler, pauses).run(claims)
+
+
+class _CallsInTurn(Generic[HandleT]):
     """The calls of one local transaction that have no stored answer."""
 
-    def __init__(self, rows: SqlRows[HandleT], work: Work[HandleT], scope: TransactionScope):
+    def __init__(
+        self, rows: SqlRows[HandleT], turns: Turns, handler: ClaimHandler[HandleT], pauses: Pauses
+    ) -> None:
         self._rows = rows
-        self._work = work
-        self._turns = Turns(rows.transaction, scope)
+        self._turns = turns
+        self._handler = handler
+        self._pauses = pauses
 
     def run(self, claims: Sequence[Claim]) -> list[HandlerResult]:
-        """Return a result for each call. Raises an error that affects the whole transaction."""
         results: list[HandlerResult] = [RUN_INDIVIDUALLY] * len(claims)
         end_at = time.monotonic() + BATCH_MAX_S
         for n, claim in enumerate(claims):
@@ -57,7 +73,7 @@ class CallsInTurn(Generic[HandleT]):
 
     def _answer(self, claim: Claim) -> HandlerResult:
         turns = self._turns
-        handler = partial(self._work.handler, [claim])
+        handler = partial(self._handler, [claim])
         result: HandlerResult = RUN_INDIVIDUALLY
         try:
             try:
@@ -85,11 +101,11 @@ class CallsInTurn(Generic[HandleT]):
 
     def _report_obstacle(self, claim: Claim) -> None:
         if self._turns.obstacle:
-            self._work.on_obstacle(claim.call, self._turns.obstacle)
+            self._pauses.pause(claim.call, self._turns.obstacle)
         elif has_callbacks():
-            self._work.on_obstacle(claim.call, _USES_CALLBACKS)
+            self._pauses.pause(claim.call, _USES_CALLBACKS)
         elif self._turns.is_slow:
-            self._work.on_obstacle(claim.call, TOO_SLOW)
+            self._pauses.pause(claim.call, TOO_SLOW)
 
     def _retract(self, claims: Sequence[Claim]) -> None:
         """Remove the successes that the claim has recorded in advance for calls without writes.

@@ -9,6 +9,7 @@ that uses one of them has an *obstacle*: its writes are undone, and its call run
 """
 
 import asyncio
+import math
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -19,17 +20,15 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.adapters.guard import SqlConnection, SqlTransaction
-from trypact._database.adapters.sql_text import (
-    find_lasting_effect,
-    is_write,
-    reads_clock,
-    sorted_by,
-    words_of,
-)
+from trypact._database.adapters.sql_text import is_write, reads_clock
 from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS
 from trypact.errors import ParticipantError
+from trypact.fence.sql.shared_commit.patterns import find_lasting_effect, sorted_by, words_of
 
 ResultT = TypeVar("ResultT")
+
+# The catalog is read again after this time, because a migration may have added a trigger.
+SCOPE_AGE_MAX_S = 10.0
 
 _SAVEPOINT = "trypact_turn"
 _SET = f"SAVEPOINT {_SAVEPOINT}"
@@ -62,6 +61,21 @@ class TransactionScope(NamedTuple):
             frozenset(name for name, _ in columns),
             frozenset(name for name, has_clock in columns if has_clock),
         )
+
+
+class ScopeCache:
+    """The `TransactionScope` of one database."""
+
+    def __init__(self) -> None:
+        self._scope = TransactionScope()
+        self._read_at = -math.inf
+
+    def get(self, connection: SqlConnection) -> TransactionScope:
+        """Return the scope, and read it first if it is too old. Raises the library's errors."""
+        if time.monotonic() - self._read_at >= SCOPE_AGE_MAX_S:
+            self._scope = TransactionScope.read(connection)
+            self._read_at = time.monotonic()
+        return self._scope
 
 
 class ConnectionChanged(Exception):

@@ -1,0 +1,1 @@
+"""Runs the calls of handlers with `shares_commit` in one local transaction."""
