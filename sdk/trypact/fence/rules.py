@@ -110,13 +110,16 @@ class Claim(NamedTuple):
 class Rerun(Enum):
     """The result of a call that its batch has not answered.
 
-    The call runs again alone. If the batch's commit was in doubt, the row then shows its outcome.
+    The call runs again. If the batch's commit was in doubt, the row then shows its outcome.
     """
 
     INDIVIDUALLY = "individually"
+    # The batch has ended before the call's handler started.
+    IN_NEXT_BATCH = "in the next batch"
 
 
 RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
+RUN_IN_NEXT_BATCH: Final = Rerun.IN_NEXT_BATCH
 
 # A handler's result for one call. Only bytes and PENDING may have writes.
 HandlerResult = bytes | PendingType | Exception | Rerun

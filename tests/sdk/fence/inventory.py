@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from trypact import Participant, statement
 from trypact.call import IncomingCall
 from trypact.enums import Kind, Operation
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
 from trypact.payload import encode
 
 from tests.support.calls import answer_many, answer_one
@@ -60,7 +60,7 @@ class Inventory:
         if self.participant.runner.batch_key(calls[0]) is not None:
             results = self.together(*calls)
         return [
-            self.individually(one) if result is RUN_INDIVIDUALLY else result
+            self.individually(one) if isinstance(result, Rerun) else result
             for one, result in zip(calls, results, strict=True)
         ]
 

@@ -46,7 +46,8 @@ def in_forms(forms: list[tuple[str, str]]) -> pytest.MarkDecorator:
 
 def remove_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the calls of a batch together, however slow the machine is."""
-    monkeypatch.setattr(in_turn, "BATCH_MAX_S", 600)
+    for module in (in_turn, handler_forms):
+        monkeypatch.setattr(module, "BATCH_MAX_S", 600)
     for module in (turns, handler_forms):
         monkeypatch.setattr(module, "TURN_MAX_MS", 600_000)
 

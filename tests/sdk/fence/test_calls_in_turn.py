@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session, registry
 from trypact import PENDING, Call, Refuse, RetryLater
 from trypact.call import IncomingCall, Ok, Refused
 from trypact.fence import after_transaction
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence.rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY
 from trypact.fence.sql.shared_commit import in_turn, pauses
 from trypact.outbox import Message, Outbox
 
@@ -504,7 +504,7 @@ def test_batch_ends_after_a_handler_that_holds_a_lock_until_the_commit(
     declare(inventory, handle, "locked", locked)
     calls = tries("locked", 1, 2)
 
-    assert inventory.together(*calls) == [ALONE, ALONE]
+    assert inventory.together(*calls) == [ALONE, RUN_IN_NEXT_BATCH]
     assert inventory.store.stock()[2] == 0
     assert not lock.locked()
     assert inventory.participant.runner.batch_key(calls[1]) is None
@@ -522,7 +522,7 @@ def test_calls_that_have_not_started_in_time_leave_the_batch_without_a_trace(
     monkeypatch.setattr(in_turn, "BATCH_MAX_S", 0)
     calls = [call(*one, 1, "sell") for one in (("try", "x"), ("try", "y"), ("cancel", "sell0"))]
 
-    assert inventory.together(*calls) == [Ok(), ALONE, ALONE]
+    assert inventory.together(*calls) == [Ok(), RUN_IN_NEXT_BATCH, RUN_IN_NEXT_BATCH]
     assert inventory.store.stock()[2] == 3
     assert [inventory.individually(one) for one in calls] == [Ok()] * 3
     assert inventory.store.stock()[2] == 5

@@ -5,6 +5,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from trypact import Call, Participant, RetryLater, batch_handler, shares_commit,
 from trypact.call import IncomingCall, Ok
 from trypact.enums import Kind, Operation
 from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.fence.sql.shared_commit import in_turn
 from trypact.participant.calls.scheduler import Scheduler
 
 from tests.sdk.fence.marked import remove_time_limits
@@ -158,8 +160,8 @@ async def test_start_warns_of_settings_with_which_no_commit_is_shared(
 # ---------------------------------------------------------------- batches
 
 
-def serving(engine: sa.Engine, handler: Any) -> AbstractAsyncContextManager[Submit]:
-    bank = bank_on(engine)
+def serving(engine: sa.Engine, handler: Any, **options: Any) -> AbstractAsyncContextManager[Submit]:
+    bank = bank_on(engine, **options)
     bank.message("credit", handler=shares_commit(handler))
     return scheduling(bank)
 
@@ -205,6 +207,30 @@ async def test_batch_has_at_most_32_calls_in_the_order_of_their_payloads(
         assert await asyncio.gather(*map(submit, range(49, 9, -1))) == [Ok()] * 40
 
     assert sorted(by_transaction.values()) == [list(range(10, 18)), list(range(18, 50))]
+
+
+@on("postgresql", "mariadb")
+async def test_calls_that_have_not_started_in_time_form_the_next_batch_before_newer_calls(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remove_time_limits(monkeypatch)
+    # Only the duration of a shared commit now keeps the next batch from starting beside it.
+    monkeypatch.setattr("trypact.participant.calls.scheduler.BATCH_WAIT_MAX_S", 0)
+    by_transaction: dict[object, list[int]] = {}
+    # Each call takes one second of this clock, so a batch has time for three calls.
+    clock = SimpleNamespace(monotonic=lambda: sum(map(len, by_transaction.values())))
+    monkeypatch.setattr(in_turn, "time", clock)
+    monkeypatch.setattr(in_turn, "BATCH_MAX_S", 3)
+
+    def record(call: Call[int], connection: sa.Connection) -> None:
+        credit(connection, 1)
+        by_transaction.setdefault(connection.get_transaction(), []).append(call.request)
+
+    async with serving(engine, record, batch_size=8) as submit:
+        assert await asyncio.gather(*map(submit, range(9, -1, -1))) == [Ok()] * 10
+
+    assert list(by_transaction.values()) == [[2, 3, 4], [5, 6, 7], [8, 9], [0, 1]]
+    assert balances(engine) == [10, 0]
 
 
 @on("postgresql")

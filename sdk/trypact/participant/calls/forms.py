@@ -16,7 +16,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
-from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS, TimeLimits, time_limits
+from trypact._database.time_limits import (
+    BATCH_MAX_S,
+    TOO_SLOW,
+    TURN_MAX_MS,
+    TimeLimits,
+    time_limits,
+)
 from trypact.call import Call, IncomingCall, require_finished
 from trypact.enums import Kind, Operation
 from trypact.errors import HandlerAnswer, ParticipantError, Refuse
@@ -60,6 +66,9 @@ class BatchKey:
     calls_max: int = sys.maxsize
     # For all calls together. A larger call forms a batch of its own.
     payload_bytes_max: int = sys.maxsize
+    # The time after which a batch ends by itself, if it does. The next batch waits this much longer
+    # before it starts beside that batch, whose rows it would probably need.
+    duration_s: float = 0.0
     # Whether the calls run in the order of their payloads, instead of the order of their arrival.
     sorts_payloads: bool = False
     # If it is set, the other calls leave the batch of a call that hangs, which this receives.
@@ -266,6 +275,7 @@ class SharedCommitForm(Form):
         self._scopes: WeakKeyDictionary[Fence, ScopeCache] = WeakKeyDictionary()
         self._key = BatchKey(
             calls_max=CALLS_IN_TURN_MAX,
+            duration_s=BATCH_MAX_S,
             # The rows of a function are unknown, but a payload usually begins with their key. So
             # this order avoids most deadlocks with the batches of other instances.
             sorts_payloads=True,
@@ -348,7 +358,8 @@ class Forms:
         if not fence.dialect:
             raise TypeError(
                 f"{marked}: has shares_commit, but {type(fence).__name__} commits each call "
-                "individually; allowed: a fence in PostgreSQL, MySQL or MariaDB, or no shares_commit"
+                "individually; allowed: a fence in PostgreSQL, MySQL or MariaDB, or no "
+                "shares_commit"
             )
         if fence.dialect == "sqlite":
             logger.warning("%s: shares_commit has no effect on SQLite", marked)

@@ -18,6 +18,9 @@ With a `batch_delay`, the next batch also collects calls for as long as the prev
 (docs/decisions/0025-one-path-for-a-call.md). The `BatchKey` of a queue limits the size of its
 batches, and decides whether the other calls leave a batch in which one call hangs.
 
+The calls that a batch has not started form the next batch. No newer call joins them, because a
+sorted batch could otherwise leave out the same calls each time.
+
 Several databases share the workers, and each has queues of its own. The calls to a database that
 has stalled no longer count as workers of the others, so that it does not stop them.
 """
@@ -39,7 +42,7 @@ from trypact._threads import in_own_thread
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, RetryLater
-from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
+from trypact.fence.rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY, CallResult, Key, key_of
 from trypact.participant.calls.databases import DatabaseChosen, OtherFence
 from trypact.participant.calls.forms import BatchKey
 from trypact.participant.calls.lock_waits import LockWaits, retry_of_waiter
@@ -89,6 +92,8 @@ class _QueuedCall(NamedTuple):
     on_result: ResultCallback
     # When to return it to the coordinator unless it has started, by the event loop's clock.
     start_before: float
+    # Whether an earlier batch has ended without starting it.
+    is_left_over: bool = False
 
 
 _Finished = tuple[_QueuedCall, CallResult | BaseException]
@@ -128,8 +133,9 @@ class _Queue:
             free_bytes = self.batch_key.payload_bytes_max
             # An iterator would fail on a worker's thread when the event loop appends a call.
             for n in range(size):
-                free_bytes -= len(self.calls[n].call.payload)
-                if free_bytes < 0:
+                queued = self.calls[n]
+                free_bytes -= len(queued.call.payload)
+                if free_bytes < 0 or queued.is_left_over != self.calls[0].is_left_over:
                     return max(n, 1)
         return size
 
@@ -345,7 +351,8 @@ class Scheduler:
             batch.queued.sort(key=lambda one: one.call.payload)
         if key.on_hanging and len(batch.queued) > 1:
             self._watched[id(batch)] = batch, key.on_hanging
-        timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
+        wait_s = key.duration_s + BATCH_WAIT_MAX_S
+        timer = self._loop.call_later(wait_s, self._on_slow_batch, batch.queue)
         self._start_worker(self._run_batch, batch, timer)
 
     def _start_worker(self, work: Callable[[*ArgumentsT], None], *arguments: *ArgumentsT) -> None:
@@ -436,6 +443,15 @@ class Scheduler:
                 queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
         self._on_results(finished, queue)
 
+    def _queue_first(self, left_over: Sequence[_QueuedCall]) -> None:
+        """Put the calls that a batch has not started before all other calls, in their order."""
+        for queued in reversed(left_over):
+            # The batch may have shown that the call's handler cannot share a transaction.
+            queue = self._queue_for(queued, self._runner.batch_key(queued.call))
+            queue.end_delay()
+            with self._removal:
+                queue.calls.appendleft(queued._replace(is_left_over=True))
+
     def _on_results(self, results: Iterable[_Finished], ended: _Queue | None) -> None:
         """Start the next calls, and answer these calls and the repeated ones that joined them.
 
@@ -448,7 +464,11 @@ class Scheduler:
             ended.database.running -= 1
             ended.progressed_at = now
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
+        left_over = []
         for queued, result in results:
+            if result is RUN_IN_NEXT_BATCH:
+                left_over.append(queued)
+                continue
             if result is RUN_INDIVIDUALLY:
                 self._queue_for(queued, None).calls.append(queued)
                 continue
@@ -462,6 +482,7 @@ class Scheduler:
                 if not isinstance(result, RetryLater):
                     answer = retry_of_waiter(queued.call.attempt)
             answers += [(answered, answer) for answered in self._end(queued)]
+        self._queue_first(left_over)
         # The next calls run while the answers are sent.
         self._start()
         for queued, answer in answers:

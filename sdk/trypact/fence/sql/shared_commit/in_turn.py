@@ -13,20 +13,16 @@ from typing import Generic, cast
 from trypact._database.adapters.guard import savepoint_problem
 from trypact._database.after_transaction import has_callbacks
 from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
-from trypact._database.time_limits import TOO_SLOW
+from trypact._database.time_limits import BATCH_MAX_S, TOO_SLOW
 from trypact.errors import HandlerAnswer
 from trypact.fence.fence import follows_database_error
-from trypact.fence.rules import RUN_INDIVIDUALLY, Claim, HandlerResult, Rerun
+from trypact.fence.rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY, Claim, HandlerResult, Rerun
 from trypact.fence.sql.claim import SqlRows
 from trypact.fence.sql.shared_commit.pauses import Pauses
 from trypact.fence.sql.shared_commit.turns import ScopeCache, Turns
 from trypact.fence.store import ClaimHandler, HandleT, LocalTransaction, subject_of
 
 logger = logging.getLogger("trypact.fence")
-
-# No further call of a batch starts after this time, so that slow handlers keep few locks. The
-# remaining calls run individually, on several workers.
-BATCH_MAX_S = 0.2
 
 _USES_CALLBACKS = "uses after_transaction"
 
@@ -56,7 +52,7 @@ class _CallsInTurn(Generic[HandleT]):
         self._pauses = pauses
 
     def run(self, claims: Sequence[Claim]) -> list[HandlerResult]:
-        results: list[HandlerResult] = [RUN_INDIVIDUALLY] * len(claims)
+        results: list[HandlerResult] = [RUN_IN_NEXT_BATCH] * len(claims)
         end_at = time.monotonic() + BATCH_MAX_S
         for n, claim in enumerate(claims):
             try:
