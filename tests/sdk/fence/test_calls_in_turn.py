@@ -299,6 +299,36 @@ def test_setting_of_a_handler_never_reaches_the_next_call(
     )
 
 
+@in_forms([("postgresql", "connection"), ("asyncpg", "session"), ("mariadb", "session")])
+@pytest.mark.parametrize("target", ["engine", "each connection"])
+def test_call_has_its_own_transaction_once_the_application_listens_to_begin(
+    inventory: Inventory, handle: str, target: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    selected: dict[str, str] = {}
+
+    def select_tenant_once(call: Call[Any], handle: Any) -> str:
+        return selected.setdefault("tenant", call.request)
+
+    def listen(target: object) -> None:
+        sa.event.listen(target, "begin", lambda connection: selected.clear())
+
+    declare(inventory, handle, "sell", sell)
+    declare(inventory, handle, "pay", select_tenant_once)
+    assert inventory.together(*tries("sell", 1, 2)) == [Ok(), Ok()]
+    if target == "engine":
+        listen(inventory.fence.database.engine)
+    else:
+        sa.event.listen(inventory.fence.database.engine, "engine_connect", listen)
+    calls = tries("pay", "north", "south")
+
+    assert inventory.answers(*calls) == [Ok(b'"north"'), Ok(b'"south"')]
+    assert inventory.participant.runner.batch_key(calls[0]) is None
+    (warning,) = warnings(caplog)
+    assert "has shares_commit, but it runs on an engine with a `begin` listener" in warning
+    # Statements still share, because no code of the application runs between them.
+    assert inventory.together(call("try", "x"), call("try", "y")) == [Ok(), Ok()]
+
+
 @in_forms(ON_POSTGRES[:1])
 def test_paused_handler_shares_commits_again_and_is_logged_once(
     inventory: Inventory,
@@ -350,7 +380,7 @@ def test_rollback_of_a_session_undoes_only_what_follows_its_last_commit(
 
 
 @in_forms([ON_SQLITE[0], ("postgresql", "connection"), ("asyncpg", "connection")])
-@pytest.mark.parametrize("change", ["option", "listener"])
+@pytest.mark.parametrize("change", ["option", "begin", "commit"])
 def test_batch_ends_when_a_handler_reconfigures_its_connection(
     inventory: Inventory, handle: str, change: str
 ) -> None:
@@ -358,7 +388,7 @@ def test_batch_ends_when_a_handler_reconfigures_its_connection(
         if change == "option":
             connection.execution_options(schema_translate_map={None: "north"})
         else:
-            sa.event.listen(connection, "commit", lambda connection: None)
+            sa.event.listen(connection, change, lambda connection: None)
 
     declare(inventory, handle, "reconfigure", reconfigure)
     declare(inventory, handle, "sell", sell)

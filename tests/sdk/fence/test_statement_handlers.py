@@ -340,15 +340,25 @@ def test_statement_of_try_that_is_late_by_the_databases_clock_runs_individually(
 
 @pytest.mark.parametrize(
     ("setting", "expected"),
-    [("isolation level", ("serializable", "")), ("begin hook", ("read committed", "acme"))],
+    [
+        ("isolation level", ("serializable", "")),
+        ("begin hook", ("read committed", "acme")),
+        ("begin hook of each connection", ("read committed", "acme")),
+    ],
 )
 def test_statements_keep_the_settings_of_their_engine(
     postgres_engine: Any, setting: str, expected: tuple[str, str]
 ) -> None:
     engine = postgres_engine(isolation_level=expected[0].upper())
-    if setting == "begin hook":
+
+    def listen(target: object) -> None:
         select_tenant = "SET LOCAL app.tenant = 'acme'"
-        sa.event.listen(engine, "begin", lambda opened: opened.exec_driver_sql(select_tenant))
+        sa.event.listen(target, "begin", lambda opened: opened.exec_driver_sql(select_tenant))
+
+    if setting == "begin hook":
+        listen(engine)
+    elif setting == "begin hook of each connection":
+        sa.event.listen(engine, "engine_connect", listen)
     inventory = Inventory(SqlAlchemyStock(engine))
     inventory.sql("CREATE TABLE seen (level text, tenant text)")
     settings = "current_setting('transaction_isolation'), current_setting('app.tenant', true)"

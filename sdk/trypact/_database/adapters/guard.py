@@ -144,6 +144,11 @@ class SqlConnection(ABC):
         return self.driver.send_together(self, statements)
 
     @property
+    def has_begin_hooks(self) -> bool:
+        """Whether the application runs code when this connection begins a transaction."""
+        return False
+
+    @property
     @abstractmethod
     def driver_connection(self) -> Any:
         """The driver's own connection; None if the library has closed it."""

@@ -47,8 +47,8 @@ AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_s
 _WATCHED = "trypact.watched"
 # libpq's status of a connection without an open transaction.
 _LIBPQ_IDLE = 0
-# The events of a connection whose listeners act at its commit, or alter its statements.
-_CONNECTION_EVENTS = ("commit", "before_execute", "before_cursor_execute")
+# The events of a connection whose listeners act once in a transaction, or alter its statements.
+_CONNECTION_EVENTS = ("begin", "commit", "before_execute", "before_cursor_execute")
 
 
 class SqlAlchemyDatabase(SqlDatabase):
@@ -161,6 +161,11 @@ class SqlAlchemyTransaction(SqlTransaction):
         self._factory = factory
         self.sessions: HandlerSessions | None = None
         self.engines = CoveredEngines(self)
+
+    @property
+    def has_begin_hooks(self) -> bool:
+        # These include the engine's listeners. On SQLite, a listener has to send BEGIN itself.
+        return self.backend.has_server and bool(self.handle.dispatch.begin)
 
     @property
     def driver_connection(self) -> Any:

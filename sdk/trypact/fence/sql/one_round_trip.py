@@ -72,6 +72,9 @@ def run_in_one_round_trip(
     sql, given = compiled(one.sql, database.dialect, database.schemas).bind(one.values)
     values = (*rules.key_of(call), call.action, str(call.kind), now, call.not_after_us, one.refusal)
     with database.autocommit(time_limits(call.timeout_ms)) as connection:
+        if connection.has_begin_hooks:
+            # This connection has a listener that its engine lacks.
+            return RUN_INDIVIDUALLY
         text, names = _combine(
             rows.name,
             sql,

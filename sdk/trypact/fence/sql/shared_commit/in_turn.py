@@ -25,6 +25,7 @@ from trypact.fence.store import ClaimHandler, HandleT, LocalTransaction, subject
 logger = logging.getLogger("trypact.fence")
 
 _USES_CALLBACKS = "uses after_transaction"
+_HAS_BEGIN_HOOKS = "runs on an engine with a `begin` listener, which each call may need for itself"
 
 
 def run_in_turn(
@@ -36,6 +37,11 @@ def run_in_turn(
 ) -> list[HandlerResult]:
     """Run the handler once for each call. Raises an error that affects the whole transaction."""
     rows = cast("SqlRows[HandleT]", transaction)
+    # Such a listener may reset state of the application, such as the tenant that it has selected.
+    if rows.transaction.has_begin_hooks:
+        for claim in claims:
+            pauses.pause(claim.call, _HAS_BEGIN_HOOKS)
+        return [RUN_INDIVIDUALLY] * len(claims)
     turns = Turns(rows.transaction, scope.get(rows.transaction))
     return _CallsInTurn(rows, turns, handler, pauses).run(claims)
 
