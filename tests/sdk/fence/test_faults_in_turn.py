@@ -158,7 +158,7 @@ def test_frozen_batch_loses_its_locks_and_commits_nothing_when_it_continues(
 
 @in_forms(FORMS)
 def test_batch_gives_up_its_rows_when_a_handler_waits_for_a_locked_row(
-    inventory: Inventory, handle: str
+    inventory: Inventory, handle: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     inventory.sql("CREATE TABLE seat (id INT PRIMARY KEY)")
     inventory.sql("INSERT INTO seat VALUES (1)")
@@ -169,3 +169,5 @@ def test_batch_gives_up_its_rows_when_a_handler_waits_for_a_locked_row(
         run_sql(other, lock)
         assert sales.run_batch(lambda handle: run_sql(handle, lock)) == ALL_ALONE
         sales.assert_retries_take_effect_once()
+
+    assert "and runs again; its handler has shares_commit, which suits" in caplog.text

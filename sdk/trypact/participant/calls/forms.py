@@ -53,6 +53,11 @@ STATEMENT_PAYLOAD_BYTES_MAX = 64 * 1024
 # savepoints, and each call has one, or two if its handler sets one too.
 CALLS_IN_TURN_MAX = 32
 
+_SHARED_LOCKS_ADVICE = (
+    "its handler has shares_commit, which suits a handler that locks one row; remove the mark if "
+    "it locks several, because the batches of two instances can then deadlock"
+)
+
 
 class Rehearsed(Exception):
     """Replaces the outcome of a rehearsal's handler, so that the fence rolls back."""
@@ -271,6 +276,10 @@ class SharedCommitForm(Form):
 
     def __init__(self, actions: Actions, running: RunningHandlers) -> None:
         super().__init__(actions, running)
+        # A call that runs alone can deadlock with the batch of another instance too.
+        self._alone = self._alone._replace(
+            on_lock_wait=partial(running.report_lock_wait, advice=_SHARED_LOCKS_ADVICE)
+        )
         self._pauses = Pauses()
         self._scopes: WeakKeyDictionary[Fence, ScopeCache] = WeakKeyDictionary()
         self._key = BatchKey(

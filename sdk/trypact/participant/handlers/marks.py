@@ -46,7 +46,8 @@ def shares_commit(target: TargetT) -> TargetT:
     Under load, up to 32 calls then run one after another in one local transaction, each behind a
     savepoint. A call ends as it would alone, except that PostgreSQL gives all of them the same
     `now()`. The handler should run a few quick statements and wait for nothing else, because the
-    other calls wait for it.
+    other calls wait for it. It should lock one contended row: with several, as for the lines of an
+    order, the batches of two instances can deadlock.
 
     It needs PostgreSQL, MySQL or MariaDB at READ COMMITTED. At another level and on SQLite, the
     participant logs a warning and commits each call individually. With a fence outside of a SQL

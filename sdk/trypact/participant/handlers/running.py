@@ -85,7 +85,7 @@ class RunningHandlers:
         since = time.perf_counter() - seconds
         return {(r.call.xid, r.call.branch_id) for r in self._runs.copy() if r.started <= since}
 
-    def report_lock_wait(self, call: IncomingCall) -> None:
+    def report_lock_wait(self, call: IncomingCall, advice: str = "") -> None:
         """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""
         if isinstance(self._observer, LockWaitObserver):
             self._observer.lock_wait(call.action, call.operation)
@@ -97,9 +97,10 @@ class RunningHandlers:
             return
         self._lock_waits[name] = now, 0
         logger.warning(
-            "%s did not get a lock that another local transaction holds, and runs again%s",
+            "%s did not get a lock that another local transaction holds, and runs again%s%s",
             f"{name} of {call.xid}" if call.xid else f"a batch with {name}",
             f" ({waits} more such waits since the last message)" if waits else "",
+            advice and f"; {advice}",
         )
 
     def report_overdue(self) -> None:
