@@ -13,7 +13,6 @@ from trypact.call import IncomingCall, Ok, Refused
 from trypact.errors import TryTooLate
 from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.fence.sql import rows
-from trypact.participant.sql.batch import ATTEMPTS_MAX
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, TWO, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.proxy_thread import ProxyThread
@@ -99,28 +98,12 @@ def test_group_commits_all_lines_of_a_call_or_none(inventory: Inventory) -> None
     many = {"sku": "b", "n": 11}
     tries = [order("half", TWO, many), order("all", B, TWO, B), order("none", many)]
 
-    assert inventory.together(*tries) == [RUN_INDIVIDUALLY, Ok(), Refused("no: lines[0] (sku=b)")]
+    half, none = Refused("no: lines[1] (sku=b)"), Refused("no: lines[0] (sku=b)")
+    assert inventory.together(*tries) == [half, Ok(), none]
     assert frozen(inventory) == [2, 3]
     ends = order("first", operation="cancel"), order("all", operation="confirm")
     assert inventory.together(*ends) == [RUN_INDIVIDUALLY, Ok()]
     assert inventory.sql("SELECT sold FROM stock") == [(1,), (1,)]
-
-
-@on(["postgresql"])
-def test_group_gives_up_when_its_orders_fail_one_at_a_time(inventory: Inventory) -> None:
-    @inventory.participant.tcc("order", request=Order)
-    class Place:
-        try_ = confirm = cancel = statement(Reserve.try_.sql, each="lines", refuse="no")
-
-    inventory.answers(call("try", "first", {"lines": [B]}, "order"))
-    inventory.sql("UPDATE stock SET sellable = CASE sku WHEN 'a' THEN 2 ELSE 0 END")
-    orders = [call("try", str(n), {"lines": [TWO, B]}, "order") for n in range(20)]
-    # A sequence counts the updates that are rolled back.
-    inventory.sql("CREATE SEQUENCE updates")
-    inventory.sql("ALTER TABLE stock ADD CHECK (nextval('updates') > 0) NOT VALID")
-
-    assert inventory.together(*orders) == [RUN_INDIVIDUALLY] * 20
-    assert inventory.sql("SELECT last_value FROM updates") == [(ATTEMPTS_MAX,)]
 
 
 @pytest.fixture

@@ -34,6 +34,9 @@ class Proxy:
         self.marker = b""
         # The number of dropped requests and replies.
         self.cuts = 0
+        # The number of times that a client has sent data after a reply, or for the first time.
+        self.round_trips = 0
+        self._awaiting_reply: set[asyncio.StreamWriter] = set()
         # Drop all data in both directions, as if the network or the server had stopped.
         self.is_silent = False
         # Whether the server notices that the client has closed a connection.
@@ -94,6 +97,8 @@ class Proxy:
         while data := await client.read(1 << 16):
             if self.is_silent or server in self._abandoned:
                 continue
+            self.round_trips += client_writer not in self._awaiting_reply
+            self._awaiting_reply.add(client_writer)
             cut = Cut.NOTHING
             if self.marker in data:
                 cut, self.next_cut = self.next_cut, Cut.NOTHING
@@ -111,6 +116,7 @@ class Proxy:
         self, server: asyncio.StreamReader, client: asyncio.StreamWriter
     ) -> None:
         while data := await server.read(1 << 16):
+            self._awaiting_reply.discard(client)
             if not client.is_closing() and not self.is_silent and client not in self._abandoned:
                 client.write(data)
         if client not in self._abandoned:

@@ -1,146 +1,273 @@
 """The batch handler that runs the statements of one or many calls.
 
-The statements run unchanged, in the order of their rows, so that instances cannot deadlock. If the
-changes of a call have to be undone, all are rolled back, and the other calls run again without it.
-A savepoint for each call would not do, because the lines of all orders are sorted together.
+The runs of all calls are sorted by their rows, so that instances cannot deadlock. A call therefore
+cannot have a savepoint of its own. If it fails after it has changed a row, as an order with a
+sold-out line does, the whole attempt is rolled back, and the batch makes another attempt.
+
+All answers come from the attempt that commits, because any other has seen changes that were rolled
+back. So a failed order stays in the next attempt, but only with its failed line. If that line
+changes no row there either, the order is refused, and nothing has to be undone. See
+docs/decisions/0060-a-refused-order-stays-in-its-batch.md.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from trypact._database.adapters.guard import SqlTransaction
 from trypact._database.compiled import compiled
+from trypact._database.dialects import Backend
 from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.queries import Result
 from trypact.call import Call
 from trypact.errors import Refuse
 from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
 from trypact.participant.sql.statement import (
+    AnySql,
     Returned,
     Statement,
     StatementRun,
     UnprovenRefusal,
 )
 
-# Orders that compete for a last piece would leave a batch one at a time, each with a rollback.
+# Each attempt may pass a last piece on to an order that then fails at another line.
 ATTEMPTS_MAX = 3
-# A call with a longer list in `each` gains little from a batch, and would delay the other calls.
-_RUNS_MAX = 16
 _SAVEPOINT = "SAVEPOINT trypact_batch"
+_ROLLBACK = f"ROLLBACK TO {_SAVEPOINT}"
 
-_Result = Returned | Refuse | Rerun
+_Answer = Returned | Refuse | Rerun
+# The `lock_order` of a run.
+_Row = tuple[object, ...]
 
 
 class _Job(NamedTuple):
+    """The runs of one call, in the order of their rows."""
+
     statement: Statement
     call: Call[object]
     runs: Sequence[StatementRun]
+    backend: Backend
+
+    def sql(self, run: StatementRun) -> AnySql:
+        return self.statement.sql
+
+    def writes(self, run: StatementRun) -> bool:
+        """Whether the rows that a run counts stay changed."""
+        return not self.statement.sql.is_select
+
+    def accepts(self, result: Result) -> bool:
+        """Whether a run has succeeded. `finish` refuses exactly if some run has not."""
+        return self.statement.accepts(result, self.backend)
+
+    def finish(self, results: Sequence[Result], connection: SqlTransaction) -> Returned:
+        return self.statement.finish(self.call, self.runs, results, connection)
+
+    def only(self, run: StatementRun) -> "_Job":
+        return self._replace(runs=[run])
+
+    @property
+    def reads_clock(self) -> bool:
+        return self.statement.parsed(self.backend).reads_clock
+
+    @property
+    def reads_other_rows(self) -> bool:
+        """Whether a run may succeed only after the call's runs on other rows."""
+        return self.statement.declares_rows or self.statement.parsed(self.backend).reads_other_rows
+
+
+class _Entry:
+    """A job in one attempt.
+
+    Args:
+        position: the place of its call in the batch. Each row sees the calls in this order.
+        job: the runs.
+        is_partial: whether the job has only a failed run of its call, so that it cannot succeed.
+    """
+
+    def __init__(self, position: int, job: _Job, *, is_partial: bool = False) -> None:
+        self.position = position
+        self.job = job
+        self.is_partial = is_partial
+        # One for each run, up to the first error.
+        self.results: list[Result] = []
+        self.has_error = False
+
+    def has_failed(self) -> bool:
+        return self.has_error or self.is_partial or not all(map(self.job.accepts, self.results))
+
+    def changed_rows(self) -> list[_Row]:
+        executed = zip(self.job.runs, self.results, strict=False)
+        return [run.lock_order for run, one in executed if one.changed and self.job.writes(run)]
+
+    def failed_runs(self) -> list[StatementRun]:
+        executed = zip(self.job.runs, self.results, strict=False)
+        return [run for run, result in executed if not self.job.accepts(result)]
+
+    def repeated(self) -> "_Entry":
+        return _Entry(self.position, self.job, is_partial=self.is_partial)
 
 
 def run_statements(
     statements: Sequence[Statement], calls: Sequence[Call[object]], transaction: SqlTransaction
-) -> list[_Result]:
+) -> list[_Answer]:
     """Return the result or the Refuse of each call, or else RUN_INDIVIDUALLY.
 
     Raises the errors of the database that affect all calls.
     """
-    jobs = {}
-    for n, (statement, call) in enumerate(zip(statements, calls, strict=True)):
+    is_shared = len(calls) > 1
+    entries = []
+    for position, (statement, call) in enumerate(zip(statements, calls, strict=True)):
         with suppress(Refuse):
-            runs = statement.runs(call, transaction, is_shared=len(calls) > 1)
-            if len(runs) <= _RUNS_MAX:
-                jobs[n] = _Job(statement, call, runs)
-    if not jobs:
-        return [RUN_INDIVIDUALLY] * len(calls)
-    # PostgreSQL aborts a transaction at its first error. Only after an error does each statement
-    # get a savepoint and a round trip of its own, which shows the failing calls.
+            runs = statement.runs(call, transaction, is_shared=is_shared)
+            entries.append(_Entry(position, _Job(statement, call, runs, transaction.backend)))
+    answers: list[_Answer] = [RUN_INDIVIDUALLY] * len(calls)
+    for entry in _run_attempts(transaction, entries, is_shared=is_shared):
+        answers[entry.position] = _answer(entry, transaction)
+    return answers
+
+
+def _answer(entry: _Entry, transaction: SqlTransaction) -> _Answer:
+    # Even a violated constraint may be caused by the batch, whose calls share `now()`.
+    if entry.has_error:
+        return RUN_INDIVIDUALLY
+    try:
+        returned = entry.job.finish(entry.results, transaction)
+    except UnprovenRefusal:
+        return RUN_INDIVIDUALLY
+    except Refuse as refusal:
+        return RUN_INDIVIDUALLY if entry.job.reads_clock else refusal
+    return RUN_INDIVIDUALLY if entry.is_partial else returned
+
+
+# ---------------------------------------------------------------- attempts
+
+
+def _run_attempts(
+    transaction: SqlTransaction, entries: list[_Entry], *, is_shared: bool
+) -> list[_Entry]:
+    """Return the entries of the first attempt in which no failed call has changed a row."""
+    runs = sum([len(entry.job.runs) for entry in entries])
+    if not runs:
+        # The operations of counters may have nothing to change.
+        return entries
+    # A lone statement saves the savepoint, and fails its whole transaction instead.
+    prelude = [_SAVEPOINT] if is_shared or runs > 1 else []
+    # PostgreSQL aborts a transaction at its first error. Only after an error does each run get a
+    # savepoint and a round trip of its own, which shows the failing calls.
     together = transaction.backend.aborts_at_error
-    # A lone call saves the savepoint, and fails its whole transaction instead.
-    savepoint = [(_SAVEPOINT, None)] if len(calls) > 1 else []
-    for _ in range(ATTEMPTS_MAX):
+    for remaining in reversed(range(ATTEMPTS_MAX)):
         try:
-            executed = _execute(transaction, savepoint, jobs, together=together)
+            _execute(transaction, prelude, entries, together=together)
         except Exception as error:
-            if not (together and savepoint) or _affects_all(transaction, error):
+            if not (together and is_shared) or _affects_all(transaction, error):
                 raise
             together = False
-        else:
-            results = {n: _result(jobs[n], executed[n], transaction) for n in jobs}
-            undone = {n for n in jobs if _must_undo(results[n], executed[n])}
-            if not undone:
-                return [results.get(n, RUN_INDIVIDUALLY) for n in range(len(calls))]
-            if not savepoint:
-                raise Refuse("the changes of the call must be undone")
-            jobs = {n: job for n, job in jobs.items() if n not in undone}
-        transaction.send(f"ROLLBACK TO {_SAVEPOINT}")
-    return [RUN_INDIVIDUALLY] * len(calls)
+            _execute(transaction, [_ROLLBACK], entries, together=False)
+        undone = _rows_to_undo(entries)
+        if not undone:
+            return entries
+        if not prelude:
+            raise Refuse("the changes of the call must be undone")
+        entries = list(_next_attempt(entries, undone, is_last=remaining == 1))
+        prelude = [_ROLLBACK]
+    transaction.send(_ROLLBACK)
+    return []
+
+
+def _rows_to_undo(entries: Sequence[_Entry]) -> dict[_Row, int]:
+    """Return the rows that failed calls have changed, each with the first such call's position."""
+    rows: dict[_Row, int] = {}
+    for entry in entries:
+        if entry.has_failed():
+            for row in entry.changed_rows():
+                rows.setdefault(row, entry.position)
+    return rows
+
+
+def _next_attempt(
+    entries: Sequence[_Entry], undone: Mapping[_Row, int], *, is_last: bool
+) -> Iterator[_Entry]:
+    """Yield the entries that follow a rollback. The other calls will run individually."""
+    for entry in entries:
+        if not entry.has_failed():
+            yield entry.repeated()
+        elif entry.has_error:
+            continue
+        elif run := _run_that_fails_again(entry, undone):
+            yield _Entry(entry.position, entry.job.only(run), is_partial=True)
+        # In the last attempt, another failure would make all calls run individually.
+        elif not is_last and (_has_lost_to_neighbour(entry, undone) or not entry.changed_rows()):
+            yield entry.repeated()
+
+
+def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> StatementRun | None:
+    """Return a failed run that has seen no undone change, of its own call or of an earlier one."""
+    if entry.job.reads_other_rows:
+        return None
+    for run in entry.failed_runs():
+        if run.lock_order not in undone or undone[run.lock_order] > entry.position:
+            return run
+    return None
+
+
+def _has_lost_to_neighbour(entry: _Entry, undone: Mapping[_Row, int]) -> bool:
+    """Whether a run has failed on a row that an earlier call had changed before it failed too."""
+    rows = (run.lock_order for run in entry.failed_runs())
+    return any(row in undone and undone[row] < entry.position for row in rows)
+
+
+# ---------------------------------------------------------------- SQL
 
 
 def _execute(
     transaction: SqlTransaction,
-    savepoint: Sequence[tuple[str, None]],
-    jobs: Mapping[int, _Job],
+    prelude: Sequence[str],
+    entries: Sequence[_Entry],
     *,
     together: bool,
-) -> dict[int, list[Result | None]]:
-    """Run all statements behind the savepoint; return their results, with None for an error."""
-    dialect = transaction.dialect
-    schemas = transaction.schemas
-    runs = [(n, run) for n, job in jobs.items() for run in job.runs]
+) -> None:
+    """Send the prelude and all runs, and give the entries their results."""
+    runs = [(entry, run) for entry in entries for run in entry.job.runs]
     # The sort is stable, so each row sees the calls in the same order.
     runs.sort(key=lambda each: each[1].lock_order)
-    executed: dict[int, list[Result | None]] = {n: [] for n in jobs}
-    if not runs:
-        # The operations of counters may have nothing to change.
-        return executed
     if together:
-        texts = [compiled(jobs[n].statement.sql, dialect, schemas) for n, _ in runs]
-        bound = [text.bind(run.values) for text, (_, run) in zip(texts, runs, strict=True)]
-        sent = transaction.send_together([*savepoint, *bound])[len(savepoint) :]
-        for (n, _), text, result in zip(runs, texts, sent, strict=True):
-            executed[n].append(text.converted(result))
-    else:
-        for statement in savepoint:
-            transaction.send(*statement)
-        for n, run in runs:
-            executed[n].append(_execute_isolated(transaction, jobs[n].statement, run))
-    return executed
+        for (entry, _), result in zip(runs, _send(transaction, prelude, runs), strict=True):
+            entry.results.append(result)
+        return
+    for text in prelude:
+        transaction.send(text)
+    for entry, run in runs:
+        if not entry.has_error:
+            _execute_isolated(transaction, entry, run)
 
 
-def _execute_isolated(
-    transaction: SqlTransaction, statement: Statement, run: StatementRun
-) -> Result | None:
+def _execute_isolated(transaction: SqlTransaction, entry: _Entry, run: StatementRun) -> None:
     # The other databases roll back only the statement that has failed.
-    defer = transaction.defer if transaction.backend.aborts_at_error else lambda text: None
-    defer("SAVEPOINT trypact")
+    needs_savepoint = transaction.backend.aborts_at_error
+    if needs_savepoint:
+        transaction.send_script(["SAVEPOINT trypact"])
     try:
-        return transaction.execute(statement.sql, run.values)
+        entry.results += _send(transaction, [], [(entry, run)])
     except Exception as error:
         if _affects_all(transaction, error):
             raise
-        defer("ROLLBACK TO trypact")
-        return None
-    finally:
-        defer("RELEASE trypact")
+        entry.has_error = True
+        if needs_savepoint:
+            transaction.defer("ROLLBACK TO trypact")
+    if needs_savepoint:
+        transaction.defer("RELEASE trypact")
 
 
-def _result(job: _Job, executed: Sequence[Result | None], transaction: SqlTransaction) -> _Result:
-    # Even a violated constraint may be caused by the batch, whose calls share `now()`.
-    if None in executed:
-        return RUN_INDIVIDUALLY
-    try:
-        return job.statement.finish(job.call, job.runs, filter(None, executed), transaction)
-    except UnprovenRefusal:
-        return RUN_INDIVIDUALLY
-    except Refuse as refusal:
-        reads_clock = job.statement.parsed(transaction.backend).reads_clock
-        return RUN_INDIVIDUALLY if reads_clock else refusal
-
-
-def _must_undo(result: _Result, executed: Sequence[Result | None]) -> bool:
-    has_failed = result is RUN_INDIVIDUALLY or isinstance(result, Refuse)
-    return has_failed and any(one and one.changed for one in executed)
+def _send(
+    transaction: SqlTransaction, prelude: Sequence[str], runs: Sequence[tuple[_Entry, StatementRun]]
+) -> list[Result]:
+    """Return a result for each run. With psycopg, the prelude and all runs are one round trip."""
+    dialect = transaction.dialect
+    schemas = transaction.schemas
+    texts = [compiled(entry.job.sql(run), dialect, schemas) for entry, run in runs]
+    bound = [text.bind(run.values) for text, (_, run) in zip(texts, runs, strict=True)]
+    sent = transaction.send_together([*[(text, None) for text in prelude], *bound])
+    return [text.converted(one) for text, one in zip(texts, sent[len(prelude) :], strict=True)]
 
 
 def _affects_all(transaction: SqlTransaction, error: Exception) -> bool:

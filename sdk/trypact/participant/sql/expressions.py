@@ -113,6 +113,17 @@ class ParsedStatement:
         terms = (_unwrapped(term) for part in computed for term in part.arguments)
         return frozenset(term.text for term in terms if term.form is Form.PARAMETER)
 
+    @cached_property
+    def reads_other_rows(self) -> bool:
+        """Whether it has a join or a subquery."""
+        parts = (part for each in self.expressions() for part in each.parts())
+        has_query = any(part.form is Form.CALL and part.text == "SELECT" for part in parts)
+        return has_query or len(self.tables) > 1
+
+    def changed_rows(self, counted: int) -> int:
+        """Correct the driver's count, in which MySQL has a row twice if an upsert updates it."""
+        return min(counted, 1) if self.upserts_one_row else counted
+
     def expressions(self) -> list[Expression]:
         """Return the stored values and the conditions."""
         return [*(one.value for one in self.assignments), *self.conditions]

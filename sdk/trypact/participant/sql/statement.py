@@ -407,6 +407,10 @@ class Statement:
                 "a `Table`, or an engine that selects the schema with its search_path instead"
             )
 
+    def accepts(self, result: Result, backend: "Backend") -> bool:
+        """Whether an execution has changed as many rows as it must."""
+        return self._rows_min <= self.parsed(backend).changed_rows(result.changed) <= self._rows_max
+
     def finish(
         self,
         call: Call[object],
@@ -424,8 +428,7 @@ class Statement:
             except Exception as error:
                 self._refuse_violation(call, error, element)
                 raise
-            # MySQL counts a row twice if an upsert has updated it.
-            changed = min(result.changed, 1) if parsed.upserts_one_row else result.changed
+            changed = parsed.changed_rows(result.changed)
             if changed < self._rows_min:
                 raise self.too_few_rows(call, run, changed, connection)
             self._reject_further_rows(call, changed, element)
