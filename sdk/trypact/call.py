@@ -119,6 +119,8 @@ class IncomingCall(NamedTuple):
     tried: bool = False
     # For a Try: whether no Cancel undoes it, as for a pivot or a step without a compensation.
     no_cancel: bool = False
+    # For a Try: the record that its row keeps for the Confirm or Cancel. The participant adds it.
+    effect: str = ""
 
     # The fence does not read the remaining fields.
     payload: bytes = b""

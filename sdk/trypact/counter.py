@@ -5,6 +5,8 @@ statements. They work with each fence in a SQL database, and share commits as ot
 The participant does not start unless the table can keep the amounts exactly. The attribute `sql` of
 a counter has its statements, by the names of their operations.
 
+Confirm and Cancel follow the declaration of their Try, even if a deploy has changed it since.
+
     >>> from dataclasses import dataclass
     >>> from trypact import counter
     >>> @dataclass
@@ -33,10 +35,16 @@ a counter has its statements, by the names of their operations.
 """
 
 from collections.abc import Mapping, Sequence
+from enum import Enum
 from typing import TYPE_CHECKING, Literal
 
 from trypact._optional_imports import requires_extra
-from trypact.participant.sql.counter_declaration import Declaration, declaration
+from trypact.participant.sql.counter_declaration import (
+    CounterDeclaration,
+    Meaning,
+    declare_counter,
+    taken_column,
+)
 
 if TYPE_CHECKING:
     from trypact.participant.sql.counter import Counter
@@ -48,72 +56,100 @@ def take(
     table: str,
     *,
     key: str | Sequence[str] | Mapping[str, str],
-    column: str,
     amount: str,
+    column: str | None = None,
+    total: str | None = None,
+    free: str | None = None,
     reserved: str | None = None,
+    where: Mapping[str, bool | int | str | Enum | None] | None = None,
     each: str | None = None,
     version: str | Literal[False] | None = None,
     refuse: str | tuple[str, str] | None = None,
     missing: str | tuple[str, str] | None = None,
 ) -> "Counter":
-    """Return the handler of a tcc or saga action whose Try subtracts an amount from a column.
+    """Return the handler of a tcc or saga action that takes an amount from a number in a row.
 
-    Cancel gives the amount back. The Try is refused if the amount is not positive
-    (`invalid_amount`), if the row does not exist (`not_found`), or if the column has less than the
-    amount (`insufficient`).
+    The Try is refused if less than the amount is available (`insufficient`), and otherwise as that
+    of `add`. Cancel gives the amount back.
 
     Args:
         table: the table's name without quotes, optionally after its schema: "bank.account".
         key: the columns of a unique key, whose values are the request's fields of the same names.
             A mapping names another field for each column: `{"id": "payer"}`.
-        column: the number, which is an integer or a decimal, and NOT NULL.
         amount: the field of the request with the amount: an `int`, or a `Decimal` with `Places`.
-        reserved: for a tcc action, a column that holds the amount from Try to Confirm or Cancel.
+        column: the integer or decimal, if the table has no column for reservations.
+        total: instead of `column`, if it includes `reserved`, so that the difference is available.
+        free: instead of `column`, if it excludes `reserved`, so that all of it is available.
+        reserved: the column that holds the amount from Try to Confirm or Cancel. NULL counts as 0.
+        where: the values that the Try requires: `{"active": True, "deleted_at": None}`.
         each: a list in the request, such as "lines", whose elements can have the key and the
             amount. All elements take effect or none does.
         version: the column with which your ORM detects concurrent changes. Each change of the
-            counter increments it, so that the ORM does not overwrite the amount. If the table has
-            a column such as `version` or `lock_version` for another purpose, pass False.
+            counter increments it, so that the ORM does not overwrite the amount. False ends the
+            warning about a column such as `lock_version` that has another purpose.
         refuse: replaces `insufficient`: a code, or a code and a text.
         missing: replaces `not_found` in the same way.
 
-    Raises ValueError for an empty name, and for a column or a field with two roles.
+    Raises ValueError for an empty name, for a column or a field with two roles, and unless it gets
+    either `column`, or `reserved` with one of `total` and `free`.
     """
-    declared = declaration(table, key, column, amount, reserved, each, version)
-    return _counter(declared, refuse, missing, takes=True)
+    meaning, column = taken_column(column, free, total, reserved)
+    declared = declare_counter(
+        meaning,
+        table,
+        key,
+        column,
+        amount,
+        reserved=reserved,
+        each=each,
+        version=version,
+        where=where,
+        refuse=refuse,
+        missing=missing,
+    )
+    return _counter(declared)
 
 
 def add(
     table: str,
     *,
     key: str | Sequence[str] | Mapping[str, str],
-    column: str,
     amount: str,
+    column: str,
+    where: Mapping[str, bool | int | str | Enum | None] | None = None,
     each: str | None = None,
     version: str | Literal[False] | None = None,
     missing: str | tuple[str, str] | None = None,
 ) -> "Counter":
     """Return the handler of a tcc action or a message that adds an amount after the decision.
 
-    The Try only reads the row, so that a Cancel never has to take back an amount that has been
-    spent. It is refused if the amount is not positive (`invalid_amount`), if the row does not exist
-    (`not_found`), or if the column cannot hold the sum (`overflow`).
+    The Try leaves the row unchanged, so that a Cancel never has to take back an amount that has
+    been spent. An amount of 0 always succeeds. The Try is refused if
+
+    * the amount is negative (`invalid_amount`);
+    * the row does not exist (`not_found`), or does not have the values of `where` (`ineligible`);
+    * the column is NULL (`null_amount`), or cannot hold the sum (`overflow`);
+    * a constraint, a trigger or a policy does not allow the change at that moment (`rejected`).
 
     For the arguments and errors, see `take`.
     """
-    declared = declaration(table, key, column, amount, each=each, version=version)
-    return _counter(declared, None, missing, takes=False)
+    declared = declare_counter(
+        Meaning.ADD,
+        table,
+        key,
+        column,
+        amount,
+        each=each,
+        version=version,
+        where=where,
+        missing=missing,
+    )
+    return _counter(declared)
 
 
-def _counter(
-    declared: Declaration,
-    refuse: str | tuple[str, str] | None,
-    missing: str | tuple[str, str] | None,
-    *,
-    takes: bool,
-) -> "Counter":
+def _counter(declared: CounterDeclaration) -> "Counter":
     # Imported here, because this module must load without SQLAlchemy.
     with requires_extra("trypact.counter"):
         from trypact.participant.sql.counter import Counter
 
-    return Counter(declared, takes=takes, refuse=refuse, missing=missing)
+    return Counter(declared)

@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from trypact._database.errors import error_code
 from trypact._database.queries import Result
@@ -68,14 +69,16 @@ class TableDefinition:
         columns: by their names in lower case, in the order of an INSERT that names none.
         unique_keys: each with the names of its columns in lower case. The primary key is among
             them. An index with a condition or an expression is not, and a view has none.
-        key_order: the columns of all unique keys, beginning with those of the primary key.
+        key_order: the columns of all unique indexes, beginning with those of the primary key.
         engine: the storage engine of MySQL; "" if it is unknown, and in other databases.
+        starts_snapshot: whether reading it has fixed the snapshot of the open transaction.
     """
 
     columns: Mapping[str, Column]
     unique_keys: frozenset[tuple[str, ...]]
     key_order: tuple[str, ...] = field(default=(), compare=False)
     engine: str = field(default="", compare=False)
+    starts_snapshot: bool = field(default=False, compare=False)
 
 
 def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition | None:
@@ -87,14 +90,16 @@ def read_table(send: Send, dialect: str, name: Sequence[str]) -> TableDefinition
         name: the table's name in its exact case and without quotes, optionally after its schema.
     """
     read = {"postgresql": _read_postgresql, "sqlite": _read_sqlite}.get(dialect, _read_mysql)
-    columns, keys, engine = read(send, name)
-    if not columns:
+    found = read(send, name)
+    if not found.columns:
         return None
+    indexed = (each.lower() for key in (*found.keys, *found.partial_keys) for each in key)
     return TableDefinition(
-        {column.name.lower(): column for column in columns},
-        frozenset(tuple(each.lower() for each in key) for key in keys),
-        tuple(dict.fromkeys(each.lower() for key in keys for each in key)),
-        engine,
+        {column.name.lower(): column for column in found.columns},
+        frozenset(tuple(each.lower() for each in key) for key in found.keys),
+        tuple(dict.fromkeys(indexed)),
+        found.engine,
+        found.starts_snapshot,
     )
 
 
@@ -119,11 +124,18 @@ def is_session_in_utc(send: Send, dialect: str) -> bool:
     return bool(send(f"SELECT {' AND '.join(days)}").rows[0][0])
 
 
-# The columns, the unique keys with the primary key first, and the storage engine.
-_Definition = tuple[list[Column], list[list[str]], str]
+class _Definition(NamedTuple):
+    columns: Sequence[Column]
+    # The unique keys, with the primary key first.
+    keys: Sequence[Sequence[str]]
+    # The columns of unique indexes that have a condition or an expression.
+    partial_keys: Sequence[Sequence[str]] = ()
+    engine: str = ""
+    starts_snapshot: bool = False
 
 
-def _quoted(name: Sequence[str], quote: str) -> str:
+def quoted(name: Sequence[str], quote: str) -> str:
+    """Return the SQL for a name that may have several parts."""
     return ".".join(quote + part.replace(quote, quote * 2) + quote for part in name)
 
 
@@ -145,24 +157,26 @@ SELECT CAST(attname AS text), format_type(atttypid, atttypmod), NOT attnotnull,
     'ALTER TABLE ' || CAST(CAST(attrelid AS regclass) AS text) || ' ALTER ' || quote_ident(attname)
         || ' TYPE text COLLATE "default"'
 FROM typed JOIN pg_type t ON t.oid = atttypid AND typtype <> 'd' ORDER BY attnum"""
-_POSTGRESQL_KEYS = """SELECT CAST(json_agg(attname ORDER BY place) AS text)
+_POSTGRESQL_KEYS = """SELECT CAST(json_agg(attname ORDER BY place) AS text),
+    bool_and(indpred IS NULL AND indexprs IS NULL)
 FROM pg_index, unnest(indkey) WITH ORDINALITY AS k (number, place), pg_attribute
 WHERE indrelid = to_regclass($name${table}$name$) AND indisunique AND indisvalid
-    AND indpred IS NULL AND indexprs IS NULL AND place <= indnkeyatts
-    AND attrelid = indrelid AND attnum = number
+    AND place <= indnkeyatts AND attrelid = indrelid AND attnum = number
 GROUP BY indexrelid, indisprimary ORDER BY indisprimary DESC, indexrelid"""
 
 
 def _read_postgresql(send: Send, name: Sequence[str]) -> _Definition:
-    table = _quoted(name, '"')
+    table = quoted(name, '"')
     columns = [
         Column(column, type_, is_nullable, ignores_case, alter if ignores_case else "")
         for column, type_, is_nullable, ignores_case, alter in send(
             _POSTGRESQL_COLUMNS.format(table=table)
         ).rows
     ]
-    keys = [json.loads(key) for (key,) in send(_POSTGRESQL_KEYS.format(table=table)).rows]
-    return columns, keys, ""
+    indexes = send(_POSTGRESQL_KEYS.format(table=table)).rows
+    keys = [json.loads(key) for key, is_whole in indexes if is_whole]
+    partial_keys = [json.loads(key) for key, is_whole in indexes if not is_whole]
+    return _Definition(columns, keys, partial_keys)
 
 
 # ---------------------------------------------------------------- MySQL and MariaDB
@@ -182,12 +196,12 @@ _MYSQL_TEXT = re.compile(r"(var)?char|\w*text")
 
 def _read_mysql(send: Send, name: Sequence[str]) -> _Definition:
     """Prefer SHOW CREATE TABLE, because SHOW COLUMNS would start the snapshot of a handler."""
-    table = _quoted(name, "`")
+    table = quoted(name, "`")
     try:
         definition = send(f"SHOW CREATE TABLE {table}").rows[0][1]
     except Exception as error:
         if error_code(error) in _NO_SUCH_TABLE:
-            return [], [], ""
+            return _Definition([], [])
         if error_code(error) != _DENIED:
             raise
         definition = ""
@@ -197,9 +211,10 @@ def _read_mysql(send: Send, name: Sequence[str]) -> _Definition:
     columns = [_mysql_column(table, one, defaults) for one in _MYSQL_COLUMN.finditer(definition)]
     engine = found[1] if (found := _MYSQL_ENGINE.search(definition)) else ""
     if defaults and columns:
-        return columns, keys, engine
+        return _Definition(columns, keys, engine=engine)
     # A view, a user with rights only for columns, or a setting that abridges the definition.
-    return _listed_mysql_columns(send, table), keys, engine
+    listed = _listed_mysql_columns(send, table)
+    return _Definition(listed, keys, engine=engine, starts_snapshot=True)
 
 
 def _mysql_column(table: str, found: re.Match[str], defaults: re.Match[str] | None) -> Column:
@@ -237,11 +252,11 @@ def _listed_mysql_columns(send: Send, table: str) -> list[Column]:
     return [
         Column(
             name,
-            _text(type_),
+            as_text(type_),
             null == "YES",
             (collation or "").endswith("_ci"),
             charset=(collation or "").partition("_")[0],
-            is_unsigned=" unsigned" in _text(type_),
+            is_unsigned=" unsigned" in as_text(type_),
         )
         for name, type_, collation, null, *_ in rows
     ]
@@ -252,7 +267,8 @@ def _modify(table: str, column: str, type_: str, collation: str) -> str:
     return f"ALTER TABLE {table} MODIFY `{column}` {type_} COLLATE {charset}_bin"
 
 
-def _text(value: str | bytes) -> str:
+def as_text(value: str | bytes) -> str:
+    """Return a text of MySQL's catalog, which some drivers return as bytes."""
     return value.decode() if isinstance(value, bytes) else value
 
 
@@ -266,7 +282,7 @@ WHERE list."unique" AND NOT list.partial ORDER BY list.name, info.seqno"""
 
 
 def _read_sqlite(send: Send, name: Sequence[str]) -> _Definition:
-    table = _quoted(name[-1:], "'")
+    table = quoted(name[-1:], "'")
     rows = send(_SQLITE_COLUMNS.format(table=table)).rows
     # No pragma shows the collation of a column.
     definition = send(_SQLITE_DEFINITION.format(table=table)).rows[0][0] or ""
@@ -279,4 +295,4 @@ def _read_sqlite(send: Send, name: Sequence[str]) -> _Definition:
         indexes.setdefault(index, []).append(column)
     primary = [column for column, *_, place in sorted(rows, key=lambda row: row[-1]) if place]
     # An expression has no name.
-    return columns, [key for key in (primary, *indexes.values()) if key and all(key)], ""
+    return _Definition(columns, [key for key in (primary, *indexes.values()) if key and all(key)])

@@ -41,6 +41,10 @@ _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
     | {f"SQLITE_CONSTRAINT_{name}" for name in ("UNIQUE", "PRIMARYKEY", "ROWID", "CHECK")}
 )
+# PostgreSQL: any constraint, RAISE in a trigger, a right or a policy, a number out of range.
+_REJECTION_STATES = ("23", "P0", "42501", "22003", "SQLITE_CONSTRAINT")
+# MySQL: SIGNAL in a trigger, a right for the table or for the column, a number out of range.
+_REJECTION_NUMBERS = frozenset({1644, 1142, 1143, 1264, 1690})
 # PostgreSQL: a result of another type, a parameter of another type, an internal error for a type
 # that was dropped; and a value that asyncpg cannot send as the parameter's former type.
 _OUTDATED = ("0A000", "42", "XX000", "22000")
@@ -110,6 +114,14 @@ def is_interruption(error: Exception, statement: str) -> bool:
 def is_violation(error: Exception) -> bool:
     """Whether a statement has violated a unique, check or exclusion constraint."""
     return error_code(error) in _VIOLATIONS
+
+
+def is_rejection(error: Exception) -> bool:
+    """Whether a constraint, a trigger, a policy or a missing right has prevented a change."""
+    code = error_code(error)
+    if isinstance(code, str):
+        return code.startswith(_REJECTION_STATES)
+    return code in _REJECTION_NUMBERS or code in _VIOLATIONS
 
 
 def constraint_name(violation: Exception) -> str:

@@ -75,7 +75,7 @@ class RowColumns(NamedTuple):
 class Row(NamedTuple):
     """The state of a branch, on which the rules depend.
 
-    The last four fields refine one status each. `encode_row` stores them in the columns `result`
+    The last five fields refine one status each. `encode_row` stores them in the columns `result`
     and `reason`, because a new status would need a migration of each user's table.
     """
 
@@ -92,6 +92,8 @@ class Row(NamedTuple):
     no_cancel: bool = False
     # TRIED: a completer has refused the Confirm or Cancel, whose handler therefore runs again.
     runs_again: bool = False
+    # TRIED: the record of what the Try has done, if its handler keeps one.
+    effect: str = ""
 
 
 class Claim(NamedTuple):
@@ -105,6 +107,11 @@ class Claim(NamedTuple):
     def try_result(self) -> bytes:
         """The stored result of the Try, for a Confirm or Cancel."""
         return self.row.result if self.row else b""
+
+    @property
+    def try_effect(self) -> str:
+        """The stored effect of the Try, for a Confirm or Cancel."""
+        return self.row.effect if self.row else ""
 
 
 class Rerun(Enum):
@@ -203,6 +210,8 @@ _NO_CANCEL_REASON = "no cancel"
 _RUNS_AGAIN_REASON = "runs again"
 # Precedes the reason of a declined Try; by the value of `Refused.failed`.
 _DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
+# Precedes the effect of a Try. The routines and 0.4 ignore such a reason.
+EFFECT_PREFIX = "effect: "
 
 
 def encode_row(row: Row) -> RowColumns:
@@ -218,6 +227,8 @@ def encode_row(row: Row) -> RowColumns:
         reason = _NO_CANCEL_REASON
     elif row.runs_again:
         reason = _RUNS_AGAIN_REASON
+    elif row.effect:
+        reason = EFFECT_PREFIX + row.effect
     return RowColumns(row.action, row.kind, str(row.status), result, reason)
 
 
@@ -228,6 +239,8 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
         return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
+    if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
+        return row._replace(effect=reason.removeprefix(EFFECT_PREFIX))
     if row.status is Status.TRY_PENDING:
         for failed, prefix in _DECLINED_PREFIX.items():
             if reason.startswith(prefix):
@@ -287,7 +300,7 @@ def outcome_of_handler(claim: Claim, result: HandlerResult) -> Outcome:
     is_try = call.operation is Operation.TRY
     if isinstance(result, bytes):
         kept = result if call.operation in WITH_RESULT else b""
-        return Outcome(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept))
+        return Outcome(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept, call.effect))
     if isinstance(result, PendingType):
         pending = _changed(row, PENDING_STATUS[call.operation])
         return Outcome(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
@@ -300,7 +313,7 @@ def outcome_of_handler(claim: Claim, result: HandlerResult) -> Outcome:
 
 def new_row(call: IncomingCall) -> Row:
     """Return the row of a call that has succeeded without a result."""
-    return Row(call.action, str(call.kind), DONE_STATUS[call.operation])
+    return Row(call.action, str(call.kind), DONE_STATUS[call.operation], effect=call.effect)
 
 
 def try_too_late(call: IncomingCall, now_us: int) -> TryTooLate | None:
@@ -336,9 +349,9 @@ def _refused(call: IncomingCall, code: str, why: str) -> Refused:
     return Refused(f"{code}: the fence refused {call.operation}: {why}")
 
 
-def _changed(row: Row, status: Status, result: bytes = b"") -> Row:
+def _changed(row: Row, status: Status, result: bytes = b"", effect: str = "") -> Row:
     """Return a row with another status. An empty result keeps the stored one."""
-    return Row(row.action, row.kind, status, result or row.result)
+    return Row(row.action, row.kind, status, result or row.result, effect=effect)
 
 
 def _refused_row(row: Row, refusal: Refused) -> Row:

@@ -34,6 +34,8 @@ class LoneStatement(NamedTuple):
     values: Mapping[str, object]
     # The reason of the refusal if it changes no row; "" if only the handler can find the reason.
     refusal: str
+    # The record that a Try stores, or that the row of a Confirm or Cancel must have; "" for none.
+    effect: str = ""
 
 
 class LocalTransaction(Protocol[HandleT_co]):

@@ -1,11 +1,10 @@
 """Builds the participant of a TOML file from the same objects as Python code does."""
 
 import json
-import logging
 import os
 import re
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import date, datetime
@@ -14,13 +13,14 @@ from difflib import SequenceMatcher
 from functools import partial
 from pathlib import Path
 from types import GenericAlias, SimpleNamespace
-from typing import Annotated, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
 from uuid import UUID
 
 from sqlalchemy import Connection, Engine, create_engine, inspect, make_url
 from sqlalchemy import text as sql_text
 from sqlalchemy.exc import DBAPIError
 
+from trypact import counter
 from trypact._database.adapters.join import transaction_of
 from trypact._database.compiled import compiled
 from trypact._database.dialects import DRIVERS
@@ -31,16 +31,19 @@ from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
 from trypact.participant.participant import Participant
-from trypact.participant.sql.checks import Catalog, column_problem, inexact_ids
-from trypact.participant.sql.counter import Counter, CounterStatement
-from trypact.participant.sql.counter_declaration import declaration
-from trypact.participant.sql.statement import Statement, statement
+from trypact.participant.sql.columns import read_on
+from trypact.participant.sql.counter import CounterAction
+from trypact.participant.sql.execution import AnySql
+from trypact.participant.sql.null_operands import null_operands
+from trypact.participant.sql.problems import UnfitTable, problem_of
+from trypact.participant.sql.statement import statement
 from trypact.payload.encoding import JSON_SYNTAX, decode, encode
 from trypact.payload.models import join_path
 from trypact.payload.places import NULL_IS_DEFAULT, Annotation, Places
 from trypact.protocol.urls import url_problem
 
-logger = logging.getLogger("trypact.participant")
+if TYPE_CHECKING:
+    from trypact.participant.sql.statement_action import Statement
 
 # A table of the file, or a part of its schema.
 Table = dict[str, Any]
@@ -65,19 +68,6 @@ _FENCE_WRITES = (
 )
 _URLS = "postgresql://USER@HOST/NAME, mysql://..., mariadb://... or sqlite:///FILE"
 _VARIABLE = "TRYPACT_DATABASE_PASSWORD"
-_ENGINE = sql_text(
-    "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine)"
-    " WHERE table_schema = DATABASE() AND LOWER(table_name) = :table AND transactions = 'NO'"
-)
-# The notation of Python in errors, and that of the file.
-_NOTATION = {
-    "(1, None)": '[1, "any"]',
-    ", or a plain handler": "",
-    "Connection.__init__() got ": "",
-    "version=False": "version=false",
-    "request= with a dataclass or a model that has this field": "this field in `request`",
-    "`Annotated[Decimal, trypact.Places(2)]`": '"decimal(2)"',
-}
 
 
 class _Field(NamedTuple):
@@ -131,7 +121,13 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
             engine = _engine(url or file.get("database", ""), path.parent, is_in_file=not url)
             # The connections of `sqlite_engine` would change the file's journal mode.
             checker = create_engine(engine.url) if engine.name == "sqlite" else engine
-            connection = stack.enter_context(EngineConnections(checker).connect(time_limits()))
+            try:
+                connection = stack.enter_context(EngineConnections(checker).connect(time_limits()))
+            except TypeError:
+                options = ", ".join(engine.url.query)
+                raise ValueError(
+                    f"the driver does not accept one of these options: {options}"
+                ) from None
         fence = SqlAlchemyFence(engine)
         with _at("name"):
             participant = Participant(file["name"], fence=fence)
@@ -141,7 +137,7 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
         with _at("the table trypact_fence"):
             if inspect(connection).has_table("trypact_fence"):
                 for sql in _FENCE_WRITES:
-                    _check_in_database(statement(sql), {}, connection)
+                    _check_in_database(sql_text(sql), {}, connection)
     if not participant.actions:
         raise ValueError("has no actions; allowed: [tcc.NAME], [saga.NAME] and [message.NAME]")
     if creates_fence:
@@ -152,10 +148,10 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
 
 def counter_statements(participant: Participant[Connection]) -> Iterator[str]:
     """Yield the generated statements of a participant's counters, each after its name."""
-    for (verb, kind), handlers in participant.runner.actions.handlers.items():
-        for operation, handler in handlers.items():
-            if isinstance(handler.function, CounterStatement) and handler.function.text:
-                yield f"{kind}.{verb}.{operation}: {handler.function.text}"
+    for (verb, kind), action in participant.runner.actions.sql.items():
+        if isinstance(action, CounterAction):
+            for operation, text in action.sql.texts().items():
+                yield f"{kind}.{verb}.{operation}: {text}"
 
 
 def _check_keys(value: object, schema: Table, key: str, allowed: str = "") -> None:
@@ -252,13 +248,12 @@ def _add_action(
             result = {} if name == "try" else action.get("result", {})
             method = "try_" if name == "try" else name
             handlers[method] = _statement(f"{kind}.{verb}.{name}", table, request, result, database)
-    with _at(f"{kind}.{verb}"):
-        _warn_of_inexact_ids(handlers.values(), database)
     options = {"compensation": "cancel" in handlers} if kind == "saga" else {}
     options["strict"] = action.get("strict", False)
     handler = handlers.get("deliver") or SimpleNamespace(**handlers)
     with _at(f"{kind}.{verb}"):
         getattr(participant, kind)(verb, handler=handler, request=model, **options)
+        _check_tables(participant, kind, verb, database)
 
 
 def _add_counter(
@@ -269,31 +264,39 @@ def _add_counter(
     model: Annotation | None,
     database: Connection,
 ) -> None:
-    takes = "take" in action
-    name = "take" if takes else "add"
-    names = dict(action[name])
-    refuse = _reason(names.pop("refuse", None))
-    missing = _reason(names.pop("missing", None))
+    name = "take" if "take" in action else "add"
+    arguments = dict(action[name])
+    for reason in arguments.keys() & {"refuse", "missing"}:
+        arguments[reason] = _reason(arguments[reason])
+    # TOML has no null.
+    where = arguments.get("where", {}).items()
+    arguments["where"] = {column: None if one == {"null": True} else one for column, one in where}
     strict = action.get("strict", False)
-    transaction = transaction_of(database)
     with _at(f"{kind}.{verb}.{name}"):
-        counter = Counter(declaration(**names), takes=takes, refuse=refuse, missing=missing)
-        getattr(participant, kind)(verb, handler=counter, request=model, strict=strict)
-        for handler in participant.runner.actions.handlers[verb, Kind(kind)].values():
-            one = cast("CounterStatement", handler.function)
-            parsed = one.parsed(transaction.backend)
-            catalog = Catalog(transaction, [parsed])
-            if problem := column_problem(parsed, {}, catalog) or one.fit("", catalog):
-                raise ValueError(problem)
-            _check_in_database(one, {}, database)
+        handler = getattr(counter, name)(**arguments)
+        getattr(participant, kind)(verb, handler=handler, request=model, strict=strict)
+        _check_tables(participant, kind, verb, database)
+
+
+def _check_tables(
+    participant: Participant[Connection], kind: str, verb: str, database: Connection
+) -> None:
+    action = participant.runner.actions.sql[verb, Kind(kind)]
+    action.check_database("", read_on(transaction_of(database)))
 
 
 def _reason(value: str | list[str] | None) -> str | tuple[str, str] | None:
     return (value[0], value[1]) if isinstance(value, list) else value
 
 
-def _statement(key: str, table: Table, request: Table, result: Table, db: Connection) -> Statement:
-    """Return a statement. Its parameters are checked here, for errors in the terms of the file."""
+def _statement(
+    key: str, table: Table, request: Table, result: Table, db: Connection
+) -> "Statement":
+    """Return a statement, after the checks that only the declarations of a file allow."""
+    # Imported here, because counters need no sqlglot.
+    from trypact.participant.sql.statement_declaration import parse
+    from trypact.participant.sql.statement_types import optional_operand
+
     fields = dict(request)
     if (each := table.get("each")) is not None:
         if not isinstance(items := fields.pop(each, None), list):
@@ -301,76 +304,48 @@ def _statement(key: str, table: Table, request: Table, result: Table, db: Connec
         fields |= items[0] if isinstance(items[0], dict) else {each: items[0]}
     tried = {f"try_{name}": type_ for name, type_ in result.items()}
     fields |= {"xid": "string", "branch_id": "string"} | tried
-    parsed = {name: _Field.parse(type_) for name, type_ in tried.items()}
-    places = {name: one.places for name, one in parsed.items() if one.python in (int, Decimal)}
+    of_result = {name: _Field.parse(type_) for name, type_ in tried.items()}
+    places = {name: one.places for name, one in of_result.items() if one.python in (int, Decimal)}
     if isinstance(rows := table.get("rows"), list):
         rows = rows[0], None if rows[1] == "any" else rows[1]
     refuse = _reason(table.get("refuse"))
+    backend = transaction_of(db).backend
     with _at(key):
         one = statement(table["sql"], refuse=refuse, each=each, rows=rows, places=places)
-        one.parsed(transaction_of(db).backend)
+        parsed = parse(one.declared, backend)
     with _at(f"{key}.sql"):
-        if unknown := [name for name in one.parameters if name not in fields]:
+        if unknown := [name for name in one.declared.parameters if name not in fields]:
             raise ValueError(
                 f":{unknown[0]} is not declared; allowed: :{', :'.join(fields)}, further fields of "
                 "`request`, and after the Try :try_NAME for a field NAME of `result`"
             )
-        _check_in_database(one, fields, db)
-        _check_values(one, fields, db)
+        # MySQL would read `@sku` as a variable, which no statement of a file can have set.
+        if parsed.variables and backend.has_variables:
+            raise ValueError("has @NAME; allowed: parameters such as :sku")
+        _check_in_database(one.declared.sql, {n: fields[n] for n in one.declared.parameters}, db)
+        for name in sorted(null_operands(parsed, backend.functions_skipping_null)):
+            if name in of_result and of_result[name].is_optional:
+                raise ValueError(optional_operand(name))
     return one
 
 
-def _check_values(one: Statement, fields: Table, connection: Connection) -> None:
-    """Reject a statement that could compute with a null, or that does not fit its columns."""
-    transaction = transaction_of(connection)
-    scalars = {n: _Field.parse(fields[n]) for n in one.parameters if isinstance(fields[n], str)}
-    for name in sorted(one.null_operands(transaction.backend) & scalars.keys()):
-        if scalars[name].is_optional:
-            is_number = scalars[name].python in (int, Decimal)
-            example = f' as in "{fields[name].rstrip("?")} = 0"' if is_number else ""
-            default = "" if name.startswith("try_") else f", or a default{example}"
-            raise ValueError(
-                f"computes with :{name}, which is optional, and the result would be NULL; allowed: "
-                f"COALESCE(:{name}, 0){default}"
-            )
-    parsed = one.parsed(transaction.backend)
-    places = {name: field.places for name, field in scalars.items()}
-    if problem := column_problem(parsed, places, Catalog(transaction, [parsed])):
-        raise ValueError(problem)
-
-
-def _warn_of_inexact_ids(statements: Iterable[Statement], connection: Connection) -> None:
-    """Log each column that ignores the case of an id once, however many statements use it."""
-    transaction = transaction_of(connection)
-    parsed = [one.parsed(transaction.backend) for one in statements]
-    catalog = Catalog(transaction, parsed)
-    for why in sorted({why for one in parsed for why in inexact_ids(one, catalog).values()}):
-        logger.warning("a Try or a message fails for an id with a capital letter: %s", why)
-
-
-def _check_in_database(one: Statement, fields: Table, connection: Connection) -> None:
+def _check_in_database(sql: AnySql, parameters: Table, connection: Connection) -> None:
     """Let the database check a statement's syntax, names and rights, without running it."""
-    text, nulls = compiled(one.sql, connection.dialect).bind(dict.fromkeys(one.parameters))
+    text, nulls = compiled(sql, connection.dialect).bind(dict.fromkeys(parameters))
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql(f"EXPLAIN {text}", (*nulls,))
         return
     if connection.dialect.name == "postgresql":
         send = partial(connection.exec_driver_sql, execution_options={"no_parameters": True})
-        marks = {name: _mark(n, name, fields.get(name)) for n, name in enumerate(one.parameters, 1)}
+        marks = {name: _mark(n, name, parameters[name]) for n, name in enumerate(parameters, 1)}
         send(f"PREPARE trypact_check AS {text % marks}")
         arguments = f"({', '.join(['NULL'] * len(marks))})" if marks else ""
         send(f"EXPLAIN EXECUTE trypact_check {arguments}")
         send("DEALLOCATE trypact_check")
         return
-    parsed = one.parsed(transaction_of(connection).backend)
-    # MySQL would read `@sku` as a variable whose value is NULL.
-    if parsed.variables:
-        raise ValueError("has @NAME; allowed: parameters such as :sku")
-    # Its EXPLAIN may call stored functions.
-    marked = text % dict.fromkeys(one.parameters, "?")
+    # MySQL's EXPLAIN may call stored functions.
+    marked = text % dict.fromkeys(parameters, "?")
     connection.exec_driver_sql("PREPARE trypact_check FROM %s", (marked,))
-    if engine := connection.scalar(_ENGINE, {"table": parsed.table}):
-        raise ValueError(f"{parsed.table} uses {engine}, which cannot roll back; allowed: InnoDB")
 
 
 def _mark(number: int, name: str, declared: object) -> str:
@@ -447,12 +422,13 @@ def _at(key: str) -> Iterator[None]:
         why = f"the database rejects it: {_first_line(error)}"
     except FenceUnavailable as error:
         why = _first_line(error.__cause__ or error)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, UnfitTable) as error:
         why = str(error)
+        if problem := problem_of(error):
+            key += f".{problem.operation}.sql" if problem.operation else ""
+            why = f"{problem.reason}; allowed: {problem.allowed_in_file or problem.allowed}"
     else:
         return
-    for in_python, in_file in _NOTATION.items():
-        why = why.replace(in_python, in_file)
     raise ValueError(f"{key}: {why}")
 
 

@@ -38,7 +38,7 @@ def counter_move(bank: str) -> Any:
     if bank == "credit":
         return counter.add("account", key="id", column="free", amount="n")
     return counter.take(
-        "account", key="id", column="free", reserved="held", amount="n", refuse="no_money"
+        "account", key="id", free="free", reserved="held", amount="n", refuse="no_money"
     )
 
 

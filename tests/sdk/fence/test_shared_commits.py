@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from trypact import Call, Places, Refuse, batch_handler, statement
 from trypact.call import IncomingCall, Ok, Refused
 from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.participant.sql.statement import KEY_AGE_MAX_S
+from trypact.participant.sql.columns import AGE_MAX_S
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.stock import BATCHING, LOCKING, POSTGRES, VARIANTS
@@ -178,7 +178,7 @@ def test_group_locks_tables_by_name_and_rows_by_their_current_key(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr("trypact.participant.sql.statement.time", clock)
+    monkeypatch.setattr("trypact.participant.sql.columns.time", clock)
     place = make_dataclass("Place", [("aisle", int), ("store", int)])
     quote = '"' if inventory.fence.dialect == "postgresql" else "`"
     for table, sql_name, names in (("shelf", f"{quote}shelf{quote}", "cd"), ("bin", "bin", "ab")):
@@ -202,7 +202,7 @@ def test_group_locks_tables_by_name_and_rows_by_their_current_key(
     assert order("before") == "abcd"
     key = "CONSTRAINT bin_pkey" if inventory.fence.dialect == "postgresql" else "PRIMARY KEY"
     inventory.sql(f"ALTER TABLE bin DROP {key}, ADD PRIMARY KEY (aisle, store)")
-    clock.monotonic = lambda: KEY_AGE_MAX_S
+    clock.monotonic = lambda: AGE_MAX_S
     assert order("after") == "bacd"
 
 

@@ -14,6 +14,8 @@ from trypact._database.dialects import backend_of
 from trypact.call import Ok, Refused
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import SqlAlchemyFence
+from trypact.participant.sql.null_operands import null_operands
+from trypact.participant.sql.statement_declaration import parse
 
 from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on
@@ -322,13 +324,15 @@ def test_action_is_rejected_when_a_statement_computes_with_an_optional_field(
     inventory: Inventory,
 ) -> None:
     for sql in NULLED:
-        with pytest.raises(TypeError, match="its cancel computes with :tip, which may be None"):
+        with pytest.raises(TypeError, match="its cancel computes with :tip, which is optional"):
             declare(inventory, Tipped, cancel=statement(sql))
     with pytest.raises(TypeError, match="its try computes with :extra"):
         declare(inventory, Tipped, statement(*updates("cents = cents + :extra"), each="lines"))
     for dialect in "postgresql", "mysql":
         upsert = statement(adding_upsert(dialect, "cents", "tip"))
-        assert upsert.null_operands(backend_of(dialect)) == {"tip"}
+        backend = backend_of(dialect)
+        parsed = parse(upsert.declared, backend)
+        assert null_operands(parsed, backend.functions_skipping_null) == {"tip"}
     for sql in NULL_SAFE:
         declare(inventory, Tipped, cancel=statement(sql))
 

@@ -87,7 +87,7 @@ class Order:
 def test_group_commits_all_lines_of_a_call_or_none(inventory: Inventory) -> None:
     @inventory.participant.tcc("order", request=Order)
     class Place:
-        try_ = statement(Reserve.try_.sql, each="lines", refuse="no")
+        try_ = statement(Reserve.try_.declared.sql, each="lines", refuse="no")
         confirm = statement("UPDATE stock SET sold = sold + 1", rows=2)
         cancel = statement("UPDATE stock SET sold = 99", rows=(0, 1))
 

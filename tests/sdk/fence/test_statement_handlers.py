@@ -263,7 +263,7 @@ def test_statements_and_their_fence_rows_need_few_round_trips(
 ) -> None:
     inventory = Inventory(SqlAlchemyStock(postgres_engine(pool_size=1)))
     # A group reads the key of its table once in a second.
-    monkeypatch.setattr("trypact.participant.sql.statement.KEY_AGE_MAX_S", math.inf)
+    monkeypatch.setattr("trypact.participant.sql.columns.AGE_MAX_S", math.inf)
     assert inventory.together(call("try", "first"), call("try", "second")) == [Ok()] * 2
     with inventory.store.engine.connect() as connection:
         wire = connection.connection.driver_connection.pgconn

@@ -106,8 +106,8 @@ INVALID_MEANINGS = [
     ("UPDATE stock SET held", "SELECT", "tcc.reserve.confirm: sql: 'SELECT = held"),
     ("held - :n", "held - :m", "tcc.reserve.confirm.sql: :m is not declared; allowed: :sku, :n,"),
     ("held - :n", "held - :try_n", "tcc.reserve.confirm.sql: :try_n is not declared; allowed:"),
-    ('"integer"', '["integer"]', "tcc.reserve: stock.reserve: its try has the list :n, and"),
-    ('"integer"', '"decimal(2)"', "tcc.reserve.try.sql: the column stock.free is INTEGER, and wo"),
+    ('"integer"', '["integer"]', "tcc.reserve.try.sql: has the list :n, and"),
+    ('"integer"', '"decimal(2)"', "tcc.reserve.try.sql: has the parameter :n, which has frac"),
     ('"integer"', '"integer?"', "tcc.reserve.try.sql: computes with :n, which is optional, and"),
     ('"integer"', '"integer = 0.5"', "tcc.reserve.request: n: the default 0.5 is not an integer"),
     ('"integer"', '"integer = one"', "tcc.reserve.request: n: the default one is not TOML; allowe"),
@@ -234,7 +234,7 @@ def test_table_that_cannot_roll_back_is_rejected(url: str, tmp_path: Path) -> No
     code, output = run(tmp_path, EXAMPLE, "--check", TRYPACT_DATABASE=url)
 
     assert code == 1
-    assert "try.sql: stock uses MyISAM, which cannot roll back; allowed: InnoDB" in output
+    assert "try.sql: the table stock uses MyISAM, which cannot roll back; allowed: InnoDB" in output
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from trypact._database.dialects import backend_of
 from trypact.call import IncomingCall, Ok
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.participant.sql.key_parameters import parameters_by_column
+from trypact.participant.sql.null_operands import null_operands
+from trypact.participant.sql.statement_declaration import parse
 
 from tests.support.calls import answer_one
 
@@ -54,11 +56,13 @@ def test_reader_finds_the_table_key_and_operands_behind_the_syntax_of_each_diale
         backend = backend_of(dialect)
         for sql in texts:
             one = statement(sql)
-            parsed = one.parsed(backend)
+            parsed = parse(one.declared, backend)
 
             assert parsed.tables[0].name == "account", sql
-            assert parameters_by_column(parsed, [], one.parameters)["id"] == "id", sql
-            assert one.null_operands(backend) == {"tip"}, sql
+            assert parameters_by_column(parsed, [], list(one.declared.parameters))["id"] == "id", (
+                sql
+            )
+            assert null_operands(parsed, backend.functions_skipping_null) == {"tip"}, sql
 
 
 def test_reader_gets_a_statement_of_core_with_the_quotes_of_each_dialect() -> None:
@@ -68,9 +72,9 @@ def test_reader_gets_a_statement_of_core_with_the_quotes_of_each_dialect() -> No
     one = statement(update.values({cents: cents - sa.bindparam("tip")}))
 
     for dialect in STATEMENTS:
-        parsed = one.parsed(backend_of(dialect))
+        parsed = parse(one.declared, backend_of(dialect))
         assert (parsed.table, parsed.assignments[0].column.text) == ("order", "buyer's cents")
-        assert parameters_by_column(parsed, [], one.parameters) == {"key": "id"}
+        assert parameters_by_column(parsed, [], list(one.declared.parameters)) == {"key": "id"}
 
 
 @pytest.mark.parametrize(
@@ -87,7 +91,7 @@ def test_reader_gets_a_statement_of_core_with_the_quotes_of_each_dialect() -> No
 )
 def test_reader_rejects_a_statement_that_it_cannot_check(sql: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        statement(sql).parsed(backend_of("mysql"))
+        parse(statement(sql).declared, backend_of("mysql"))
 
 
 def test_participant_rejects_a_statement_in_the_dialect_of_another_database(tmp_path: Path) -> None:

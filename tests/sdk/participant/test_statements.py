@@ -24,6 +24,7 @@ from trypact.fence import (
     async_sqlite_engine,
     sqlite_engine,
 )
+from trypact.participant.sql.statement_declaration import parse
 
 from tests.support.calls import answer_one
 
@@ -74,7 +75,7 @@ def test_statement_rejects_anything_but_one_insert_update_or_delete(sql: Any) ->
     ],
 )
 def test_statement_accepts_comments_strings_and_core(sql: Any) -> None:
-    assert not statement(sql).parsed(backend_of("sqlite")).returned
+    assert not parse(statement(sql).declared, backend_of("sqlite")).returned
 
 
 def test_participant_rejects_parameter_that_typed_request_lacks(shop: Participant) -> None:
@@ -185,7 +186,9 @@ def test_participant_rejects_field_that_does_not_fit_its_statement(
     shop: Participant, codec: str, fields: Any, each: str | None, message: str
 ) -> None:
     with pytest.raises(TypeError, match=message):
-        shop.message("take", request=MODELS[codec](**fields))(statement(TAKE.sql, each=each))
+        shop.message("take", request=MODELS[codec](**fields))(
+            statement(TAKE.declared.sql, each=each)
+        )
 
 
 Cents = Annotated[Decimal, Places(2)]

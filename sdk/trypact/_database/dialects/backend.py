@@ -115,14 +115,6 @@ class Backend:
         """Whether a statement, with or without SQLAlchemy's types, stores an instant as local."""
         return False
 
-    def read_columns(self, send: Callable[..., Result], table: str) -> dict[str, int | None]:
-        """Return the columns of a table, whose name is SQL.
-
-        A column of a unique key has a positive rank, which follows the order within the key, and is
-        lowest for the primary key.
-        """
-        raise NotImplementedError
-
     def upsert(self, table: Table, updated_at: ColumnElement[int]) -> Insert:
         """Return an INSERT that only sets `updated_at` in a row with the same primary key."""
         key, changes = table.primary_key, {"updated_at": updated_at}

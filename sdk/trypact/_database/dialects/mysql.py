@@ -4,7 +4,6 @@ The table options, the type and the statements at the end work in every database
 """
 
 import math
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -98,13 +97,6 @@ class MySql(Backend):
                 send("SELECT 1")
             finally:
                 send("SET wsrep_sync_wait = @trypact_sync_wait")
-
-    def read_columns(self, send: Send, table: str) -> dict[str, int | None]:
-        # SHOW COLUMNS and the information schema would start the handler's snapshot.
-        definition = send(f"SHOW CREATE TABLE {table}").rows[0][1].replace('"', "`")
-        keys = "".join(re.findall(r"(?m)^ +(?:PRIMARY|UNIQUE) KEY [^(]*(.*)", definition))
-        names = re.findall("(?m)^ +`([^`]+)`", definition)
-        return {name: keys.find(f"`{name}`") + 1 for name in names}
 
     def upsert(self, table: Table, updated_at: ColumnElement[int]) -> Insert:
         return insert(table).on_duplicate_key_update(updated_at=updated_at)

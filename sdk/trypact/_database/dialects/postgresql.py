@@ -11,7 +11,6 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from trypact._database.dialects.backend import SET_READ_COMMITTED, Backend, Send, send
-from trypact._database.queries import Result
 from trypact._database.time_limits import TimeLimits
 from trypact.protocol.ids import uuid7
 
@@ -31,11 +30,6 @@ _KEEPALIVES = " || ".join(
 )
 # The first of two parameters that are multiplied.
 _FACTOR = re.compile(r"(%\(\w+\)s|\$\d+)(?=\s*\*\s*(%\(|\$\d))")
-_COLUMNS = """SELECT attname,
-    (SELECT min(array_position(indkey, attnum) + CASE WHEN indisprimary THEN 1 ELSE 100 END)
-        FROM pg_index WHERE indrelid = attrelid AND indisunique)
-FROM pg_attribute WHERE attrelid = to_regclass($name${table}$name$) AND attnum > 0
-ORDER BY attnum"""
 _DEFERRED_TRIGGERS = """SELECT DISTINCT quote_ident(nspname) || '.' || quote_ident(conname)
 FROM pg_constraint JOIN pg_namespace n ON n.oid = connamespace
 WHERE contype = 't' AND condeferred AND has_schema_privilege(n.oid, 'USAGE')"""
@@ -118,10 +112,6 @@ class PostgreSql(Backend):
         # psycopg sends small numbers as smallint, in which `:n * :cents` overflows at 32,768, and
         # asyncpg sends no types. The factor makes it a product of integers, as of literals.
         return _FACTOR.sub(r"\1 * 1", text)
-
-    def read_columns(self, send: Callable[..., Result], table: str) -> dict[str, int | None]:
-        # With parameters, even with none, psycopg prepares the query.
-        return dict(send(_COLUMNS.format(table=table), ()).rows)
 
 
 def at_most(setting: str, milliseconds: int | str) -> str:

@@ -21,7 +21,7 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from sqlalchemy.util import await_only
 
-from trypact._database.dialects.backend import READ_ONLY, Backend, Send, send
+from trypact._database.dialects.backend import READ_ONLY, Backend, send
 from trypact._database.running_handler import running_transaction
 from trypact.errors import FenceUnavailable
 from trypact.protocol.private_files import create_private
@@ -62,10 +62,6 @@ class Sqlite(Backend):
 
     def drops_offsets(self, *, has_types: bool) -> bool:
         return has_types
-
-    def read_columns(self, send: Send, table: str) -> dict[str, int | None]:
-        rows = send(f"PRAGMA table_info({table.rpartition('.')[2]})").rows
-        return {name: rank for _, name, *_, rank in rows}
 
 
 def _durable_and_immediate(connection: Connection) -> Iterator[None]:

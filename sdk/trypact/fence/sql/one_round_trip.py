@@ -32,13 +32,13 @@ _INSERT = (
     f"INSERT INTO {{table}} ({', '.join(FenceRow._fields)})"
     " SELECT {xid}, {branch_id}, {action}, {kind},"
     f" CASE WHEN {_CHANGED} THEN '{{done}}' ELSE '{Status.REFUSED}' END, '',"
-    f" CASE WHEN {_CHANGED} THEN '' ELSE {{reason}} END, {{now}}, {{now}}, {{not_after}}"
+    f" CASE WHEN {_CHANGED} THEN {{effect}} ELSE {{reason}} END, {{now}}, {{now}}, {{not_after}}"
     f" WHERE ({_IN_TIME}) AND {{is_answered}} ON CONFLICT DO NOTHING"
 )
 _UPDATE = (
     "UPDATE {table} SET status = '{done}', updated_at = {now} WHERE xid = {xid}"
     f" AND branch_id = {{branch_id}} AND action = {{action}} AND kind = {{kind}}"
-    f" AND status = '{Status.TRIED}' AND {{is_answered}}"
+    f" AND status = '{Status.TRIED}' AND {{effect}} IN ('', reason) AND {{is_answered}}"
 )
 # Returns the number of changed rows. The function in FROM runs first, so its limit applies to both
 # parts. SQL cannot raise an error, but a cast can.
@@ -50,8 +50,8 @@ SELECT CAST(CASE WHEN NOT {is_answered} THEN '0' WHEN EXISTS (SELECT FROM trypac
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer)
 FROM {limit_lock_waits}"""
-# The fence's parameters and their types. Confirm and Cancel use the first five.
-_PARAMETERS = ("xid", "branch_id", "action", "kind", "now", "not_after", "reason")
+# The fence's parameters and their types. Confirm and Cancel use the first six.
+_PARAMETERS = ("xid", "branch_id", "action", "kind", "now", "effect", "not_after", "reason")
 _TYPES = dict.fromkeys(_PARAMETERS, "text") | {"now": "bigint", "not_after": "bigint"}
 
 
@@ -70,7 +70,9 @@ def run_in_one_round_trip(
     if late := rules.try_too_late(call, now):
         raise late
     sql, given = compiled(one.sql, database.dialect, database.schemas).bind(one.values)
-    values = (*rules.key_of(call), call.action, str(call.kind), now, call.not_after_us, one.refusal)
+    effect = one.effect and rules.EFFECT_PREFIX + one.effect
+    branch = (*rules.key_of(call), call.action, str(call.kind))
+    values = (*branch, now, effect, call.not_after_us, one.refusal)
     with database.autocommit(time_limits(call.timeout_ms)) as connection:
         if connection.has_begin_hooks:
             # This connection has a listener that its engine lacks.
@@ -112,7 +114,7 @@ def _combine(
     """Return the SQL text for a user's statement, and the names of the fence's parameters."""
     inserts = operation in rules.WITH_RESULT
     done = rules.DONE_STATUS[operation]
-    names = _PARAMETERS[: None if inserts else 5]
+    names = _PARAMETERS[: None if inserts else 6]
     marks = {
         name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_TYPES[name]})"
         for number, name in enumerate(names, parameters + 1)

@@ -23,7 +23,7 @@ from trypact._database.time_limits import (
     TimeLimits,
     time_limits,
 )
-from trypact.call import Call, IncomingCall, require_finished
+from trypact.call import IncomingCall, require_finished
 from trypact.enums import Kind, Operation
 from trypact.errors import HandlerAnswer, ParticipantError, Refuse
 from trypact.fence.fence import Fence, follows_database_error
@@ -31,15 +31,17 @@ from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResu
 from trypact.fence.sql.shared_commit.pauses import Pauses
 from trypact.fence.store import ClaimHandler, LocalTransaction, Work
 from trypact.participant.handlers.actions import Actions
-from trypact.participant.handlers.bound import BoundHandler, Invoke, run_handler
-from trypact.participant.handlers.marks import has_shares_commit, is_batch_handler, is_statement
+from trypact.participant.handlers.bound import BoundHandler, Handler, Invoke, Job, run_handler
+from trypact.participant.handlers.marks import has_shares_commit, is_batch_handler
 from trypact.participant.handlers.running import RunningHandlers
+from trypact.participant.sql.problems import UnfitTable
 
 if TYPE_CHECKING:
     from trypact.fence.sql.claim import SqlRows
     from trypact.fence.sql.fence import SqlFence
     from trypact.fence.sql.shared_commit.turns import ScopeCache
-    from trypact.participant.sql.statement import Statement
+    from trypact.participant.sql.action import SqlAction
+    from trypact.participant.sql.execution import Execution
 
 logger = logging.getLogger("trypact.participant")
 
@@ -117,20 +119,18 @@ class Form:
     def _run_claimed(
         self, invoke: Invoke, claims: Sequence[Claim], handle: Any
     ) -> list[HandlerResult]:
-        jobs = [(self._actions.handler_of(claim.call), claim) for claim in claims]
-        return run_handler(jobs, handle, self._running, invoke)
+        with_handlers = [(self._actions.handler_of(claim.call), claim) for claim in claims]
+        return run_handler(with_handlers, handle, self._running, invoke)
 
-    def _invoke_alone(
-        self, handlers: Sequence[BoundHandler], calls: list[Call[object]], handle: Any
-    ) -> Sequence[object]:
-        result = self._result_of(handlers[0], calls[0], handle)
+    def _invoke_alone(self, jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+        result = self._result_of(jobs[0], handle)
         if isinstance(result, HandlerAnswer):
             # Only an exception rolls back the handler's writes.
             raise result
         return [result]
 
-    def _result_of(self, handler: BoundHandler, call: Call[object], handle: Any) -> object:
-        return handler.function(call, handle)
+    def _result_of(self, job: Job, handle: Any) -> object:
+        return cast("Handler", job.handler.function)(job.call, handle)
 
 
 def _rehearse(handler: ClaimHandler[Any], claims: Sequence[Claim], handle: Any) -> NoReturn:
@@ -162,8 +162,8 @@ class ListForm(Form):
     def _run_together(self, calls: Sequence[IncomingCall], fence: Fence) -> list[CallResult]:
         return fence.run(calls, self._together)
 
-    def _result_of(self, handler: BoundHandler, call: Call[object], handle: Any) -> object:
-        return _results_of_list(handler, [call], handle)[0]
+    def _result_of(self, job: Job, handle: Any) -> object:
+        return _results_of_list([job], handle)[0]
 
 
 def list_limits(call_timeout_ms: int) -> TimeLimits:
@@ -171,18 +171,15 @@ def list_limits(call_timeout_ms: int) -> TimeLimits:
     return time_limits(call_timeout_ms)._replace(idle_ms=BATCH_IDLE_TIMEOUT_MS)
 
 
-def _invoke_list(
-    handlers: Sequence[BoundHandler], calls: list[Call[object]], handle: Any
-) -> Sequence[object]:
-    results = _results_of_list(handlers[0], calls, handle)
+def _invoke_list(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    results = _results_of_list(jobs, handle)
     # The batch itself may have caused an error of the database, so it does not justify a refusal.
     return [RUN_INDIVIDUALLY if follows_database_error(one) else one for one in results]
 
 
-def _results_of_list(
-    handler: BoundHandler, calls: list[Call[object]], handle: Any
-) -> Sequence[object]:
-    results = handler.function(calls, handle)
+def _results_of_list(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    calls = [job.call for job in jobs]
+    results = cast("Handler", jobs[0].handler.function)(calls, handle)
     subject = f"the batch handler of {calls[0].action} {calls[0].operation}"
     require_finished(results, subject)
     if results is None or results is False:
@@ -242,15 +239,27 @@ class StatementForm(Form):
     def _run_lone(self, incoming: IncomingCall, fence: "SqlFence[Any]") -> CallResult | None:
         """Answer a call in one round trip; return None if its statement needs more."""
         handler = self._actions.handler_of(incoming)
-        statement = cast("Statement", handler.function)
-        if not (fence.fits_one_round_trip and statement.is_simple(fence.dialect)):
+        sql = cast("SqlAction", handler.sql)
+        if not (fence.fits_one_round_trip and sql.is_one_statement(incoming.operation)):
             return None
-        call = handler.decode(incoming)
+        call = handler.argument(incoming)
+        if (statement := sql.lone(call, fence)) is None:
+            return None
         with self._running.context([call], incoming.timeout_ms):
-            return fence.run_in_one_round_trip(incoming, statement.lone(call, fence))
+            return fence.run_in_one_round_trip(incoming, statement)
 
-    def _result_of(self, handler: BoundHandler, call: Call[object], handle: Any) -> object:
-        return cast("Statement", handler.function).run(call, handle)
+    def _result_of(self, job: Job, handle: Any) -> object:
+        execution = _execution_of(job, handle)
+        result = execution.run(handle)
+        execution.check_deferred(handle)
+        return result
+
+
+def _execution_of(job: Job, handle: Any) -> "Execution":
+    try:
+        return cast("SqlAction", job.handler.sql).execution(job.call, job.claim.try_effect, handle)
+    except UnfitTable as error:
+        raise error.as_failure() from None
 
 
 def _run_unguarded(
@@ -259,13 +268,16 @@ def _run_unguarded(
     return handler(claims, cast("SqlRows[Any]", transaction).transaction)
 
 
-def _invoke_statements(
-    handlers: Sequence[BoundHandler], calls: list[Call[object]], handle: Any
-) -> Sequence[object]:
-    from trypact.participant.sql.batch import run_statements
+def _invoke_statements(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    from trypact.participant.sql.batch import run_batch
 
-    statements = cast("list[Statement]", [handler.function for handler in handlers])
-    return run_statements(statements, calls, handle)
+    executions: list[Execution | None] = []
+    for job in jobs:
+        try:
+            executions.append(_execution_of(job, handle))
+        except HandlerAnswer:
+            executions.append(None)
+    return run_batch(executions, handle)
 
 
 # ---------------------------------------------------------------- shared commits
@@ -339,7 +351,7 @@ class Forms:
         return self._chosen.get(handler) or self._chosen.setdefault(handler, self._choose(handler))
 
     def _choose(self, handler: BoundHandler) -> Form:
-        if is_statement(handler.function):
+        if handler.function is None:
             return self._statements
         if handler.declared_by and is_batch_handler(handler.declared_by[0]):
             return ListForm(self._actions, self._running)

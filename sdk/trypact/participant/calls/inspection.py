@@ -21,8 +21,9 @@ from trypact.fence.inspection import Cleanup, ExpiredRow, InspectedPage, Inspect
 from trypact.fence.store import UnsupportedDatabase
 from trypact.participant.calls.answers import error_answer, other_fence_answer
 from trypact.participant.calls.databases import OtherFence
-from trypact.participant.calls.runner import Runner, UnfitColumn
+from trypact.participant.calls.runner import Runner
 from trypact.participant.calls.scheduler import ContextFactory
+from trypact.participant.sql.problems import UnfitTable
 from trypact.protocol.ids import PING_BRANCH
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import transaction_pb2
@@ -127,14 +128,14 @@ class FenceInspector:
                             raise
 
     async def check_database(self) -> None:
-        """Raise UnfitColumn if a statement does not fit the participant's only database."""
+        """Raise UnfitTable if a statement does not fit the participant's only database."""
         # If the database is down, the first call of each action makes this check instead.
         with suppress(TimeoutError):
             async with asyncio.timeout(_COLUMNS_TIMEOUT_S):
                 try:
                     await self._read("", self._runner.check_database)
                 except Exception as error:
-                    if isinstance(error, UnfitColumn):
+                    if isinstance(error, UnfitTable):
                         raise
 
     async def close(self) -> None:

@@ -3,14 +3,12 @@
 import math
 import time
 from collections.abc import Sequence
-from functools import partial
-from typing import NoReturn
+from typing import TYPE_CHECKING, cast
 
 from trypact.call import IncomingCall
 from trypact.enums import Operation
-from trypact.errors import ParticipantError, Refuse
-from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim
-from trypact.fence.store import Work
+from trypact.errors import Refuse
+from trypact.fence.rules import CallResult
 from trypact.instrumentation import HandlerObserver
 from trypact.participant.calls.databases import ID_AGE_MAX_S, Databases, without_database
 from trypact.participant.calls.forms import BatchKey, Forms
@@ -18,9 +16,8 @@ from trypact.participant.handlers.actions import Actions
 from trypact.participant.handlers.bound import BoundHandler
 from trypact.participant.handlers.running import RunningHandlers
 
-
-class UnfitColumn(ParticipantError):
-    """The database would alter the values of a statement, or select the rows of another branch."""
+if TYPE_CHECKING:
+    from trypact.fence.sql.fence import SqlFence
 
 
 class Runner:
@@ -87,26 +84,20 @@ class Runner:
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
         calls = list(map(BoundHandler.amend, handlers, calls))
-        for handler, call in zip(handlers, calls, strict=True):
-            if problem := handler.call_problem(call, fence):
-                if is_batch:
-                    return [RUN_INDIVIDUALLY] * len(calls)
-                # The fence still answers a duplicate, and a Cancel that has nothing to undo.
-                return fence.run(calls, Work(partial(_fail, problem)))
         form = self.forms.of(handlers[0])
         return form.run_batch(calls, fence) if is_batch else form.run_alone(calls[0], fence)
 
     def check_database(self) -> None:
         """Compare the handlers with the only database; tenants are compared at their first call.
 
-        It blocks as `run` does. Raises UnfitColumn and FenceUnavailable.
+        It blocks as `run` does. Raises UnfitTable and FenceUnavailable.
         """
         if self.databases.are_named:
             return
+        for action in self.actions.sql.values():
+            action.check_database("", cast("SqlFence[object]", self.databases.first).read)
         for handlers in self.actions.handlers.values():
             for handler in handlers.values():
-                if problem := handler.database_problem(self.databases.first):
-                    raise UnfitColumn(problem)
                 self.forms.of(handler).check_database(self.databases.first)
 
     def _choose_database(self, call: IncomingCall) -> CallResult:
@@ -118,7 +109,3 @@ class Runner:
             raise self.databases.choose(handler.argument(call))
         except Refuse as refusal:
             return without_database(call, refusal)
-
-
-def _fail(reason: str, claims: Sequence[Claim], handle: object) -> NoReturn:
-    raise Refuse(reason, failed=True)

@@ -2,10 +2,14 @@
 
 import shlex
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from trypact.call import IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.participant.handlers.bound import BoundHandler
+
+if TYPE_CHECKING:
+    from trypact.participant.sql.action import SqlAction
 
 
 class HandlerNotFound(LookupError):
@@ -35,6 +39,12 @@ class Actions:
         for verb, kind in self.handlers:
             found[verb] = (*found.get(verb, ()), kind)
         return found
+
+    @property
+    def sql(self) -> "Mapping[tuple[str, Kind], SqlAction]":
+        """The statements and counters, by the verb and the kind of their actions."""
+        actions = self.handlers.items()
+        return {key: one.sql for key, handlers in actions for one in handlers.values() if one.sql}
 
     def handlers_of(self, call: IncomingCall) -> Mapping[Operation, BoundHandler]:
         """Return the handlers for the branch of a call; none for an unknown action."""

@@ -1,8 +1,8 @@
 """Decodes calls, passes them to a service's handler, and encodes its results for the fence."""
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from trypact._database.running_handler import running_transaction
 from trypact.call import (
@@ -22,20 +22,18 @@ from trypact.errors import (
     RetryLater,
 )
 from trypact.fence.external import Effect
-from trypact.fence.fence import Fence
 from trypact.fence.rules import WITH_RESULT, Claim, HandlerResult, Rerun
 from trypact.participant.handlers.running import RunningHandlers
+from trypact.participant.sql.problems import UnfitTable
 from trypact.payload import decode
 from trypact.protocol.results import result_difference
 from trypact.replays import forbid_replay, handling
 
 if TYPE_CHECKING:
-    from trypact.participant.sql.checks import ColumnChecks
-    from trypact.participant.sql.statement import TryChecks
+    from trypact._database.adapters.guard import SqlConnection
+    from trypact.participant.sql.action import SqlAction
 
 Handler = Callable[..., object]
-# Receives decoded calls with their handlers, and the connection. Returns a result for each call.
-Invoke = Callable[[Sequence["BoundHandler"], list[Call[object]], Any], Sequence[object]]
 
 # A function of a request's type, which raises PayloadError for the payload of a Try or a message.
 NEW_PAYLOAD_CHECK = "__trypact_check_new_payload__"
@@ -53,53 +51,52 @@ class BoundHandler:
 
     Args:
         request: the type to which payloads are decoded.
-        function: the blocking function or the statement, which its form runs.
+        function: a blocking function of (call, connection) or (calls, connection); None if the
+            operation is a part of `sql`.
         strict: whether unknown fields of payloads are rejected.
-        checks: of the request and the result, for a Try or Deliver in an action with statements.
-        columns: compares the action's statements with a database, if it has statements.
-        no_cancel: whether to notify the fence that the action has no compensation.
-        declared_by: the user's handler and its action's class, whose marks select the form.
+        sql: the statements or the counter of its action.
+        no_cancel: whether the function belongs to an action without a compensation.
+        declared_by: the user's handler and its action's class, which may have marks.
     """
 
     def __init__(
         self,
         request: object,
-        function: Callable[..., object],
+        function: Handler | None,
         *,
         strict: bool = False,
-        checks: "TryChecks | None" = None,
-        columns: "ColumnChecks | None" = None,
+        sql: "SqlAction | None" = None,
         no_cancel: bool = False,
         declared_by: Sequence[object] = (),
     ) -> None:
+        self.function = function
+        self.sql = sql
         self.declared_by = declared_by
         self._request = request
         self._strict = strict
-        self._checks = checks
-        self._columns = columns
         self._no_cancel = no_cancel
-        self.function = function
 
     def amend(self, call: IncomingCall) -> IncomingCall:
-        """Return a call with the facts about its handler that the fence needs for the claim."""
+        """Add the facts that the fence stores when it claims a call."""
+        if self.sql and self.sql.records_effect and call.operation is Operation.TRY:
+            # An invalid request fails again after the claim, where it affects no other call.
+            with suppress(Exception):
+                return call._replace(effect=self.sql.effect(self.argument(call)))
         return call._replace(no_cancel=True) if self._no_cancel else call
 
-    def database_problem(self, fence: Fence) -> str:
-        """Return why the action does not fit the participant's only database; "" if it fits."""
-        return self._columns.problem("", fence) if self._columns else ""
-
-    def call_problem(self, call: IncomingCall, fence: Fence) -> str:
-        """Return why a call must not run in its database; "" if it may."""
-        return self._columns.call_problem(call, fence) if self._columns else ""
-
-    def decode(
-        self, incoming: IncomingCall, try_result: bytes = b"", handle: Any = None
-    ) -> Call[object]:
-        """Return the handler's argument. Raises Refuse for an invalid payload."""
-        call = self.argument(incoming, try_result)
-        if self._checks is not None:
-            self._checks.check(call, None, handle)
+    def decode(self, claim: Claim, handle: Any) -> Call[object]:
+        """Return the handler's argument. Raises Refuse for an invalid payload or table."""
+        call = self.argument(claim.call, claim.try_result)
+        if self.sql and call.operation in WITH_RESULT:
+            try:
+                self.sql.check_request(call, self._connection(handle))
+            except UnfitTable as error:
+                raise error.as_failure() from None
         return call
+
+    def _connection(self, handle: Any) -> "SqlConnection":
+        """Return the local transaction, which only a statement receives as its handle."""
+        return cast("SqlConnection", running_transaction() if self.function else handle)
 
     def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
         """Do the same as `decode` without the checks of statements."""
@@ -145,15 +142,30 @@ class BoundHandler:
             if _may_fail_for_good(incoming, handle):
                 raise Refuse(str(error), failed=True) from error
             raise
-        if self._checks is not None and isinstance(encoded, bytes):
-            self._checks.check_result(call, result, encoded, handle)
+        if self.sql and call.operation is Operation.TRY and isinstance(encoded, bytes):
+            try:
+                self.sql.check_result(call, result, encoded, self._connection(handle))
+            except UnfitTable as error:
+                raise error.as_failure() from None
         if incoming.first_result is not None and isinstance(encoded, bytes):
             _require_same_result(incoming.first_result, decode_result(encoded).result)
         return encoded
 
 
+class Job(NamedTuple):
+    """A claimed call with a valid payload."""
+
+    handler: BoundHandler
+    claim: Claim
+    call: Call[object]
+
+
+# Receives jobs and the connection. Returns a result for each job.
+Invoke = Callable[[Sequence[Job], Any], Sequence[object]]
+
+
 def run_handler(
-    jobs: Sequence[tuple[BoundHandler, Claim]],
+    claims: Sequence[tuple[BoundHandler, Claim]],
     handle: Any,
     running: RunningHandlers,
     invoke: Invoke,
@@ -161,25 +173,24 @@ def run_handler(
     """Return a result for each claimed call. Raises the errors of the handler.
 
     Args:
-        jobs: the calls with their handlers.
+        claims: the calls with their handlers.
         handle: the open connection.
         running: surrounds the handler.
         invoke: runs the user's code for the calls with a valid payload.
     """
     results: dict[int, HandlerResult] = {}
-    calls: dict[int, Call[object]] = {}
-    for n, (handler, claim) in enumerate(jobs):
+    jobs: dict[int, Job] = {}
+    for n, (handler, claim) in enumerate(claims):
         try:
-            calls[n] = handler.decode(claim.call, claim.try_result, handle)
+            jobs[n] = Job(handler, claim, handler.decode(claim, handle))
         except Refuse as refusal:
             results[n] = refusal
-    if valid := list(calls.values()):
-        handlers = [jobs[n][0] for n in calls]
-        with running.context(valid, jobs[0][1].call.timeout_ms), _handling(valid):
-            returned = invoke(handlers, valid, handle)
-            for n, result in zip(calls, returned, strict=True):
-                results[n] = jobs[n][0].encode(jobs[n][1].call, calls[n], result, handle)
-    return [results[n] for n in range(len(jobs))]
+    if calls := [job.call for job in jobs.values()]:
+        with running.context(calls, claims[0][1].call.timeout_ms), _handling(calls):
+            returned = invoke(list(jobs.values()), handle)
+            for (n, job), result in zip(jobs.items(), returned, strict=True):
+                results[n] = job.handler.encode(job.claim.call, job.call, result, handle)
+    return [results[n] for n in range(len(claims))]
 
 
 def _may_fail_for_good(call: IncomingCall, handle: object) -> bool:

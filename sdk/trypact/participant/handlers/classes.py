@@ -3,9 +3,8 @@
 import difflib
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, Union, cast, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, Union, overload
 
-from trypact._database.loaded_types import is_loaded_type
 from trypact.enums import Kind, Operation
 from trypact.participant.handlers.marks import is_statement
 
@@ -124,8 +123,6 @@ def find_handlers(
 
     Raises TypeError if an operation has no handler, or if a method would never be called.
     """
-    if is_loaded_type(target, "trypact.participant.sql.counter", "Counter"):
-        return cast("Counter", target).statements(action, kind, compensation=compensation)
     if kind not in METHODS:
         return {Operation.DELIVER: target}
     if not compensation and getattr(target, "cancel", None) is not None:

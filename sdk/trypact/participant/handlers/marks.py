@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, TypeGuard, TypeVar
 from trypact._database.loaded_types import is_loaded_type
 
 if TYPE_CHECKING:
-    from trypact.participant.sql.statement import Statement
+    from trypact.participant.sql.counter import Counter
+    from trypact.participant.sql.statement_action import Statement
 
 MarkedT = TypeVar("MarkedT", bound=Callable[..., object])
 TargetT = TypeVar("TargetT")
@@ -86,4 +87,9 @@ def has_shares_commit(target: object) -> bool:
 
 def is_statement(handler: object) -> "TypeGuard[Statement]":
     """Whether a handler is the result of `trypact.statement`."""
-    return is_loaded_type(handler, "trypact.participant.sql.statement", "Statement")
+    return is_loaded_type(handler, "trypact.participant.sql.statement_action", "Statement")
+
+
+def is_counter(handler: object) -> "TypeGuard[Counter]":
+    """Whether a handler is the result of `counter.take` or `counter.add`."""
+    return is_loaded_type(handler, "trypact.participant.sql.counter", "Counter")

@@ -21,15 +21,20 @@ def is_async_def(function: object) -> bool:
     return any(inspect.iscoroutinefunction(form) for form in _forms(function))
 
 
+def require_sql(action: str, fence: Fence) -> None:
+    """Raise TypeError for a fence that can run neither a statement nor a counter."""
+    if not fence.dialect:
+        raise TypeError(
+            f"{action}: {type(fence).__name__} cannot run a statement; allowed: a function, or a "
+            "fence in a SQL database"
+        )
+
+
 def require_handler(action: str, handler: object, fence: Fence) -> None:
     """Raise TypeError for an object that the fence cannot call as a handler."""
     async_fence = fence.is_async
     if is_statement(handler):
-        if not fence.dialect:
-            raise TypeError(
-                f"{action}: {type(fence).__name__} cannot run a statement; allowed: a function, or "
-                "a fence in a SQL database"
-            )
+        require_sql(action, fence)
         return
     name = handler_name(handler)
     argument = "calls" if is_batch_handler(handler) else "call"

@@ -1,1 +1,12 @@
-"""Handlers that are declared instead of written as functions: statements and counters."""
+"""Handlers that are declared instead of written as functions: statements and counters.
+
+Both pass through three stages:
+
+* The **declaration** is what the user has written. It is immutable, and knows no database.
+* A **plan** is one operation of a declaration, compared with the catalog of one database. A
+  statement gets its plan from its parsed SQL, and a counter from its declared names.
+  `columns.Planner` keeps the plans, and renews them because of migrations.
+* An **execution** is a plan with the values of one call. It runs by itself, or in a `batch`.
+
+The rest of the participant uses only an `action.SqlAction`, which leads a call through the stages.
+"""

@@ -11,24 +11,13 @@ docs/decisions/0060-a-refused-order-stays-in-its-batch.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import NamedTuple
 
 from trypact._database.adapters.guard import SqlTransaction
-from trypact._database.compiled import compiled
-from trypact._database.dialects import Backend
 from trypact._database.errors import ErrorClass, is_outage
 from trypact._database.queries import Result
-from trypact.call import Call
 from trypact.errors import Refuse
 from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
-from trypact.participant.sql.statement import (
-    AnySql,
-    Returned,
-    Statement,
-    StatementRun,
-    UnprovenRefusal,
-)
+from trypact.participant.sql.execution import Execution, Returned, Run, UnprovenRefusal, send
 
 # Each attempt may pass a last piece on to an order that then fails at another line.
 ATTEMPTS_MAX = 3
@@ -40,87 +29,50 @@ _Answer = Returned | Refuse | Rerun
 _Row = tuple[object, ...]
 
 
-class _Job(NamedTuple):
-    """The runs of one call, in the order of their rows."""
-
-    statement: Statement
-    call: Call[object]
-    runs: Sequence[StatementRun]
-    backend: Backend
-
-    def sql(self, run: StatementRun) -> AnySql:
-        return self.statement.sql
-
-    def writes(self, run: StatementRun) -> bool:
-        """Whether the rows that a run counts stay changed."""
-        return not self.statement.sql.is_select
-
-    def accepts(self, result: Result) -> bool:
-        """Whether a run has succeeded. `finish` refuses exactly if some run has not."""
-        return self.statement.accepts(result, self.backend)
-
-    def finish(self, results: Sequence[Result], connection: SqlTransaction) -> Returned:
-        return self.statement.finish(self.call, self.runs, results, connection)
-
-    def only(self, run: StatementRun) -> "_Job":
-        return self._replace(runs=[run])
-
-    @property
-    def reads_clock(self) -> bool:
-        return self.statement.parsed(self.backend).reads_clock
-
-    @property
-    def reads_other_rows(self) -> bool:
-        """Whether a run may succeed only after the call's runs on other rows."""
-        return self.statement.declares_rows or self.statement.parsed(self.backend).reads_other_rows
-
-
 class _Entry:
-    """A job in one attempt.
+    """An execution in one attempt.
 
     Args:
         position: the place of its call in the batch. Each row sees the calls in this order.
-        job: the runs.
-        is_partial: whether the job has only a failed run of its call, so that it cannot succeed.
+        execution: its runs.
+        is_partial: whether it has only a failed run of its call, so that it cannot succeed.
     """
 
-    def __init__(self, position: int, job: _Job, *, is_partial: bool = False) -> None:
+    def __init__(self, position: int, execution: Execution, *, is_partial: bool = False) -> None:
         self.position = position
-        self.job = job
+        self.execution = execution
         self.is_partial = is_partial
         # One for each run, up to the first error.
         self.results: list[Result] = []
         self.has_error = False
 
     def has_failed(self) -> bool:
-        return self.has_error or self.is_partial or not all(map(self.job.accepts, self.results))
+        return (
+            self.has_error
+            or self.is_partial
+            or not all(map(self.execution.plan.accepts, self.results))
+        )
 
     def changed_rows(self) -> list[_Row]:
-        executed = zip(self.job.runs, self.results, strict=False)
-        return [run.lock_order for run, one in executed if one.changed and self.job.writes(run)]
+        executed = zip(self.execution.runs, self.results, strict=False)
+        return [run.lock_order for run, one in executed if one.changed and run.writes]
 
-    def failed_runs(self) -> list[StatementRun]:
-        executed = zip(self.job.runs, self.results, strict=False)
-        return [run for run, result in executed if not self.job.accepts(result)]
+    def failed_runs(self) -> list[Run]:
+        executed = zip(self.execution.runs, self.results, strict=False)
+        return [run for run, result in executed if not self.execution.plan.accepts(result)]
 
     def repeated(self) -> "_Entry":
-        return _Entry(self.position, self.job, is_partial=self.is_partial)
+        return _Entry(self.position, self.execution, is_partial=self.is_partial)
 
 
-def run_statements(
-    statements: Sequence[Statement], calls: Sequence[Call[object]], transaction: SqlTransaction
-) -> list[_Answer]:
+def run_batch(executions: Sequence[Execution | None], transaction: SqlTransaction) -> list[_Answer]:
     """Return the result or the Refuse of each call, or else RUN_INDIVIDUALLY.
 
-    Raises the errors of the database that affect all calls.
+    A call without an execution runs individually. Raises the errors that affect all calls.
     """
-    is_shared = len(calls) > 1
-    entries = []
-    for position, (statement, call) in enumerate(zip(statements, calls, strict=True)):
-        with suppress(Refuse):
-            runs = statement.runs(call, transaction, is_shared=is_shared)
-            entries.append(_Entry(position, _Job(statement, call, runs, transaction.backend)))
-    answers: list[_Answer] = [RUN_INDIVIDUALLY] * len(calls)
+    is_shared = len(executions) > 1
+    entries = [_Entry(position, one) for position, one in enumerate(executions) if one]
+    answers: list[_Answer] = [RUN_INDIVIDUALLY] * len(executions)
     for entry in _run_attempts(transaction, entries, is_shared=is_shared):
         answers[entry.position] = _answer(entry, transaction)
     return answers
@@ -131,11 +83,11 @@ def _answer(entry: _Entry, transaction: SqlTransaction) -> _Answer:
     if entry.has_error:
         return RUN_INDIVIDUALLY
     try:
-        returned = entry.job.finish(entry.results, transaction)
+        returned = entry.execution.finish(entry.results, transaction)
     except UnprovenRefusal:
         return RUN_INDIVIDUALLY
     except Refuse as refusal:
-        return RUN_INDIVIDUALLY if entry.job.reads_clock else refusal
+        return RUN_INDIVIDUALLY if entry.execution.plan.reads_clock else refusal
     return RUN_INDIVIDUALLY if entry.is_partial else returned
 
 
@@ -146,7 +98,7 @@ def _run_attempts(
     transaction: SqlTransaction, entries: list[_Entry], *, is_shared: bool
 ) -> list[_Entry]:
     """Return the entries of the first attempt in which no failed call has changed a row."""
-    runs = sum([len(entry.job.runs) for entry in entries])
+    runs = sum([len(entry.execution.runs) for entry in entries])
     if not runs:
         # The operations of counters may have nothing to change.
         return entries
@@ -194,17 +146,18 @@ def _next_attempt(
         elif entry.has_error:
             continue
         elif run := _run_that_fails_again(entry, undone):
-            yield _Entry(entry.position, entry.job.only(run), is_partial=True)
+            yield _Entry(entry.position, entry.execution._replace(runs=[run]), is_partial=True)
         # In the last attempt, another failure would make all calls run individually.
         elif not is_last and (_has_lost_to_neighbour(entry, undone) or not entry.changed_rows()):
             yield entry.repeated()
 
 
-def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> StatementRun | None:
+def _run_that_fails_again(entry: _Entry, undone: Mapping[_Row, int]) -> Run | None:
     """Return a failed run that has seen no undone change, of its own call or of an earlier one."""
-    if entry.job.reads_other_rows:
+    if entry.execution.plan.reads_other_rows:
         return None
-    for run in entry.failed_runs():
+    # A trial has a meaning only after the run before it.
+    for run in (run for run in entry.failed_runs() if not run.is_trial):
         if run.lock_order not in undone or undone[run.lock_order] > entry.position:
             return run
     return None
@@ -227,11 +180,12 @@ def _execute(
     together: bool,
 ) -> None:
     """Send the prelude and all runs, and give the entries their results."""
-    runs = [(entry, run) for entry in entries for run in entry.job.runs]
+    runs = [(entry, run) for entry in entries for run in entry.execution.runs]
     # The sort is stable, so each row sees the calls in the same order.
     runs.sort(key=lambda each: each[1].lock_order)
     if together:
-        for (entry, _), result in zip(runs, _send(transaction, prelude, runs), strict=True):
+        results = send(transaction, [run for _, run in runs], prelude)
+        for (entry, _), result in zip(runs, results, strict=True):
             entry.results.append(result)
         return
     for text in prelude:
@@ -241,13 +195,13 @@ def _execute(
             _execute_isolated(transaction, entry, run)
 
 
-def _execute_isolated(transaction: SqlTransaction, entry: _Entry, run: StatementRun) -> None:
+def _execute_isolated(transaction: SqlTransaction, entry: _Entry, run: Run) -> None:
     # The other databases roll back only the statement that has failed.
     needs_savepoint = transaction.backend.aborts_at_error
     if needs_savepoint:
         transaction.send_script(["SAVEPOINT trypact"])
     try:
-        entry.results += _send(transaction, [], [(entry, run)])
+        entry.results += send(transaction, [run])
     except Exception as error:
         if _affects_all(transaction, error):
             raise
@@ -256,18 +210,6 @@ def _execute_isolated(transaction: SqlTransaction, entry: _Entry, run: Statement
             transaction.defer("ROLLBACK TO trypact")
     if needs_savepoint:
         transaction.defer("RELEASE trypact")
-
-
-def _send(
-    transaction: SqlTransaction, prelude: Sequence[str], runs: Sequence[tuple[_Entry, StatementRun]]
-) -> list[Result]:
-    """Return a result for each run. With psycopg, the prelude and all runs are one round trip."""
-    dialect = transaction.dialect
-    schemas = transaction.schemas
-    texts = [compiled(entry.job.sql(run), dialect, schemas) for entry, run in runs]
-    bound = [text.bind(run.values) for text, (_, run) in zip(texts, runs, strict=True)]
-    sent = transaction.send_together([*[(text, None) for text in prelude], *bound])
-    return [text.converted(one) for text, one in zip(texts, sent[len(prelude) :], strict=True)]
 
 
 def _affects_all(transaction: SqlTransaction, error: Exception) -> bool:

@@ -1,438 +1,226 @@
-"""Generates the statements of a counter, and finds the cause when one of them matches no row.
+"""The counter of an action, whose Confirm and Cancel follow the declaration of their Try.
 
-Each statement has its rules in its WHERE clause, so that a call that succeeds costs one statement.
-A column that decreases must have the amount. A column that increases must be at most `:ceiling`,
-which is the largest number of its type minus the amount. So no database gets to overflow a column,
-which SQLite would turn into a float.
+A deploy can change a declaration while branches are open, and instances of both releases then serve
+the same action. So each Try stores its *effect* in its fence row: a checksum of its keys and
+amounts, and the record of its declaration. Confirm and Cancel get their plan from that record. The
+checksum shows that they have read the same values from the payload, which a changed default or
+property of the request would prevent.
 """
 
-import re
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from functools import partial
+from typing import TYPE_CHECKING
 
-import sqlalchemy as sa
-
+from trypact._database.adapters.guard import SqlConnection
 from trypact.call import Call
 from trypact.enums import Kind, Operation
 from trypact.errors import Refuse, RetryLater
-from trypact.fence.fence import Fence
 from trypact.fence.store import LoneStatement
-from trypact.participant.sql.attribute_types import parameter_types
-from trypact.participant.sql.checks import Catalog
+from trypact.participant.sql.columns import Catalog, Planner, Read, read_on
 from trypact.participant.sql.counter_columns import (
-    EXACT,
+    UNKNOWN_FIELDS,
     CounterColumns,
-    Number,
     RequestFields,
-    plain_value,
     request_fields,
-    require_unambiguous,
 )
-from trypact.participant.sql.counter_declaration import Declaration
-from trypact.participant.sql.expressions import (
-    Expression,
-    Form,
-    ParsedStatement,
-    TableName,
-)
-from trypact.participant.sql.statement import (
-    Statement,
-    StatementRun,
-    UnprovenRefusal,
-    backend_named,
-    declared_reason,
-)
-from trypact.payload.places import Annotation, decimal_places
+from trypact.participant.sql.counter_declaration import CounterDeclaration, Meaning
+from trypact.participant.sql.counter_plan import CounterPlan, lines_of, may_need_trial
+from trypact.participant.sql.counter_sql import CounterSql
+from trypact.participant.sql.execution import AFTER_TRY, Execution
+from trypact.participant.sql.problems import FirstWarnings, Problem, UnfitTable
+from trypact.payload.places import Annotation
 
 if TYPE_CHECKING:
-    from trypact._database.adapters.guard import SqlConnection
-    from trypact._database.compiled import Schemas
-    from trypact._database.dialects import Backend
-
-# The codes of refusals. A counter can have its own instead of the first two.
-INSUFFICIENT = "insufficient"
-NOT_FOUND = "not_found"
-INVALID_AMOUNT = "invalid_amount"
-OVERFLOW = "overflow"
-
-_CEILING = "ceiling"
-# The fields whose name can be that of their parameter, because it has no other meaning there.
-_PLAIN_FIELD = re.compile(rf"(?a)(?!(xid|branch_id|{_CEILING})$|try_|trypact_|field_)[a-zA-Z]\w*")
-_FIRST_OPERATIONS = (Operation.TRY, Operation.DELIVER)
-
-
-class Change(NamedTuple):
-    """The columns that an operation changes by the amount."""
-
-    decreases: str | None = None
-    increases: str | None = None
-    # Whether the operation only checks that the change is possible.
-    is_check: bool = False
-
-
-_NO_CHANGE = Change()
+    from trypact.fence.sql.fence import SqlFence
 
 
 class Counter:
     """The handler that `counter.take` and `counter.add` return."""
 
-    def __init__(
-        self,
-        declared: Declaration,
-        *,
-        takes: bool,
-        refuse: str | tuple[str, str] | None,
-        missing: str | tuple[str, str] | None,
-    ) -> None:
+    def __init__(self, declared: CounterDeclaration) -> None:
         self.declared = declared
-        self.refuse = declared_reason("refuse", refuse) or (INSUFFICIENT if takes else None)
-        self.missing = declared_reason("missing", missing)
-        self._takes = takes
-        column = declared.column
-        reserved = declared.reserved
-        if takes:
-            self._changes = {
-                Operation.TRY: Change(decreases=column, increases=reserved),
-                Operation.CONFIRM: Change(decreases=reserved),
-                Operation.CANCEL: Change(decreases=reserved, increases=column),
-            }
-        else:
-            self._changes = {
-                Operation.TRY: Change(increases=column, is_check=True),
-                Operation.CONFIRM: Change(increases=column),
-                Operation.CANCEL: _NO_CHANGE,
-                Operation.DELIVER: Change(increases=column),
-            }
 
     @property
     def sql(self) -> dict[str, str]:
         """The statement of each operation that has one: "try", "confirm", "cancel" or "deliver".
 
-        Each database receives it with its own quotes. `:ceiling` is the largest number that the
-        column can hold, minus the amount.
+        The first three are those of a tcc action. Each database receives them with its own quotes.
+        `:ceiling` is the largest number that the column can hold, minus the amount.
         """
-        return {
-            str(operation): _in_one_line(_sql(self.declared, change))
-            for operation, change in self._changes.items()
-            if change != _NO_CHANGE
-        }
+        texts = CounterSql(self.declared, Kind.TCC).texts()
+        if self.declared.meaning is Meaning.ADD:
+            texts |= CounterSql(self.declared, Kind.MESSAGE).texts()
+        return texts
 
-    def statements(
-        self, action: str, kind: Kind, *, compensation: bool
-    ) -> dict[Operation, "CounterStatement"]:
-        """Return the handlers of one action. Raises TypeError for a kind that would be unsafe."""
+    def action(
+        self, name: str, kind: Kind, request: Annotation, *, compensation: bool
+    ) -> "CounterAction":
+        """Return the counter of one action. Raises TypeError for an unsafe kind or request."""
         if problem := self._kind_problem(kind, compensation):
-            raise TypeError(f"{action}: {problem}")
-        operations = {
-            Kind.TCC: (Operation.TRY, Operation.CONFIRM, Operation.CANCEL),
-            Kind.SAGA: (Operation.TRY, Operation.CANCEL),
-            Kind.MESSAGE: (Operation.DELIVER,),
-        }[kind]
-        return {each: CounterStatement(self, self._changes[each]) for each in operations}
-
-    def _kind_problem(self, kind: Kind, compensation: bool) -> str:
-        if self._takes and kind in (Kind.MESSAGE, Kind.NOTICE):
-            return (
-                f"a {kind} arrives after the decision, when a counter can no longer refuse to take "
-                "an amount; allowed: a tcc or saga action"
-            )
-        if self._takes and not compensation:
-            return (
-                "without a compensation, a cancelled transaction would keep the amount; allowed: "
-                "no compensation=False, or a statement if you intend that"
-            )
-        if kind is Kind.SAGA and self.declared.reserved:
-            return (
-                "a saga step has no Confirm, so the amount would stay reserved; "
-                "allowed: a tcc action, or a counter without `reserved`"
-            )
-        if kind is Kind.SAGA and not self._takes:
-            return (
-                "a saga step would add the amount before the decision, so it could be spent before "
-                "its Cancel; allowed: a tcc action, or a message, which can follow saga steps"
-            )
-        if kind is Kind.NOTICE:
-            return "a notice can be given up, which would lose the amount; allowed: a message"
-        return ""
-
-
-class CounterStatement(Statement):
-    """One operation of a counter in one action."""
-
-    def __init__(self, counter: Counter, change: Change) -> None:
-        declared = counter.declared
-        super().__init__(_sql(declared, change), counter.refuse, declared.each, None, {})
-        self._declared = declared
-        self._missing = counter.missing
-        self._change = change
-        self._changes_nothing = change == _NO_CHANGE
-        # The statement for people to read; "" if the operation has none.
-        self.text = "" if self._changes_nothing else _in_one_line(self.sql)
-        self._changed_columns = [name for name in (change.decreases, change.increases) if name]
-        self._select_row = _select_row(declared)
-        self._table_name = TableName(declared.schema, declared.table, declared.table.lower())
-        self._amount = _parameter(declared.amount)
-        # The parameter of each column of the key.
-        self._key = {column: _parameter(field) for column, field in declared.key.items()}
-        self._fields = RequestFields(0, {})
-        # By the name of a database. The participant calls `fit` before the first call there.
-        self._columns: dict[str, CounterColumns] = {}
-
-    # ------------------------------------------------------------ checks
-
-    def require_request(
-        self, action: str, operation: Operation, request: Annotation, backend: "Backend"
-    ) -> None:
-        """Raise TypeError unless the request has the key and an exact amount."""
-        try:
-            self._fields = request_fields(self._declared, parameter_types(self.each, request))
-            require_unambiguous(self._declared, request)
-        except TypeError as error:
-            raise TypeError(f"{action}: {error}") from None
-
-    def require_translated(self, action: str, schemas: "Schemas") -> None:
-        """Accept any `schema_translate_map`, because the statement is on a `Table`."""
-
-    def _read(self, backend: "Backend") -> ParsedStatement:
-        """Return its table and the comparisons of its key, whatever characters the names have."""
-        tables = (self._table_name,)
-        conditions = []
-        for column, parameter in self._key.items():
-            name = Expression(Form.NAME, column.lower(), (), tables)
-            sides = name, Expression(Form.PARAMETER, parameter)
-            conditions.append(Expression(Form.OPERATOR, "=", sides))
-        return ParsedStatement(
-            "SELECT" if self.sql.is_select else "UPDATE", list(tables), [], conditions
+            raise TypeError(problem.about(f"{name}:"))
+        return CounterAction(
+            name, self.declared, kind, request_fields(name, self.declared, request)
         )
 
-    def fit(self, database: str, catalog: Catalog) -> str:
-        """Keep the types of a database's columns; return why they do not fit, or ""."""
-        table = catalog.tables[self._table_name]
-        try:
-            columns = CounterColumns(self._declared, self._fields, table, catalog.dialect)
-        except ValueError as error:
-            return str(error)
-        self._columns[database] = columns
-        self._row_key = tuple(self._key[column] for column in columns.lock_order)
-        return ""
+    def _kind_problem(self, kind: Kind, compensation: bool) -> Problem | None:
+        meaning = self.declared.meaning
+        takes = meaning is not Meaning.ADD
+        too_late = f"a {kind} arrives after the decision, when a counter can no longer refuse"
+        if takes and kind in (Kind.MESSAGE, Kind.NOTICE):
+            return Problem(f"{too_late} to take an amount", "a tcc or saga action")
+        if takes and not compensation:
+            return Problem(
+                "without a compensation, a cancelled transaction would keep the amount",
+                "no compensation=False, or a statement if you intend that",
+            )
+        if kind is Kind.SAGA and meaning is Meaning.FREE:
+            return Problem(
+                "a saga step has no Confirm, so the amount would stay reserved",
+                "a tcc action, or `column` instead of `free` and `reserved`",
+            )
+        if kind is Kind.SAGA and not takes:
+            return Problem(
+                "a saga step would add the amount before the decision, so it could be spent before "
+                "its Cancel",
+                "a tcc action, or a message, which can follow saga steps",
+            )
+        if kind is Kind.NOTICE:
+            return Problem("a notice can be given up, which would lose the amount", "a message")
+        if kind is Kind.MESSAGE and self.declared.where:
+            return Problem(f"{too_late} a row", "a tcc action, or a counter without `where`")
+        return None
 
-    def _read_key(self, connection: "SqlConnection") -> None:
-        """Keep the order of locks that `fit` has set."""
 
-    def _refit(self, database: str, connection: "SqlConnection") -> bool:
-        """Return whether a migration has changed the limits of the columns."""
-        before = self._columns[database].maxima
-        self.fit(database, Catalog(connection, [self.parsed(connection.backend)]))
-        return self._columns[database].maxima != before
+class CounterAction:
+    """A counter in one action; implements `SqlAction`."""
+
+    records_effect = True
+
+    def __init__(
+        self, name: str, declared: CounterDeclaration, kind: Kind, fields: RequestFields
+    ) -> None:
+        self.sql = CounterSql(declared, kind)
+        self._name = name
+        self._declared = declared
+        self._kind = kind
+        self._fields = fields
+        self._warnings = FirstWarnings()
+        query = partial(Catalog, tables=[declared.table_name], with_rules=True)
+        self._planner = Planner(query, self._plan)
+        # The counters whose branches this one has finished, by their records.
+        self._by_record = {declared.record: self}
+
+    @property
+    def operations(self) -> Collection[Operation]:
+        return self.sql.changes.keys()
+
+    def writes(self, operation: Operation) -> bool:
+        return self.sql.changes[operation].writes
+
+    def check_database(self, database: str, read: Read) -> None:
+        self._planner.current(database, read)
+
+    def _plan(self, catalog: Catalog) -> Mapping[Operation, CounterPlan]:
+        columns = CounterColumns(self._name, self._declared, self._fields, catalog)
+        if version := columns.possible_version:
+            message = (
+                "%s: the column %s.%s may be the version of an ORM's optimistic locking, and that "
+                'ORM would overwrite the counter\'s changes; declare version="%s" to increment it, '
+                "or set `version` to false if it has another purpose"
+            )
+            self._warnings.warn(
+                version, message, self._name, self._declared.table, version, version
+            )
+        return {one: CounterPlan(self.sql, one, columns, self._warnings) for one in self.operations}
 
     # ------------------------------------------------------------ calls
 
-    def values(self, call: Call[object], backend: "Backend") -> list[dict[str, object]]:
-        """Return the key of each execution. The amount has checks of its own, in `_bind`."""
-        if self._changes_nothing:
-            return []
-        fields = [(self._key[column], field) for column, field in self._declared.key.items()]
-        return [
-            {name: plain_value(self.field(call, element, field)) for name, field in fields}
-            for element in self.elements(call)
-        ]
+    def check_request(self, call: Call[object], connection: SqlConnection) -> None:
+        """Leave the check to `execution`, because all operations have the same values."""
 
-    def runs(
-        self, call: Call[object], connection: "SqlConnection", *, is_shared: bool = False
-    ) -> list[StatementRun]:
-        """Return the executions for a call, in the order in which they lock their rows."""
-        if self._changes_nothing:
-            return []
-        keys = super().runs(call, connection, is_shared=is_shared)
-        runs = self._bind(call, keys)
-        if self._too_large(call, runs) and self._refit(call.database, connection):
-            runs = self._bind(call, keys)
-        if run := self._too_large(call, runs):
-            # A driver may be unable to send the amount.
-            raise self.too_few_rows(call, run, 0, connection)
-        return runs
+    def check_result(
+        self, call: Call[object], result: object, encoded: bytes, connection: SqlConnection
+    ) -> None:
+        """Accept the result, which no operation reads."""
 
-    def lone(self, call: Call[object], fence: Fence) -> LoneStatement:
-        """Return the only execution, without a reason, which needs a second statement."""
-        if self._changes_nothing:
-            return LoneStatement(self.sql, {}, "")
-        (key,) = self.values(call, backend_named(fence.dialect))
-        runs = self._bind(call, [StatementRun((), 0, key)])
-        if self._too_large(call, runs):
-            raise UnprovenRefusal(OVERFLOW)
-        return LoneStatement(self.sql, runs[0].values, "")
+    def execution(self, call: Call[object], effect: str, connection: SqlConnection) -> Execution:
+        """Raise RetryLater for a Confirm or Cancel that cannot follow its Try."""
+        if call.operation not in AFTER_TRY:
+            plan = self.current_plan(call, connection)
+        elif effect:
+            plan = self._recorded_plan(call, effect, connection)
+        elif self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
+            # A counter of 0.4 has already decreased the column, but a statement may have not.
+            raise _wait(call, "its Try has left no record, so it was no counter with `total`")
+        else:
+            plan = self.current_plan(call, connection)
+        return plan.execution(call, connection)
 
-    def _bind(self, call: Call[object], keys: Sequence[StatementRun]) -> list[StatementRun]:
-        """Return the executions with all their parameters. Raises Refuse for invalid ones."""
-        columns = self._columns[call.database]
-        elements = list(self.elements(call))
-        totals: dict[tuple[object, ...], Number] = {}
-        runs = []
-        for run in keys:
-            values = self._bound_key(run, columns)
-            amount = self._amount_of(call, elements[run.element], run)
-            if self._change.is_check and self.each and amount <= max(columns.maxima.values()):
-                # A check changes nothing, so it has to add up the lines of a row itself.
-                row = tuple(_folded(values[self._key[c]], columns, c) for c in self._key)
-                amount = totals[row] = _sum(totals.get(row, 0), amount)
-            values[self._amount] = amount
-            if increased := self._change.increases:
-                maximum = columns.maxima[increased]
-                values[_CEILING] = _difference(maximum, min(amount, maximum))
-            runs.append(StatementRun(run.lock_order, run.element, values))
-        return runs
+    def is_one_statement(self, operation: Operation) -> bool:
+        return not self._declared.each
 
-    def _bound_key(self, run: StatementRun, columns: CounterColumns) -> dict[str, object]:
-        values = {}
-        for column, name in self._key.items():
-            try:
-                values[name] = columns.key[column].bound(run.values[name])
-            except ValueError as error:
-                raise self._invalid(run, f"{self._declared.key[column]} {error}") from None
-        return values
+    def lone(self, call: Call[object], fence: "SqlFence[object]") -> LoneStatement | None:
+        """Give it no reason for a refusal, because the cause needs a second statement."""
+        # Any other statement meets a new rule of the table by itself.
+        needs_rules = may_need_trial(self.sql, call.operation)
+        find = self._planner.current if needs_rules else self._planner.latest
+        run = find(call.database, fence.read)[call.operation].only_run(call)
+        effect = "" if call.operation is Operation.DELIVER else self.effect(call)
+        return LoneStatement(run.sql, run.values, "", effect) if run else None
 
-    def _amount_of(self, call: Call[object], element: object, run: StatementRun) -> Number:
-        name = self._declared.amount
-        amount = self.field(call, element, name)
-        places = self._fields.places
-        if type(amount) is not int:
-            if not (isinstance(amount, Decimal) and amount.is_finite()):
-                raise self._invalid(run, f"{name} is not an exact number")
-            if call.operation in _FIRST_OPERATIONS and decimal_places(amount) > places:
-                raise self._invalid(run, f"{name} would be rounded; allowed: {places} places")
-        if amount <= 0:
-            where = self.element(run.element, run.values)
-            raise Refuse(f"{INVALID_AMOUNT}{where}: {name} is not positive")
-        # asyncpg sends no integer with more than 64 bits.
-        return amount if amount < 2**63 else Decimal(amount)
+    def current_plan(self, call: Call[object], connection: SqlConnection) -> CounterPlan:
+        """Return the plan of this declaration for a call. Raises UnfitTable."""
+        return self._planner.current(call.database, read_on(connection))[call.operation]
 
-    def _invalid(self, run: StatementRun, why: str) -> Refuse:
-        return Refuse(f"invalid payload{self.element(run.element, {})}: {why}", failed=True)
+    # ------------------------------------------------------------ effects
 
-    def _too_large(self, call: Call[object], runs: Sequence[StatementRun]) -> StatementRun | None:
-        """Return the first execution whose amount exceeds the type of a column."""
-        maxima = self._columns[call.database].maxima
-        maximum = min(maxima[name] for name in self._changed_columns)
-        return next((run for run in runs if _number(run.values[self._amount]) > maximum), None)
+    def effect(self, call: Call[object]) -> str:
+        return f"{self.checksum(call)} {self._declared.record}"
 
-    # ------------------------------------------------------------ refusals
+    def checksum(self, call: Call[object]) -> str:
+        """Return the checksum of a call's keys and amounts. This is a stored format.
 
-    def too_few_rows(
-        self, call: Call[object], run: StatementRun, changed: int, connection: "SqlConnection"
-    ) -> Refuse:
-        """Read the row, and return the refusal for the rule that it breaks."""
-        declared = self._declared
-        where = self.element(run.element, run.values)
-        is_try = call.operation is Operation.TRY
-        key = ", ".join(f"{column}={run.values[name]}" for column, name in self._key.items())
-        rows = connection.execute(self._select_row, run.values).rows
-        if not rows:
-            if self._missing and is_try:
-                return Refuse(self._missing + where)
-            code = Refuse(self._missing or NOT_FOUND).code or NOT_FOUND
-            return Refuse(f"{code}{where}: {declared.table} has no row with {key}")
-        row = dict(zip(declared.counters, rows[0], strict=True))
-        amount = _number(run.values[self._amount])
-        decreased, increased, _ = self._change
-        is_short = decreased is not None and row[decreased] < amount
-        is_full = increased is not None and not is_short and self._is_full(call, run, row)
-        if is_full and self._refit(call.database, connection):
-            raise RetryLater(0.0, f"the type of {declared.table}.{increased} has changed")
-        # Otherwise the row has changed since the statement, perhaps for a call of the same group.
-        refusal = Refuse if is_short or is_full else UnprovenRefusal
-        if is_full:
-            column = f"{declared.table}.{increased}"
-            return refusal(f"{OVERFLOW}{where}: {column} cannot hold the sum for {key}")
-        if decreased is None:
-            why = "a policy or a trigger may prevent that"
-            return refusal(f"the row of {declared.table} with {key} was not changed{where}; {why}")
-        if is_try:
-            return refusal(self.refusal(call) + where)
-        column = f"{declared.table}.{decreased}"
-        return refusal(f"{INSUFFICIENT}{where}: {column} is less than the amount for {key}")
+        It depends neither on the types of the values nor on the order of the lines.
+        """
+        lines = sorted(
+            "\0".join(map(str, (*line.key.values(), float(Decimal(line.amount)))))
+            for line in lines_of(self._declared, call.request)
+        )
+        text = "\n".join(lines).encode(errors="backslashreplace")
+        return f"{zlib.crc32(text):08x}"
 
-    def _is_full(self, call: Call[object], run: StatementRun, row: Mapping[str, Number]) -> bool:
-        increased = self._change.increases or ""
-        is_above = row[increased] > _number(run.values[_CEILING])
-        return is_above or self._too_large(call, [run]) is not None
+    def _recorded_plan(
+        self, call: Call[object], effect: str, connection: SqlConnection
+    ) -> CounterPlan:
+        checksum, _, record = effect.partition(" ")
+        try:
+            tried = self._counter_of(record)
+            if tried.writes(call.operation) and tried.checksum(call) != checksum:
+                raise _wait(call, "the request now gives other keys or amounts than in its Try")
+            return tried.current_plan(call, connection)
+        except (Refuse, UnfitTable, ValueError) as error:
+            if record == self._declared.record:
+                raise
+            raise _wait(call, f"its Try was declared as {record}, which fails ({error})") from None
+
+    def _counter_of(self, record: str) -> "CounterAction":
+        if record not in self._by_record:
+            declared = CounterDeclaration.from_record(record)
+            if declared.table == self._declared.table:
+                # The version belongs to the table as it is now, and not to the effect of the Try.
+                declared = replace(declared, version=self._declared.version or False)
+            self._by_record[record] = CounterAction(
+                self._name, declared, self._kind, UNKNOWN_FIELDS
+            )
+        return self._by_record[record]
 
 
-def _number(value: object) -> Number:
-    return cast("Number", value)
-
-
-def _sum(left: Number, right: Number) -> Number:
-    return left + right if type(left) is type(right) is int else EXACT.add(left, right)
-
-
-def _difference(left: Number, right: Number) -> Number:
-    return left - right if type(left) is type(right) is int else EXACT.subtract(left, right)
-
-
-def _folded(value: object, columns: CounterColumns, name: str) -> object:
-    """Return a value that is equal for the keys that a column takes for equal."""
-    ignores_case = columns.key[name].column.ignores_case
-    return value.casefold() if ignores_case and isinstance(value, str) else value
-
-
-# ---------------------------------------------------------------- SQL
-
-
-def _in_one_line(sql: sa.ClauseElement) -> str:
-    return str(sql).replace(" \n", " ")
-
-
-def _parameter(field: str) -> str:
-    return field if _PLAIN_FIELD.fullmatch(field) else f"field_{field.encode().hex()}"
-
-
-def _table(declared: Declaration) -> tuple[sa.Table, dict[str, sa.Column[object]]]:
-    """Return a table with quoted names, and its columns by their names."""
-    names = [*declared.key, *declared.counters]
-    if declared.version:
-        names.append(declared.version)
-    # SQLAlchemy reserves the key of a column for a parameter, and no field's parameter has a space.
-    columns: dict[str, sa.Column[object]] = {
-        name: sa.Column(name, key=f"column {number}", quote=True)
-        for number, name in enumerate(names)
-    }
-    schema = declared.schema and sa.quoted_name(declared.schema, quote=True)
-    table = sa.Table(declared.table, sa.MetaData(), *columns.values(), schema=schema, quote=True)
-    return table, columns
-
-
-def _of_key(
-    declared: Declaration, columns: Mapping[str, sa.Column[object]]
-) -> list[sa.ColumnElement[bool]]:
-    return [columns[name] == sa.bindparam(_parameter(f)) for name, f in declared.key.items()]
-
-
-def _select_row(declared: Declaration) -> sa.Executable:
-    _, columns = _table(declared)
-    counters = [columns[name] for name in declared.counters]
-    return sa.select(*counters).where(*_of_key(declared, columns))
-
-
-def _sql(declared: Declaration, change: Change) -> "sa.Update | sa.Select[Any]":
-    """Return the statement of an operation, which matches one row if the operation succeeds."""
-    one = sa.select(sa.literal_column("1", sa.Integer))
-    if change == _NO_CHANGE:
-        return one
-    table, columns = _table(declared)
-    amount: sa.BindParameter[object] = sa.bindparam(_parameter(declared.amount))
-    conditions = _of_key(declared, columns)
-    assignments = {}
-    if change.decreases:
-        column = columns[change.decreases]
-        conditions.append(column >= amount)
-        assignments[column] = column - amount
-    if change.increases:
-        column = columns[change.increases]
-        conditions.append(column <= sa.bindparam(_CEILING))
-        assignments[column] = column + amount
-    if change.is_check:
-        return one.where(*conditions)
-    if declared.version:
-        assignments[columns[declared.version]] = columns[declared.version] + sa.literal_column("1")
-    return table.update().where(*conditions).values(assignments)
+def _wait(call: Call[object], why: str) -> RetryLater:
+    return RetryLater(
+        0.0,
+        f"{call.action} {call.operation} has changed nothing, because {why}; serve the action as "
+        "it was declared for that Try until its open branches have finished",
+    )

@@ -6,13 +6,17 @@ from datetime import date, datetime
 from decimal import MAX_PREC, Context, Decimal
 from enum import Enum
 from functools import cache
-from typing import Literal, NamedTuple, get_args, get_origin
+from typing import Literal, NamedTuple, NoReturn, get_args, get_origin
 from uuid import UUID
 
+from trypact._database.adapters.guard import SqlConnection
 from trypact._database.columns import Column, TableDefinition
 from trypact.participant.sql.attribute_types import attribute_types, parameter_types
-from trypact.participant.sql.counter_declaration import Declaration
-from trypact.participant.sql.values import INTEGER_BITS
+from trypact.participant.sql.checks import table_problem
+from trypact.participant.sql.columns import Catalog
+from trypact.participant.sql.counter_declaration import CounterDeclaration
+from trypact.participant.sql.problems import Problem, UnfitTable
+from trypact.participant.sql.values import INTEGER_BITS, ColumnValues
 from trypact.payload.places import Annotation, allows_null, alternatives
 
 Number = int | Decimal
@@ -23,7 +27,6 @@ EXACT = Context(prec=MAX_PREC)
 _UNLIMITED = Decimal(10) ** 100
 _SQLITE_MAX = 2**63 - 1
 _PRECISION = re.compile(r"(?i)(?:numeric|decimal)\s*\(\s*(\d+)")
-_ENGINES_WITH_ROLLBACK = ("", "innodb", "rocksdb", "ndbcluster", "tokudb")
 # The usual names of the column for optimistic locking in Hibernate, Rails and SQLAlchemy.
 _VERSION_NAMES = ("version", "lock_version", "version_id", "row_version", "optlock", "revision")
 # A subclass comes before its base class.
@@ -58,57 +61,66 @@ class RequestFields(NamedTuple):
     key_types: Mapping[str, list[type]]
 
 
-def request_fields(declared: Declaration, fields: Mapping[str, Annotation]) -> RequestFields:
+# For the declaration of an earlier Try, which has checked its request itself.
+UNKNOWN_FIELDS = RequestFields(0, {})
+
+
+def request_fields(action: str, declared: CounterDeclaration, request: Annotation) -> RequestFields:
     """Return the types of a counter's fields. Raises TypeError unless the request has them."""
-    if declared.each and declared.each not in fields:
-        raise TypeError(f"each: {declared.each} is no list of the request; allowed: such a list")
+    fields = parameter_types(declared.each, request)
+    if problem := _missing_field(declared, request, fields) or _invalid_type(declared, fields):
+        raise TypeError(problem.about(f"{action}:"))
+    return RequestFields(
+        max(places or 0 for _, places in alternatives(fields[declared.amount])),
+        {
+            name: list(filter(None, map(key_type, _classes(fields[name]))))
+            for name in declared.key.values()
+        },
+    )
+
+
+def _missing_field(
+    declared: CounterDeclaration, request: Annotation, fields: Mapping[str, Annotation]
+) -> Problem | None:
+    each = declared.each
+    if each and each not in fields:
+        return Problem(f"each: {each} is no list of the request", "such a list")
+    of_element = attribute_types(fields[each]) if each else {}
     for name in (*declared.key.values(), declared.amount):
         if name not in fields:
-            raise TypeError(
-                f"the request has no field {name}; allowed: request= with a dataclass or a model "
-                "that has this field, or `each` for a field of a list's elements"
+            of_list = "or `each` for a field of a list's elements"
+            return Problem(
+                f"the request has no field {name}",
+                f"request= with a dataclass or a model that has this field, {of_list}",
+                f"this field in `request`, {of_list}",
             )
         if allows_null(fields[name]):
-            raise TypeError(f"the field {name} is optional; allowed: a required field")
-    key_types = {name: _key_types(name, fields[name]) for name in declared.key.values()}
-    return RequestFields(_places(declared.amount, fields[declared.amount]), key_types)
-
-
-def require_unambiguous(declared: Declaration, request: Annotation) -> None:
-    """Raise TypeError if both a request and the elements of `each` have a field of the counter."""
-    if not declared.each:
-        return
-    own = attribute_types(request)
-    of_element = attribute_types(parameter_types(declared.each, request)[declared.each])
-    for name in (*declared.key.values(), declared.amount):
-        if name in own and name in of_element:
-            raise TypeError(
-                f"both the request and the elements of {declared.each} have the field {name}, so "
-                "the counter could change the wrong row; allowed: a name that only one of them has"
+            return Problem(f"the field {name} is optional", "a required field")
+        if name in of_element and name in attribute_types(request):
+            return Problem(
+                f"both the request and the elements of {each} have the field {name}, so the "
+                "counter could change the wrong row",
+                "a name that only one of them has",
             )
+    return None
 
 
-def _places(name: str, annotation: Annotation) -> int:
-    types = alternatives(annotation)
+def _invalid_type(declared: CounterDeclaration, fields: Mapping[str, Annotation]) -> Problem | None:
+    for name in declared.key.values():
+        if not all(map(key_type, _classes(fields[name]))):
+            allowed = "an integer, a string, a UUID, a date or a datetime"
+            return Problem(f"the field {name} cannot be a key", allowed)
     # The integers of protobuf have the type `str | int`.
-    numbers = [(each, places) for each, places in types if each is not str]
+    numbers = [one for one in alternatives(fields[declared.amount]) if one[0] is not str]
     is_exact = (each is int or (each is Decimal and n is not None) for each, n in numbers)
     if not (numbers and all(is_exact)):
-        raise TypeError(
-            f"the amount {name} is no exact number with known places; allowed: an integer, or a "
-            "decimal with the places of its column, as in `Annotated[Decimal, trypact.Places(2)]`"
+        allowed = "an integer, or a decimal with the places of its column, as in"
+        return Problem(
+            f"the amount {declared.amount} is no exact number with known places",
+            f"{allowed} `Annotated[Decimal, trypact.Places(2)]`",
+            f'{allowed} "decimal(2)"',
         )
-    return max(places or 0 for _, places in numbers)
-
-
-def _key_types(name: str, annotation: Annotation) -> list[type]:
-    types = [key_type(each) for each in _classes(annotation)]
-    if None in types:
-        raise TypeError(
-            f"the field {name} cannot be a key; allowed: an integer, a string, a UUID, a date or a "
-            "datetime"
-        )
-    return [each for each in types if each]
+    return None
 
 
 def _classes(annotation: Annotation) -> Iterator[object]:
@@ -135,7 +147,7 @@ def key_type(class_: object) -> type | None:
 
 
 class KeyColumn:
-    """A column of a counter's key in one database."""
+    """A column of a counter's key or of its `where`, in one database."""
 
     def __init__(self, column: Column, dialect: str) -> None:
         self.column = column
@@ -172,116 +184,165 @@ class KeyColumn:
             return value.hex if self._omits_hyphens else str(value)
         return value
 
-    def problem(self, field: str, types: list[type]) -> str:
-        """Return why no value of a field could be compared with the column, or ""."""
-        if any(each in self.types for each in types):
-            return ""
-        return (
-            f"is {self.column.type}, but the field {field} is {_KEY_TYPES[types[0]]}; allowed: a "
-            f"field that is {_KEY_TYPES[self.types[0]]}"
-        )
+    def folded(self, value: object) -> object:
+        """Return a value that is equal for the keys that the column takes for equal."""
+        return value.casefold() if self.column.ignores_case and isinstance(value, str) else value
 
 
 class CounterColumns:
-    """The columns of a counter in one database.
+    """The columns of a counter in one database. Its mappings are by the names of the columns.
 
-    Raises ValueError, with the column and the remedy, for a table that cannot keep it exactly.
+    Raises UnfitTable, with the column and the remedy, for a table that cannot keep it exactly.
+
+    Attributes:
+        key: the columns that select the row.
+        lock_order: the same names, in the order by which statements sort the rows that they lock.
+        maxima: the largest number that each of the `counters` can hold.
+        places: the decimal places of the amount, which these columns keep.
+        fixed_values: those of `where` in the form of their columns, without the NULLs.
+        are_guarded: whether a rule of the database may reject a change.
+        possible_version: an undeclared column that is named like the version of an ORM, or "".
     """
 
     def __init__(
-        self,
-        declared: Declaration,
-        fields: RequestFields,
-        table: TableDefinition | None,
-        dialect: str,
+        self, action: str, declared: CounterDeclaration, fields: RequestFields, catalog: Catalog
     ) -> None:
-        self._name = name = ".".join(filter(None, (declared.schema, declared.table)))
-        self._dialect = dialect
-        if table is None:
-            raise ValueError(
-                f"the table {name} does not exist; allowed: a table that the fence's user can "
-                "read, in the exact case of its name and without quotes"
-            )
-        if table.engine.lower() not in _ENGINES_WITH_ROLLBACK:
-            raise ValueError(
-                f"the table {name} uses {table.engine}, which cannot roll back; allowed: InnoDB, "
-                f"after ALTER TABLE {name} ENGINE=InnoDB"
-            )
-        # By the name of a column, as are the maxima.
-        self.key = {each: KeyColumn(self._column(table, each), dialect) for each in declared.key}
-        self.maxima: dict[str, Number] = {}
-        for each, field in declared.key.items():
-            self._require(each, self.key[each].problem(field, fields.key_types[field]))
-        self._require_unique(table)
-        for each in declared.counters:
-            column = self._column(table, each)
-            self._require(each, _counter_problem(column, declared.amount, fields.places, dialect))
-            self.maxima[each] = _maximum(column, dialect)
-        self._require_version(declared, table)
-        in_lower_case = {each.lower(): each for each in declared.key}
-        # The columns by which statements sort the rows that they lock.
-        self.lock_order = [in_lower_case[c] for c in table.key_order if c in in_lower_case]
+        self._action = action
+        self._declared = declared
+        self._dialect = catalog.dialect
+        self._table = self._safe_table(catalog)
+        self.backend = catalog.backend
+        self.places = fields.places
+        self.key = {name: self._key_column(name, fields) for name in declared.key}
+        self._require_unique()
+        in_lower_case = {name.lower(): name for name in declared.key}
+        self.lock_order = [in_lower_case[c] for c in self._table.key_order if c in in_lower_case]
+        compared = {name: one.column for name, one in self.key.items()}
+        self._key_values = ColumnValues.of_key(compared, catalog)
+        self.maxima = {
+            name: _maximum(self._counter(name), self._dialect) for name in declared.counters
+        }
+        self.fixed_values = dict(self._fixed_values())
+        self.possible_version = self._check_version()
+        rules = catalog.rules[declared.table_name]
+        for name in declared.written:
+            if name.lower() in rules.denied:
+                allowed = f"GRANT SELECT, UPDATE ON {declared.table} for that user"
+                self._reject_column(name, "cannot be updated by the fence's user", allowed)
+        guarded = rules.guarded.union(self._table.key_order)
+        self.are_guarded = any(name.lower() in guarded for name in declared.written)
 
-    def _column(self, table: TableDefinition, name: str) -> Column:
-        column = table.columns.get(name.lower())
+    def check_key(self, name: str, value: object, connection: SqlConnection | None) -> None:
+        """Raise ValueError if the database would alter or reject a value of the key."""
+        if type(value) is int:
+            return
+        has_offset = isinstance(value, datetime) and value.utcoffset()
+        if has_offset and self.backend.drops_offsets(has_types=True):
+            raise ValueError("would lose its offset in SQLite; allowed: a time without an offset")
+        if why := self._key_values.problem(name, value, connection, is_returned=False):
+            raise ValueError(why)
+
+    def bound_key(self, name: str, value: object, connection: SqlConnection | None) -> object:
+        """Return a value of the key in the form of its column. Raises ValueError if it has none."""
+        return self.key[name].bound(self._key_values.bound(name, value, connection))
+
+    def _safe_table(self, catalog: Catalog) -> TableDefinition:
+        name = self._declared.table_name
+        if problem := table_problem(name, catalog):
+            self._reject(problem.reason, problem.allowed)
+        table = catalog.tables[name]
+        if table is None:
+            self._reject(
+                f"the table {name} does not exist",
+                "a table that the fence's user can read, in the exact case of its name and without "
+                "quotes",
+            )
+        return table
+
+    def _column(self, name: str) -> Column:
+        column = self._table.columns.get(name.lower())
         if column is None or (self._dialect == "postgresql" and column.name != name):
-            names = ", ".join(each.name for each in table.columns.values())
-            raise ValueError(f"the column {self._name}.{name} does not exist; allowed: {names}")
+            names = ", ".join(each.name for each in self._table.columns.values())
+            self._reject_column(name, "does not exist", names)
         return column
 
-    def _require(self, column: str, problem: str) -> None:
-        if problem:
-            raise ValueError(f"the column {self._name}.{column} {problem}")
+    def _key_column(self, name: str, fields: RequestFields) -> KeyColumn:
+        key = KeyColumn(self._column(name), self._dialect)
+        field = self._declared.key[name]
+        types = fields.key_types.get(field, key.types)
+        if not any(each in key.types for each in types):
+            self._reject_column(
+                name,
+                f"is {key.column.type}, but the field {field} is {_KEY_TYPES[types[0]]}",
+                f"a field that is {_KEY_TYPES[key.types[0]]}",
+            )
+        return key
 
-    def _require_version(self, declared: Declaration, table: TableDefinition) -> None:
-        """Reject a table whose ORM would not notice the counter's changes, and overwrite them."""
-        if declared.version:
-            column = self._column(table, declared.version)
-            if column.scale != 0:
-                self._require(column.name, f"is {column.type}; allowed: an integer as the version")
-        elif declared.version is None:
-            others = table.columns.keys() - {n.lower() for n in (*self.key, *declared.counters)}
-            for column in (table.columns[name] for name in _VERSION_NAMES if name in others):
-                if column.scale == 0:
-                    self._require(
-                        column.name,
-                        "may be the version of an ORM's optimistic locking, and that ORM would "
-                        f'overwrite the counter\'s changes; allowed: version="{column.name}" to '
-                        "increment it, or version=False if it has another purpose",
-                    )
-
-    def _require_unique(self, table: TableDefinition) -> None:
+    def _require_unique(self) -> None:
         names = {name.lower() for name in self.key}
-        if any(names.issuperset(key) for key in table.unique_keys):
+        if any(names.issuperset(key) for key in self._table.unique_keys):
             return
         listed = ", ".join(self.key)
-        keys = " or ".join(f"({', '.join(key)})" for key in sorted(table.unique_keys))
+        keys = " or ".join(f"({', '.join(key)})" for key in sorted(self._table.unique_keys))
         alternative = f"the key {keys}" if keys else "a table (not a view) with a primary key"
-        raise ValueError(
-            f"the key {self._name} ({listed}) is not unique, so a call could change several rows; "
-            f"allowed: {alternative}, or a unique index on ({listed})"
+        self._reject(
+            f"the key {self._declared.table} ({listed}) is not unique, so a call could change "
+            "several rows",
+            f"{alternative}, or a unique index on ({listed})",
         )
 
+    def _counter(self, name: str) -> Column:
+        """Return a column that keeps sums of the amount exactly."""
+        column = self._column(name)
+        amount = self._declared.amount
+        subject = f"is {column.type or 'without a type'}"
+        if self._dialect == "sqlite" and (column.scale != 0 or self.places):
+            self._reject_column(
+                name,
+                f"{subject}, and SQLite computes fractions with floats",
+                f"an INTEGER column and an integer as {amount}, such as cents",
+            )
+        is_unlimited = column.type == "numeric"
+        if column.is_float or column.type == "money" or (column.scale is None and not is_unlimited):
+            allowed = "an integer or a DECIMAL column"
+            self._reject_column(name, f"{subject}, which is no exact number", allowed)
+        if column.scale is not None and column.scale < self.places:
+            self._reject_column(
+                name,
+                f"{subject}, and would round {amount}, which declares {self.places} decimal places",
+                f"{column.scale} places, or a column with {self.places}",
+            )
+        return column
 
-def _counter_problem(column: Column, amount: str, places: int, dialect: str) -> str:
-    """Return why a column cannot keep sums of an amount exactly, or ""."""
-    subject = f"is {column.type or 'without a type'}"
-    if dialect == "sqlite" and (column.scale != 0 or places):
-        return (
-            f"{subject}, and SQLite computes fractions with floats; allowed: an INTEGER column "
-            f"and an integer as {amount}, such as cents"
-        )
-    is_unlimited = column.type == "numeric"
-    if column.is_float or column.type == "money" or (column.scale is None and not is_unlimited):
-        return f"{subject}, which is no exact number; allowed: an integer or a DECIMAL column"
-    if column.scale is not None and column.scale < places:
-        return (
-            f"{subject}, and would round {amount}, which declares {places} decimal places; "
-            f"allowed: {column.scale} places, or a column with {places}"
-        )
-    if column.is_nullable:
-        return "can be NULL, and so would be each sum with it; allowed: a column that is NOT NULL"
-    return ""
+    def _fixed_values(self) -> Iterator[tuple[str, object]]:
+        for name, value in self._declared.where.items():
+            compared = KeyColumn(self._column(name), self._dialect)
+            if value is None:
+                continue
+            # Many tables keep a flag in a number, but PostgreSQL compares no number with a boolean.
+            as_flag = bool if bool in compared.types else int
+            try:
+                yield name, compared.bound(as_flag(value) if value in (0, 1) else value)
+            except ValueError as error:
+                why = f"is {compared.column.type}, but its value in `where` {error}"
+                self._reject_column(name, why, "a value of the column's type")
+
+    def _check_version(self) -> str:
+        """Check the declared version, or return the column that may be an undeclared one."""
+        declared = self._declared
+        if declared.version and (column := self._column(declared.version)).scale != 0:
+            self._reject_column(column.name, f"is {column.type}", "an integer as the version")
+        if declared.version is not None:
+            return ""
+        used = {name.lower() for name in (*self.key, *declared.counters, *declared.where)}
+        named = (self._table.columns.get(name) for name in _VERSION_NAMES if name not in used)
+        return next((column.name for column in named if column and column.scale == 0), "")
+
+    def _reject_column(self, name: str, reason: str, allowed: str) -> NoReturn:
+        self._reject(f"the column {self._declared.table}.{name} {reason}", allowed)
+
+    def _reject(self, reason: str, allowed: str) -> NoReturn:
+        raise UnfitTable(Problem(reason, allowed).about(f"{self._action}:"))
 
 
 def _maximum(column: Column, dialect: str) -> Number:

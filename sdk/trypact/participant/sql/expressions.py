@@ -1,6 +1,6 @@
 """The facts about a statement that its checks need, in the same form for all databases.
 
-`reading` finds them in the text of a statement, and a counter states them from its declaration.
+`reading` finds them in the text of a statement.
 """
 
 from collections.abc import Iterator
@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
 from typing import NamedTuple
+
+from trypact.participant.sql.problems import Problem
 
 EQUALITIES = frozenset({"=", "<>", "<=>", "IN", "LIKE", "IS"})
 ORDERINGS = frozenset({"<", ">", "<=", ">="})
@@ -19,11 +21,11 @@ class NotUnderstood(ValueError):
     """A part of a statement could not be read in the dialect of a database."""
 
     def __init__(self, part: str) -> None:
-        super().__init__(
-            f"sql: {part} was not understood, so the statement cannot be checked; allowed: simpler "
-            "SQL in the dialect of the database, quotes around a name that is a keyword, or a "
-            "plain handler"
+        reason = f"sql: {part} was not understood, so the statement cannot be checked"
+        allowed = (
+            "simpler SQL in the dialect of the database, quotes around a name that is a keyword"
         )
+        super().__init__(Problem(reason, f"{allowed}, or a plain handler", allowed))
 
 
 class TableName(NamedTuple):
@@ -32,6 +34,9 @@ class TableName(NamedTuple):
     schema: str | None
     name: str
     alias: str
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.name}" if self.schema else self.name
 
 
 class Form(Enum):

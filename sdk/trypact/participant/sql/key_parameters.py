@@ -2,7 +2,22 @@
 
 from collections.abc import Iterator, Sequence
 
+from trypact._database.columns import TableDefinition
 from trypact.participant.sql.expressions import Expression, Form, ParsedStatement, pairs_of
+
+
+def row_key(
+    statement: ParsedStatement, table: TableDefinition | None, named: Sequence[str]
+) -> tuple[str, ...]:
+    """Return those of the named parameters that select the row, in the order of the table's keys.
+
+    Only unique keys count if possible, because the other fields differ between requests.
+    """
+    key: tuple[str, ...] = ()
+    if table:
+        names = parameters_by_column(statement, list(table.columns), named)
+        key = tuple(names[column] for column in table.key_order if column in names)
+    return key or _probable_key(statement, named)
 
 
 def parameters_by_column(
@@ -15,7 +30,7 @@ def parameters_by_column(
     return _compared(statement, named) | _inserted(statement, columns, named)
 
 
-def probable_key(statement: ParsedStatement, named: Sequence[str]) -> tuple[str, ...]:
+def _probable_key(statement: ParsedStatement, named: Sequence[str]) -> tuple[str, ...]:
     """Return the parameters that probably select the row, in the order of their columns."""
     if not statement.has_where:
         # A unique key of an INSERT is usually among its first columns.

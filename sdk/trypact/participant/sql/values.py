@@ -7,14 +7,14 @@ other values, but in a Cancel that would be too late, so the Try is checked for 
 import math
 import re
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, NamedTuple
 
 from trypact._database.columns import Column
-from trypact.participant.sql.checks import Catalog
+from trypact.participant.sql.columns import Catalog
 from trypact.participant.sql.expressions import (
     CONDITIONS,
     ORDERINGS,
@@ -60,17 +60,30 @@ class _Use(NamedTuple):
 class ColumnValues:
     """The rules for the parameters of one statement in one database."""
 
-    def __init__(self, statement: ParsedStatement, catalog: Catalog) -> None:
+    def __init__(self, catalog: Catalog) -> None:
         self.catalog = catalog
         self._is_mysql = catalog.dialect in _MYSQL
         self._uses: dict[str, list[_Use]] = {}
         # The parameters that occur in an expression whose column is unknown.
         self._unplaced: set[str] = set()
+
+    @classmethod
+    def of_statement(cls, statement: ParsedStatement, catalog: Catalog) -> "ColumnValues":
+        """Return the rules for the columns in which a statement uses its parameters."""
+        rules = cls(catalog)
         for column, value, position in statement.assignments:
             found = catalog.column(column, position)
-            self._add(value, found and _Use(found[1], is_stored=True))
+            rules._add(value, found and _Use(found[1], is_stored=True))
         for condition in statement.conditions:
-            self._add(condition, None)
+            rules._add(condition, None)
+        return rules
+
+    @classmethod
+    def of_key(cls, columns: Mapping[str, Column], catalog: Catalog) -> "ColumnValues":
+        """Return the rules for values that are each compared with one column."""
+        rules = cls(catalog)
+        rules._uses = {name: [_Use(column, is_stored=False)] for name, column in columns.items()}
+        return rules
 
     def _add(self, expression: Expression, use: _Use | None) -> None:
         form, text, arguments, _ = expression
@@ -111,13 +124,18 @@ class ColumnValues:
         is_clock = self._is_mysql and other.text.lower() in _CLOCKS
         return _Use(_CLOCK, is_stored=False) if is_clock else None
 
-    def bound(self, name: str, value: object, connection: "SqlConnection") -> object:
-        """Return a value as the driver needs it. It never fails, because a Cancel has to run."""
+    def bound(self, name: str, value: object, connection: "SqlConnection | None") -> object:
+        """Return a value as the driver needs it. It never fails, because a Cancel has to run.
+
+        Only MySQL needs the connection.
+        """
+        if not isinstance(value, str | datetime):
+            return value
         value = self._typed(name, value)
         uses = self._uses.get(name, [])
         if not (isinstance(value, datetime) and value.tzinfo and uses):
             return value
-        if self._is_mysql and all(self._has_instants(use.column) for use in uses):
+        if self._is_mysql and connection and all(self._has_instants(use.column) for use in uses):
             # The drivers drop the offset, and the server reads a time in the session's zone.
             with suppress(OverflowError):
                 utc = value.astimezone(UTC).replace(tzinfo=None)
@@ -126,11 +144,13 @@ class ColumnValues:
 
     def _typed(self, name: str, value: object) -> object:
         """Read a date or a time from a text, such as that of a Try's result, for its column."""
+        if not (isinstance(value, str) and _ISO_DATE.match(value)):
+            return value
         is_time = any(_is_temporal(use.column) for use in self._uses.get(name, ()))
-        if is_time and isinstance(value, str) and self.catalog.dialect != "sqlite":
+        if is_time and self.catalog.dialect != "sqlite":
             with suppress(ValueError):
                 parse = date if _ISO_DATE.fullmatch(value) else datetime
-                return parse.fromisoformat(value) if _ISO_DATE.match(value) else value
+                return parse.fromisoformat(value)
         return value
 
     def problem(
@@ -329,10 +349,3 @@ def _local_times(utc: datetime, connection: "SqlConnection") -> list[datetime | 
         for shift in (0, *_SHIFTS_S)
     )
     return list(connection.send(f"SELECT {times}").rows[0])
-
-
-def times_in(values: Mapping[str, object]) -> Iterator[str]:
-    """Yield the names of the values that are times, or texts that may be dates or times."""
-    for name, value in values.items():
-        if isinstance(value, datetime) or (isinstance(value, str) and _ISO_DATE.match(value)):
-            yield name

@@ -14,7 +14,6 @@ from typing import Any
 
 from trypact.enums import Kind
 from trypact.errors import InvalidRequest
-from trypact.participant.handlers.marks import is_statement
 from trypact.participant.participant import Participant
 from trypact.payload import encode
 from trypact.testing.conformance_suite.case_run import (
@@ -130,7 +129,7 @@ def _without_writes(participant: Participant, action: str) -> set[str]:
     for (verb, _), handlers in participant.runner.actions.handlers.items():
         if action == f"{participant.name}.{verb}":
             for operation, one in handlers.items():
-                only_reads = is_statement(one.function) and one.function.sql.is_select
+                only_reads = one.sql is not None and not one.sql.writes(operation)
                 writes[operation.value] = writes.get(operation.value, False) or not only_reads
     return {operation for operation in writes if not writes[operation]}
 
