@@ -4,7 +4,7 @@ A form decides which calls share a local transaction, limits that transaction, a
 that the fence has claimed. The scheduler, the runner and the fence treat all forms alike. Each form
 can also run a call alone, because the calls of a failed batch are repeated individually.
 
-The modules that need SQLAlchemy are imported at their use, since other fences do not need it.
+The modules for SQL are imported at their use, because other fences do not need them.
 """
 
 import logging
@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
@@ -28,7 +28,6 @@ from trypact.enums import Kind, Operation
 from trypact.errors import HandlerAnswer, ParticipantError, Refuse
 from trypact.fence.fence import Fence, follows_database_error
 from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResult
-from trypact.fence.sql.shared_commit.pauses import Pauses
 from trypact.fence.store import ClaimHandler, LocalTransaction, Work
 from trypact.participant.handlers.actions import Actions
 from trypact.participant.handlers.bound import BoundHandler, Handler, Invoke, Job, run_handler
@@ -287,6 +286,8 @@ class SharedCommitForm(Form):
     """All functions of a participant with `shares_commit`, whose calls run one after another."""
 
     def __init__(self, actions: Actions, running: RunningHandlers) -> None:
+        from trypact.fence.sql.shared_commit.pauses import Pauses
+
         super().__init__(actions, running)
         # A call that runs alone can deadlock with the batch of another instance too.
         self._alone = self._alone._replace(
@@ -343,12 +344,20 @@ class Forms:
         self._running = running
         self._alone = Form(actions, running)
         self._statements = StatementForm(actions, running)
-        self._shared_commit = SharedCommitForm(actions, running)
         self._chosen: dict[BoundHandler, Form] = {}
 
     def of(self, handler: BoundHandler) -> Form:
         """Return a handler's form, chosen at first use because a mark may follow registration."""
-        return self._chosen.get(handler) or self._chosen.setdefault(handler, self._choose(handler))
+        if handler not in self._chosen:
+            self._chosen[handler] = self._choose(handler)
+        return self._chosen[handler]
+
+    @cached_property
+    def _shared_commit(self) -> Form:
+        return SharedCommitForm(self._actions, self._running)
+
+    def _is_marked(self, handler: BoundHandler) -> bool:
+        return isinstance(self.of(handler), SharedCommitForm)
 
     def _choose(self, handler: BoundHandler) -> Form:
         if handler.function is None:
@@ -362,7 +371,7 @@ class Forms:
     def marked_operations(self, action: str, kind: Kind) -> list[Operation]:
         """Return the operations of an action whose handlers have `shares_commit`."""
         handlers = self._actions.handlers.get((action.partition(".")[2], kind), {})
-        return [key for key, each in handlers.items() if self.of(each) is self._shared_commit]
+        return [key for key, each in handlers.items() if self._is_marked(each)]
 
     def check_marks(self, fence: Fence, batch_size: int) -> None:
         """Raise TypeError if a fence can never share commits; warn if this setup shares none.
@@ -372,7 +381,7 @@ class Forms:
         names = {
             f"{self._actions.participant}.{verb}"
             for (verb, _), handlers in self._actions.handlers.items()
-            if self._shared_commit in map(self.of, handlers.values())
+            if any(map(self._is_marked, handlers.values()))
         }
         if not (marked := ", ".join(sorted(names))):
             return

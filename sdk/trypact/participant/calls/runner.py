@@ -12,7 +12,7 @@ from trypact.fence.rules import CallResult
 from trypact.instrumentation import HandlerObserver
 from trypact.participant.calls.databases import ID_AGE_MAX_S, Databases, without_database
 from trypact.participant.calls.forms import BatchKey, Forms
-from trypact.participant.handlers.actions import Actions
+from trypact.participant.handlers.actions import Actions, HandlerNotFound
 from trypact.participant.handlers.bound import BoundHandler
 from trypact.participant.handlers.running import RunningHandlers
 
@@ -45,9 +45,12 @@ class Runner:
 
     def batch_key(self, call: IncomingCall) -> BatchKey | None:
         """Return a value that is equal for calls that may share a local transaction; else None."""
-        handler = self.actions.handlers_of(call).get(call.operation)
+        try:
+            handler = self.actions.handler_of(call)
+        except HandlerNotFound:
+            return None
         fence = self.databases.fences.get(call.database)
-        if handler is None or fence is None or type(fence) is not type(self.databases.first):
+        if fence is None or type(fence) is not type(self.databases.first):
             return None
         key = self.forms.of(handler).batch_key(call, fence, self.batch_size)
         # These calls fail or have further checks, which concern no other call.

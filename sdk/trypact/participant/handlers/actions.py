@@ -31,6 +31,8 @@ class Actions:
         self.handlers: dict[tuple[str, Kind], Mapping[Operation, BoundHandler]] = {}
         self.topics: dict[str, str] = {}
         self.call_timeouts: dict[str, float] = {}
+        # Each call needs its handler several times, and a handler is never replaced.
+        self._found: dict[tuple[str, Kind, Operation], BoundHandler] = {}
 
     @property
     def kinds(self) -> Mapping[str, tuple[Kind, ...]]:
@@ -53,6 +55,12 @@ class Actions:
 
     def handler_of(self, call: IncomingCall) -> BoundHandler:
         """Return the handler of a call. Raises HandlerNotFound."""
+        key = call.action, call.kind, call.operation
+        if key not in self._found:
+            self._found[key] = self._find(call)
+        return self._found[key]
+
+    def _find(self, call: IncomingCall) -> BoundHandler:
         if not (handlers := self.handlers_of(call)):
             existing = ", ".join(f"{verb} ({kind})" for verb, kind in sorted(self.handlers))
             raise HandlerNotFound(
