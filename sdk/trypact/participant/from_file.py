@@ -20,7 +20,6 @@ from sqlalchemy import Connection, Engine, create_engine, inspect, make_url
 from sqlalchemy import text as sql_text
 from sqlalchemy.exc import DBAPIError
 
-from trypact import counter
 from trypact._database.adapters.join import transaction_of
 from trypact._database.compiled import compiled
 from trypact._database.dialects import DRIVERS
@@ -32,7 +31,8 @@ from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
 from trypact.participant.participant import Participant
 from trypact.participant.sql.columns import read_on
-from trypact.participant.sql.counter import CounterAction
+from trypact.participant.sql.counter import Counter, CounterAction
+from trypact.participant.sql.counter_declaration import Meaning, declare_counter, taken_column
 from trypact.participant.sql.execution import AnySql
 from trypact.participant.sql.null_operands import null_operands
 from trypact.participant.sql.problems import UnfitTable, problem_of
@@ -121,13 +121,7 @@ def load(path: Path, *, creates_fence: bool) -> Participant[Connection]:
             engine = _engine(url or file.get("database", ""), path.parent, is_in_file=not url)
             # The connections of `sqlite_engine` would change the file's journal mode.
             checker = create_engine(engine.url) if engine.name == "sqlite" else engine
-            try:
-                connection = stack.enter_context(EngineConnections(checker).connect(time_limits()))
-            except TypeError:
-                options = ", ".join(engine.url.query)
-                raise ValueError(
-                    f"the driver does not accept one of these options: {options}"
-                ) from None
+            connection = _connect(checker, stack)
         fence = SqlAlchemyFence(engine)
         with _at("name"):
             participant = Participant(file["name"], fence=fence)
@@ -231,6 +225,16 @@ def _engine(text: str, folder: Path, *, is_in_file: bool) -> Engine:
     return create_engine(url, connect_args=login, hide_parameters=True, **options)
 
 
+def _connect(engine: Engine, stack: ExitStack) -> Connection:
+    try:
+        return stack.enter_context(EngineConnections(engine).connect(time_limits()))
+    except FenceUnavailable as error:
+        if not isinstance(error.__cause__, TypeError):
+            raise
+    options = ", ".join(engine.url.query)
+    raise ValueError(f"has an option that the driver does not accept, among these: {options}")
+
+
 def _add_action(
     participant: Participant[Connection], kind: str, verb: str, action: Table, database: Connection
 ) -> None:
@@ -265,17 +269,32 @@ def _add_counter(
     database: Connection,
 ) -> None:
     name = "take" if "take" in action else "add"
-    arguments = dict(action[name])
-    for reason in arguments.keys() & {"refuse", "missing"}:
-        arguments[reason] = _reason(arguments[reason])
-    # TOML has no null.
-    where = arguments.get("where", {}).items()
-    arguments["where"] = {column: None if one == {"null": True} else one for column, one in where}
     strict = action.get("strict", False)
     with _at(f"{kind}.{verb}.{name}"):
-        handler = getattr(counter, name)(**arguments)
+        handler = _counter(action[name], takes=name == "take")
         getattr(participant, kind)(verb, handler=handler, request=model, strict=strict)
         _check_tables(participant, kind, verb, database)
+
+
+def _counter(table: Table, *, takes: bool) -> Counter:
+    columns = map(table.get, ("column", "free", "total", "reserved"))
+    meaning, column = taken_column(*columns) if takes else (Meaning.ADD, table["column"])
+    where = table.get("where", {})
+    declared = declare_counter(
+        meaning,
+        table["table"],
+        table["key"],
+        column,
+        table["amount"],
+        reserved=table.get("reserved"),
+        each=table.get("each"),
+        version=table.get("version"),
+        # TOML has no null.
+        where={name: None if one == {"null": True} else one for name, one in where.items()},
+        refuse=_reason(table.get("refuse")),
+        missing=_reason(table.get("missing")),
+    )
+    return Counter(declared)
 
 
 def _check_tables(

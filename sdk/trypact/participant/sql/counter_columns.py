@@ -218,7 +218,7 @@ class CounterColumns:
         in_lower_case = {name.lower(): name for name in declared.key}
         self.lock_order = [in_lower_case[c] for c in self._table.key_order if c in in_lower_case]
         compared = {name: one.column for name, one in self.key.items()}
-        self._key_values = ColumnValues.of_key(compared, catalog)
+        self._key_values = ColumnValues(compared, catalog)
         self.maxima = {
             name: _maximum(self._counter(name), self._dialect) for name in declared.counters
         }

@@ -92,7 +92,8 @@ class CounterSql:
             for name, value in declared.where.items()
         ]
         self.statements = {operation: self._statement(operation) for operation in self.changes}
-        selected = (*map(self._number, declared.counters), *self._of_where)
+        selected: list[sa.ColumnElement[Any]] = [*map(self._number, declared.counters)]
+        selected += self._of_where
         self.select_row: sa.Executable = sa.select(*selected).where(*self._of_key)
 
     def texts(self) -> dict[str, str]:

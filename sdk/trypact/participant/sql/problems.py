@@ -37,6 +37,10 @@ class UnfitTable(ParticipantError):
     It is no refusal, because a function that catches those of a statement would hide the remedy.
     """
 
+    def __init__(self, problem: Problem) -> None:
+        super().__init__()
+        self.args = (problem,)
+
     def as_failure(self) -> Refuse:
         """Return the answer to a call, for which a retry would not help."""
         return Refuse(str(self), failed=True)

@@ -69,7 +69,7 @@ class StatementPlan(Plan):
         self.table = catalog.tables[parsed.tables[0]]
         self._backend = catalog.backend
         self._warnings = warnings
-        self._columns = ColumnValues.of_statement(parsed, catalog)
+        self._columns = ColumnValues(parsed, catalog)
         self._null_operands = null_operands(parsed, catalog.backend.functions_skipping_null)
         of_request = [name for name in declared.parameters if name not in OF_CALL]
         self._row_key = row_key(parsed, self.table, of_request)

@@ -58,32 +58,30 @@ class _Use(NamedTuple):
 
 
 class ColumnValues:
-    """The rules for the parameters of one statement in one database."""
+    """The rules for the parameters of one statement in one database.
 
-    def __init__(self, catalog: Catalog) -> None:
+    Args:
+        uses: the statement; or for a counter, the column with which each value is compared.
+        catalog: has these columns.
+    """
+
+    def __init__(self, uses: ParsedStatement | Mapping[str, Column], catalog: Catalog) -> None:
         self.catalog = catalog
         self._is_mysql = catalog.dialect in _MYSQL
         self._uses: dict[str, list[_Use]] = {}
         # The parameters that occur in an expression whose column is unknown.
         self._unplaced: set[str] = set()
+        if isinstance(uses, ParsedStatement):
+            self._add_statement(uses)
+        else:
+            self._uses = {name: [_Use(column, is_stored=False)] for name, column in uses.items()}
 
-    @classmethod
-    def of_statement(cls, statement: ParsedStatement, catalog: Catalog) -> "ColumnValues":
-        """Return the rules for the columns in which a statement uses its parameters."""
-        rules = cls(catalog)
+    def _add_statement(self, statement: ParsedStatement) -> None:
         for column, value, position in statement.assignments:
-            found = catalog.column(column, position)
-            rules._add(value, found and _Use(found[1], is_stored=True))
+            found = self.catalog.column(column, position)
+            self._add(value, found and _Use(found[1], is_stored=True))
         for condition in statement.conditions:
-            rules._add(condition, None)
-        return rules
-
-    @classmethod
-    def of_key(cls, columns: Mapping[str, Column], catalog: Catalog) -> "ColumnValues":
-        """Return the rules for values that are each compared with one column."""
-        rules = cls(catalog)
-        rules._uses = {name: [_Use(column, is_stored=False)] for name, column in columns.items()}
-        return rules
+            self._add(condition, None)
 
     def _add(self, expression: Expression, use: _Use | None) -> None:
         form, text, arguments, _ = expression
