@@ -18,6 +18,7 @@ from rich.table import Table as PrintedTable
 
 from tests.bench import plots, report
 from tests.bench import results as results_file
+from tests.bench.basket.case import basket
 from tests.bench.budgets import budgets
 from tests.bench.burst import burst
 from tests.bench.coordinators import coordinators
@@ -42,6 +43,7 @@ from tests.support.repository import ROOT
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
     "handlers": handlers,
+    "basket": basket,
     "blocks": blocks,
     "release": release,
     "tcc": tcc,
@@ -60,6 +62,7 @@ PUBLISHED = {
     "peers": ["sagas"],
     "transfer": ["transfers"],
     "handlers": ["handlers", "ratios"],
+    "basket": ["baskets"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from tests.bench.basket.loads import USUAL_LINES
 from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
@@ -38,6 +39,11 @@ MARKED_RATIOS_MIN = {"plain": 2.5, "session": 2.0, "django": 2.0}
 COUNTER_RATIO_MIN = 0.9
 # The CPU of a single client with the mark or with a counter, as a multiple of its baseline.
 SINGLE_CPU_RATIO_MAX = 1.05
+# An order on PostgreSQL with any share of refusals; its CPU as a multiple of that without any.
+BASKET_ROUND_TRIPS_MAX = 1.5
+REFUSALS_CPU_RATIO_MAX = 2.0
+# The CPU for a line of a long order, as a multiple of that of a usual order.
+LINE_CPU_RATIO_MAX = 1.0
 # The rate of an interactive block in Spring, as a multiple of that of a one-shot transaction.
 BLOCK_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
@@ -162,6 +168,21 @@ def _handlers(results: BenchmarkResults) -> Iterator[Budget]:
             yield at_most(f"{name}: CPU / {other}", one.cpu, SINGLE_CPU_RATIO_MAX, "{:.2f} x")
 
 
+def _baskets(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.baskets:
+        load = one.load
+        if load.database != USUAL.database or one.cpu_ratio is None:
+            continue
+        if load.lines == USUAL_LINES:
+            name = f"basket, {load.handler}, {load.refused_percent} % refused"
+            yield at_most(f"{name}: round trips", one.round_trips, BASKET_ROUND_TRIPS_MAX, "{:.2f}")
+            name = f"{name}: CPU / without refusals"
+            yield at_most(name, one.cpu_ratio, REFUSALS_CPU_RATIO_MAX, "{:.2f} x")
+        else:
+            name = f"basket, {load.handler}: CPU per line with {load.lines} / {USUAL_LINES} lines"
+            yield at_most(name, one.cpu_ratio, LINE_CPU_RATIO_MAX, "{:.2f} x")
+
+
 def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
     for ratio in results.block_ratios:
         if ratio.load.handler == "spring":
@@ -250,6 +271,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _transfers,
     _handlers,
+    _baskets,
     _blocks,
     _records,
     _tail,

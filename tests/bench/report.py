@@ -10,6 +10,7 @@ from tests.bench.participant_isolation import CLIENTS, RATE, SLOW_PARTICIPANTS
 from tests.bench.peers.tables import alternatives
 from tests.bench.results import PROCESSES, BenchmarkResults, Soak, Table
 from tests.bench.transfer import tables as transfer_tables
+from tests.bench.transfer.loads import DATABASES
 
 _ABOUT_TCC = """\
 TCC of 4 branches at participants that do no work. CPU is in microseconds per transaction, and
@@ -43,6 +44,8 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
         yield transfer_tables.references(results.transfers)
     if results.handlers:
         yield transfer_tables.ratios(results)
+    if results.baskets:
+        yield _basket_table(results)
     if results.blocks:
         yield transfer_tables.interactive_blocks(results)
     for case in dict.fromkeys(load.case for load in results.loads):
@@ -125,6 +128,28 @@ def _load_table(results: BenchmarkResults, case: str) -> Table:
         if load.case == case
     ]
     return Table(*LOAD_TABLES[case], [*columns, "commits/tx", "bytes/tx"], rows)
+
+
+def _basket_table(results: BenchmarkResults) -> Table:
+    about = (
+        "[Orders with several lines](../how-to/benchmark.md#basket), from 64 clients to two "
+        "instances. The round trips to the\nstock's database and the CPU of all processes are "
+        "those of one order."
+    )
+    columns = ["handler", "database", "lines", "refused", "per second", "round trips", "CPU ms"]
+    rows = [
+        [
+            one.load.handler,
+            DATABASES[one.load.database],
+            str(one.load.lines),
+            f"{one.load.refused_percent} %",
+            f"{one.rate:,.0f}",
+            f"{one.round_trips:.2f}",
+            f"{one.cpu_ms:.2f}",
+        ]
+        for one in results.baskets
+    ]
+    return Table("Basket", about, columns, rows)
 
 
 def _burst_table(results: BenchmarkResults) -> Table:

@@ -67,6 +67,32 @@ class Ratio(msgspec.Struct, frozen=True):
     cpu: float
 
 
+class BasketLoad(msgspec.Struct, frozen=True):
+    """A load of the basket case."""
+
+    # "counter" or "statement".
+    handler: str
+    # The server of the stock.
+    database: str
+    lines: int
+    # The orders that have a sold-out line.
+    refused_percent: int
+
+
+class Basket(msgspec.Struct, frozen=True):
+    """The result of a load of the basket case. Its costs are those of one order."""
+
+    load: BasketLoad
+    # Confirmed and refused orders per second.
+    rate: float
+    # To the database of the stock.
+    round_trips: float
+    # Of all processes.
+    cpu_ms: float
+    # The CPU for a line as a multiple of that of the load's baseline, if it has one.
+    cpu_ratio: float | None = None
+
+
 class Saga(msgspec.Struct, frozen=True):
     """The result of a system in the comparison with the alternatives."""
 
@@ -229,6 +255,7 @@ class BenchmarkResults(msgspec.Struct):
     ratios: list[Ratio] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
+    baskets: list[Basket] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""

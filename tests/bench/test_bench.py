@@ -15,6 +15,8 @@ from trypact.v1 import initiator_pb2, transaction_pb2
 from tests.bench import burst, coordinators, misses, plots, release, report, results
 from tests.bench import processes as processes_module
 from tests.bench.__main__ import PAGE, with_other_cases
+from tests.bench.basket import case as basket_case
+from tests.bench.basket import loads as basket_loads
 from tests.bench.budgets import COUNT_RATIO_MAX, EARLIER_COUNTS, budgets
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
@@ -168,6 +170,41 @@ def test_block_of_spring_needs_the_same_requests_and_statements_as_that_of_pytho
 
     assert [(one.requests, one.statements) for one in collected.blocks] == [(1, 3), (3, 4)] * 2
     assert [one.load.handler for one in collected.block_ratios] == ["spring", "plain"]
+
+
+@pytest.mark.linux
+@pytest.mark.postgres
+@pytest.mark.mysql
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_basket_measures_and_audits_every_load(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    for step in basket_case.basket(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
+
+    assert [one.load for one in collected.baskets] == basket_loads.LOADS
+    assert all(one.round_trips > 0 and one.cpu_ms > 0 for one in collected.baskets)
+    assert len(budgets(collected)) == 16
+
+
+def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> None:
+    # Lines and refusals in per cent -> round trips and CPU.
+    costs = {(5, 0): (0.1, 2.0), (5, 10): (1.4, 3.0), (5, 50): (6.4, 12.0), (20, 10): (44.0, 48.0)}
+    turns = {}
+    for database, (shape, cost) in itertools.product(("postgresql", "mysql"), costs.items()):
+        load = results.BasketLoad("counter", database, *shape)
+        turns[load] = [results.Basket(load, 90.0, *cost)]
+
+    run = BenchmarkResults(baskets=list(basket_case.medians(turns)))
+
+    assert [(one.name, one.measured) for one in budgets(run) if one.excess > 0] == [
+        ("basket, counter, 50 % refused: round trips", "6.40"),
+        ("basket, counter, 50 % refused: CPU / without refusals", "6.00 x"),
+        ("basket, counter: CPU per line with 20 / 5 lines", "4.00 x"),
+    ]
+    assert "| counter | MySQL | 5 | 10 % | 90 | 1.40 | 3.00 |" in report.page(run)
 
 
 def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:

@@ -147,6 +147,13 @@ MOVES = {
 }
 
 
+def blocking_fence(url: str) -> SqlAlchemyFence:
+    if url.startswith("mysql:"):
+        url = url.replace("mysql:", "mysql+pymysql:")
+        return SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
+    return SqlAlchemyFence(postgresql_engine(url))
+
+
 def main(
     handler: str, bank: str, name: str, url: str, coordinator: str, port: str, marked: str
 ) -> None:
@@ -161,12 +168,8 @@ def main(
         # One connection for each worker, as `postgresql_engine` has.
         engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"), pool_size=8)
         participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
-    elif url.startswith("mysql:"):
-        url = url.replace("mysql:", "mysql+pymysql:")
-        fence = SqlAlchemyFence(create_engine(url, pool_size=8, isolation_level="READ COMMITTED"))
-        participant = trypact.Participant(name, fence=fence)
     else:
-        participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
+        participant = trypact.Participant(name, fence=blocking_fence(url))
     if handler == "counter":
         participant.tcc("move", request=Amount, handler=counter_move(bank))
     else:

@@ -1,6 +1,6 @@
 """Delays the replies of a database server by 1 ms, and counts round trips and commits.
 
-    python -m tests.bench.transfer.delaying_proxy DATABASE_URL COUNTERS_FILE
+    python -m tests.bench.transfer.delaying_proxy DATABASE_URL COUNTERS_FILE [--no-delay]
 
 It uses `select` directly, because it shares the cores with the measured processes. A round trip
 takes 1.2 ms longer through this proxy, and 1.4 ms or more through one on asyncio.
@@ -22,7 +22,8 @@ DELAY_S = 0.001
 _COMMIT = {"postgresql": re.compile(rb"Z\0\0\0\x05I"), "mysql": re.compile(rb"\bCOMMIT\b")}
 
 
-def main(url: str, file: str) -> None:
+def main(url: str, file: str, *options: str) -> None:
+    delay_s = 0.0 if "--no-delay" in options else DELAY_S
     database, counters = urlsplit(url), open_counters(file)
     listener = socket.create_server(("127.0.0.1", 0))
     sys.stderr.write(f"listening on 127.0.0.1:{listener.getsockname()[1]}\n")
@@ -48,7 +49,7 @@ def main(url: str, file: str) -> None:
                 del peers[source]
             counters[COMMITS] += len(_COMMIT[database.scheme].findall(data))
             if target in clients:
-                replies.append((time.monotonic() + DELAY_S, target, data))
+                replies.append((time.monotonic() + delay_s, target, data))
             else:
                 counters[ROUND_TRIPS] += source not in waiting
                 waiting.add(source)

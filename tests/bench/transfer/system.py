@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,7 +32,9 @@ from tests.system.upgrade.last_release import environment_of
 
 _CLI = "trypact_coordinator.cli"
 _POLL_SECONDS = 0.005
-_READY = "listening on|[Rr]unning on|is registered (with|at)"
+READY = "listening on|[Rr]unning on|is registered (with|at)"
+# One of PROCESSES and a process id -> milliseconds.
+CpuTimes = dict[tuple[str, int], float]
 
 
 @dataclass
@@ -44,8 +46,8 @@ class Bank:
     moved: Counter[int] = field(default_factory=Counter)
 
 
-class System:
-    """A coordinator, with the banks and the clients of the loads that were prepared.
+class Deployment:
+    """A coordinator, beside which a subclass starts the participants of its case.
 
     Args:
         processes: provides the database servers.
@@ -65,9 +67,6 @@ class System:
     ) -> None:
         self._processes, self._stack, self._tree, self._counted = processes, stack, tree, counted
         self._folder = Path(stack.enter_context(temporary_folder()))
-        self._banks: dict[TransferLoad, list[Bank]] = {}
-        # Library -> the process of its clients, and its port.
-        self._clients: dict[str, tuple[ServerProcess, str]] = {}
         self._scripts: dict[str, str] = {}
         self._address, http = free_address(), free_address()
         self._environment = {**environment_of(tree), "TRYPACT_URL": f"http://{http}"}
@@ -80,7 +79,68 @@ class System:
             # The reference banks send no heartbeats.
             *("--heartbeat-timeout", "24h"),
         )
-        self._coordinator.wait_for(_READY)
+        self._coordinator.wait_for(READY)
+
+    def _create_bank(self, name: str, database: str) -> Bank:
+        """Return a bank without instances, whose new database has the accounts and a fence."""
+        url = self._stack.enter_context(self._processes.journal(database))
+        bank, dialect = Bank(name, url), urlsplit(url).scheme
+        if dialect not in self._scripts:
+            self._scripts[dialect] = self._cli("fence", "sql", dialect, "--format", "plain")
+        accounts.create_tables(url, self._scripts[dialect])
+        return bank
+
+    def _cpu_times(
+        self, databases: Set[str], client_pid: int, instances: Sequence[ServerProcess]
+    ) -> CpuTimes:
+        """Return the CPU of each process, because those of PostgreSQL start and end in a turn."""
+        servers = [self._processes.server(kind).pid for kind in databases]
+        pids = {
+            "database": [pid for server in servers for pid in (server, *children_of(server))],
+            "coordinator": [self._coordinator.pid],
+            "client": [client_pid],
+            "participant": [one.pid for one in instances],
+        }
+        return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
+
+    def _behind_proxy(self, url: str, file: str, *options: str) -> str:
+        port, module = str(urlsplit(url).port), f"{__package__}.delaying_proxy"
+        proxy = self._start(*self._python(module), url, f"{self._folder}/{file}", *options)
+        return url.replace(f"127.0.0.1:{port}", _address_of(proxy))
+
+    def _python(self, module: str, file: str = "") -> list[str]:
+        """Return the command of a module; `file` is the name of its counters."""
+        counting = [counters.__name__, f"{self._folder}/{file}"] if file and self._counted else []
+        return [sys.executable, "-m", *counting, module]
+
+    def _cli(self, *arguments: str) -> str:
+        command, variables = [*self._python(_CLI), *arguments], os.environ | self._environment
+        ran = subprocess.run(command, env=variables, capture_output=True, text=True)
+        assert ran.returncode == 0, ran.stderr
+        return ran.stdout.strip()
+
+    def _start(self, *command: str, secret: str = "") -> ServerProcess:
+        variables = self._environment | ({SECRET_VARIABLE: secret} if secret else {})
+        process = ServerProcess(command, variables, ROOT)
+        self._stack.callback(process.kill)
+        return process
+
+
+class System(Deployment):
+    """A coordinator, with the banks and the clients of the loads that were prepared."""
+
+    def __init__(
+        self,
+        processes: Processes,
+        stack: contextlib.ExitStack,
+        journal: str = "postgresql",
+        tree: Path = ROOT,
+        counted: bool = False,
+    ) -> None:
+        super().__init__(processes, stack, journal, tree, counted)
+        self._banks: dict[TransferLoad, list[Bank]] = {}
+        # Library -> the process of its clients, and its port.
+        self._clients: dict[str, tuple[ServerProcess, str]] = {}
 
     def prepare(self, load: TransferLoad, warm_up_seconds: float) -> None:
         """Start and warm up the processes of a load, unless an earlier load has the same."""
@@ -90,16 +150,14 @@ class System:
             self._clients[library] = self._start_clients(library)
         debit, credit = self._banks[_setup(load)] = [self._start_bank(load, side) for side in SQL]
         for process in (*debit.instances, *credit.instances, self._clients[library][0]):
-            process.wait_for(_READY)
+            process.wait_for(READY)
         self.turn(load if self._counted else _setup(load), warm_up_seconds)
 
     def turn(self, load: TransferLoad, seconds: float) -> Transfer:
         """Run a load from its first transfer to the end of its last one, and audit the accounts."""
         before = self._cpu_ms(load)
         took, latencies = self._run(load, seconds)
-        used = dict.fromkeys(PROCESSES, 0.0)
-        for (name, pid), ms in self._cpu_ms(load).items():
-            used[name] += max(0.0, ms - before.get((name, pid), 0.0)) / len(latencies)
+        used = cpu_per_transaction(before, self._cpu_ms(load), len(latencies))
         self.audit(load)
         p50_ms, p99_ms = quantile(latencies, 0.50), quantile(latencies, 0.99)
         return Transfer(load, len(latencies) / took, p50_ms, p99_ms, used)
@@ -139,18 +197,10 @@ class System:
             error.add_note(f"{load}: {clients.output}")
             raise
 
-    def _cpu_ms(self, load: TransferLoad) -> dict[tuple[str, int], float]:
-        """Return the CPU of each process, because those of PostgreSQL start and end in a turn."""
-        servers = [self._processes.server(kind).pid for kind in {load.journal, load.database}]
-        pids = {
-            "database": [pid for server in servers for pid in (server, *children_of(server))],
-            "coordinator": [self._coordinator.pid],
-            "client": [self._clients[_library(load)][0].pid],
-            "participant": [
-                one.pid for bank in self._banks[_setup(load)] for one in bank.instances
-            ],
-        }
-        return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
+    def _cpu_ms(self, load: TransferLoad) -> CpuTimes:
+        instances = [one for bank in self._banks[_setup(load)] for one in bank.instances]
+        client = self._clients[_library(load)][0]
+        return self._cpu_times({load.journal, load.database}, client.pid, instances)
 
     def _counts(self, load: TransferLoad) -> Counter[str]:
         counts: Counter[str] = Counter()
@@ -174,11 +224,8 @@ class System:
 
     def _start_bank(self, load: TransferLoad, side: str) -> Bank:
         name = f"{side}_{len(self._banks)}"
-        url = self._stack.enter_context(self._processes.journal(load.database))
-        bank, dialect = Bank(name, url), urlsplit(url).scheme
-        if dialect not in self._scripts:
-            self._scripts[dialect] = self._cli("fence", "sql", dialect, "--format", "plain")
-        accounts.create_tables(url, self._scripts[dialect])
+        bank = self._create_bank(name, load.database)
+        url = bank.url
         if load.distant or self._counted:
             url = self._behind_proxy(url, name)
         port = secret = ""
@@ -202,27 +249,13 @@ class System:
             register(self._address, _address_of(bank.instances[0]), [name], verb="move")
         return bank
 
-    def _behind_proxy(self, url: str, file: str) -> str:
-        port, module = str(urlsplit(url).port), f"{__package__}.delaying_proxy"
-        proxy = self._start(*self._python(module), url, f"{self._folder}/{file}")
-        return url.replace(f"127.0.0.1:{port}", _address_of(proxy))
 
-    def _python(self, module: str, file: str = "") -> list[str]:
-        """Return the command of a module; `file` is the name of its counters."""
-        counting = [counters.__name__, f"{self._folder}/{file}"] if file and self._counted else []
-        return [sys.executable, "-m", *counting, module]
-
-    def _cli(self, *arguments: str) -> str:
-        command, variables = [*self._python(_CLI), *arguments], os.environ | self._environment
-        ran = subprocess.run(command, env=variables, capture_output=True, text=True)
-        assert ran.returncode == 0, ran.stderr
-        return ran.stdout.strip()
-
-    def _start(self, *command: str, secret: str = "") -> ServerProcess:
-        variables = self._environment | ({SECRET_VARIABLE: secret} if secret else {})
-        process = ServerProcess(command, variables, ROOT)
-        self._stack.callback(process.kill)
-        return process
+def cpu_per_transaction(before: CpuTimes, after: CpuTimes, transactions: int) -> dict[str, float]:
+    """Return the milliseconds for each of PROCESSES."""
+    used = dict.fromkeys(PROCESSES, 0.0)
+    for (name, pid), ms in after.items():
+        used[name] += max(0.0, ms - before.get((name, pid), 0.0)) / transactions
+    return used
 
 
 def run_turn(
