@@ -98,6 +98,8 @@ class Work(NamedTuple, Generic[HandleT]):
     limits: Callable[[int], TimeLimits] = user_code_limits
     # Whether further calls wait for these. They then have one attempt, with short waits for locks.
     is_batch: bool = False
+    # Replaces the short wait of a batch if it is longer.
+    batch_lock_wait_ms: int = 0
     # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
     # Receives the calls of a batch that has failed with any other error.

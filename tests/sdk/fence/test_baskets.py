@@ -193,6 +193,29 @@ def test_each_attempt_locks_its_rows_in_ascending_order(inventory: Inventory) ->
     assert inventory.sql("SELECT last_value FROM visits") == [(11234_124,)]
 
 
+@on(["postgresql"])
+@each_form
+def test_batch_waits_longer_for_a_lock_when_it_has_many_lines(
+    inventory: Inventory, form: str
+) -> None:
+    open_shop(inventory, [9999], form)
+    inventory.participant.message("single", request=Line)(statement(TAKE))
+    inventory.sql(
+        "ALTER TABLE item ADD wait text; CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql"
+        " AS 'BEGIN NEW.wait = current_setting(''lock_timeout''); RETURN NEW; END';"
+        " CREATE TRIGGER note BEFORE UPDATE ON item FOR EACH ROW EXECUTE FUNCTION note()"
+    )
+
+    def wait_of(*calls: IncomingCall) -> Any:
+        assert inventory.together(*calls) == [Ok()] * len(calls)
+        return inventory.sql("SELECT wait FROM item")[0][0]
+
+    without_lines = call("deliver", "large", {"id": 0, "text": "x" * 9999}, "single")
+    assert wait_of(order(0, 0), without_lines) == "100ms"
+    assert wait_of(*(order(*[0] * 100) for _ in range(4))) == "377ms"
+    assert wait_of(order(*[0] * 1200)) == "1024ms"
+
+
 @pytest.mark.parametrize(
     ("name", "form", "further"),
     [

@@ -234,12 +234,12 @@ async def test_calls_that_have_not_started_in_time_form_the_next_batch_before_ne
 
 
 @on("postgresql")
-async def test_batch_of_statements_ends_at_64_kib_of_payloads(engine: sa.Engine) -> None:
+async def test_batch_of_statements_ends_at_16_kib_of_payloads(engine: sa.Engine) -> None:
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE log (xid TEXT, tx BIGINT DEFAULT txid_current())")
     bank = bank_on(engine, workers=1)
     bank.message("credit", handler=statement("INSERT INTO log (xid) VALUES (:xid)"))
-    half = 32 * 1024
+    half = 8 * 1024
     sizes = [half, half, 1, half, half, 3 * half, 1, 1]
 
     async with scheduling(bank) as submit:

@@ -76,7 +76,7 @@ class FenceTable(Generic[HandleT]):
         timeout_ms = max([call.timeout_ms for call in calls], default=0)
         limits = work.limits(timeout_ms) if work else user_code_limits(timeout_ms)
         if work and work.is_batch:
-            limits = limits.with_lock_wait(SHORT_LOCK_WAIT_MS)
+            limits = limits.with_lock_wait(max(SHORT_LOCK_WAIT_MS, work.batch_lock_wait_ms))
         else:
             limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)
         with self.transaction(limits) as opened:

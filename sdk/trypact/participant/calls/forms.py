@@ -49,7 +49,10 @@ logger = logging.getLogger("trypact.participant")
 BATCH_IDLE_TIMEOUT_MS = 3_000
 # A batch of statements keeps its locks for as long as all lines of its calls take. The size of the
 # payloads is a measure of these lines that needs no decoding.
-STATEMENT_PAYLOAD_BYTES_MAX = 64 * 1024
+STATEMENT_PAYLOAD_BYTES_MAX = 16 * 1024
+# A batch of orders has to outwait a similar batch of another instance, which needs the same popular
+# rows. So it waits 1 ms for this many bytes, which are about one line; see decision 0060.
+_BYTES_PER_LOCK_WAIT_MS = 16
 # The largest shared commit. PostgreSQL slows down when a transaction has written in more than 64
 # savepoints, and each call has one, or two if its handler sets one too.
 CALLS_IN_TURN_MAX = 32
@@ -233,7 +236,15 @@ class StatementForm(Form):
                     return [result]
         except Exception as error:
             return fence.fail_batch(calls, self._together, error)
-        return fence.run(calls, self._together)
+        work = self._together._replace(batch_lock_wait_ms=self._lock_wait_ms(calls))
+        return fence.run(calls, work)
+
+    def _lock_wait_ms(self, calls: Sequence[IncomingCall]) -> int:
+        size = 0
+        for call in calls:
+            if cast("SqlAction", self._actions.handler_of(call).sql).has_lines(call.operation):
+                size += len(call.payload)
+        return min(size, STATEMENT_PAYLOAD_BYTES_MAX) // _BYTES_PER_LOCK_WAIT_MS
 
     def _run_lone(self, incoming: IncomingCall, fence: "SqlFence[Any]") -> CallResult | None:
         """Answer a call in one round trip; return None if its statement needs more."""

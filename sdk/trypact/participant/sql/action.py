@@ -55,6 +55,10 @@ class SqlAction(Protocol):
         """Return the execution of a checked call, whose fence row has the record `effect`."""
         ...
 
+    def has_lines(self, operation: Operation) -> bool:
+        """Whether an operation runs for each element of a list."""
+        ...
+
     def is_one_statement(self, operation: Operation) -> bool:
         """Whether an operation changes one row, and neither returns nor reads a result."""
         ...

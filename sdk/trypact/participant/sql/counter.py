@@ -159,6 +159,9 @@ class CounterAction:
             plan = self.current_plan(call, connection)
         return plan.execution(call, connection)
 
+    def has_lines(self, operation: Operation) -> bool:
+        return bool(self._declared.each)
+
     def is_one_statement(self, operation: Operation) -> bool:
         return not self._declared.each
 

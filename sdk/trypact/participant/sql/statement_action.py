@@ -239,6 +239,10 @@ class StatementAction:
         find = self._planner.current if call.operation in AFTER_TRY else self._planner.latest
         return find(call.database, read_on(connection))[call.operation].execution(call, connection)
 
+    def has_lines(self, operation: Operation) -> bool:
+        declared, _ = self._statements[operation]
+        return bool(declared.each)
+
     def is_one_statement(self, operation: Operation) -> bool:
         declared, parsed = self._statements[operation]
         return declared.is_one_row and not (parsed.returned or declared.try_fields)
