@@ -3,101 +3,62 @@
 import asyncio
 import itertools
 import re
-from dataclasses import dataclass, make_dataclass
+from dataclasses import make_dataclass
 from datetime import date
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Any
 from uuid import UUID
 
 import pytest
 import sqlalchemy as sa
-from trypact import Participant, Places, counter
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.errors import ParticipantError, RetryLater
+from trypact import Participant, counter
+from trypact.call import Ok, Refused
+from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence
 from trypact.fence.rules import RUN_INDIVIDUALLY
 from trypact.testing import conformance
 
-from tests.sdk.fence.declaring import VERBS
-from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call, on
-from tests.sdk.fence.stock import LOCKING, VARIANTS, refused_by
+from tests.sdk.fence.counters import (
+    AGE_MAX,
+    DATABASES,
+    FENCES,
+    FREE,
+    LARGEST,
+    NAMES,
+    SERVERS,
+    TOTAL,
+    Move,
+    Order,
+    Payment,
+    balances,
+    create,
+    declare,
+    in_each_mode,
+    new_try,
+    start,
+    then,
+)
+from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, on
+from tests.sdk.fence.stock import refused_by
 from tests.support.calls import answer_many, answer_one
-
-FENCES = [name for name in LOCKING if name not in VARIANTS]
-SERVERS = ["postgresql", "mariadb", "mysql"]
-DATABASES = ["sqlite", *SERVERS]
-LARGEST = 2**63 - 1
-NAMES = {"key": "id", "column": "free", "amount": "n"}
-XIDS = (f"x{number}" for number in itertools.count())
-
-
-@dataclass
-class Move:
-    id: int
-    n: int
-
-
-@dataclass
-class Order:
-    lines: list[Move]
-
-
-@dataclass
-class Payment:
-    id: int
-    n: Annotated[Decimal, Places(2)]
-
-
-def create(inventory: Inventory, *rows: object, type_: str = "BIGINT") -> None:
-    columns = f"id INT PRIMARY KEY, free {type_} NOT NULL, held {type_} NOT NULL"
-    inventory.sql(f"CREATE TABLE purse ({columns})")
-    for number, free in enumerate(rows, 1):
-        inventory.sql(f"INSERT INTO purse VALUES ({number}, {free}, 0)")
-
-
-def balances(inventory: Inventory) -> list[Any]:
-    return inventory.sql("SELECT free, held FROM purse ORDER BY id")
-
-
-def declare(inventory: Inventory, handler: Any, request: Any = Move) -> str:
-    verb = next(VERBS)
-    inventory.participant.tcc(verb, request=request, handler=handler)
-    return verb
-
-
-def new_try(verb: str, request: Any) -> IncomingCall:
-    return call("try", next(XIDS), request, verb)
-
-
-def then(operation: str, tried: IncomingCall) -> IncomingCall:
-    return tried._replace(operation=call(operation).operation)
-
-
-def in_each_mode(inventory: Inventory) -> list[Any]:
-    """Return functions that answer calls in a group, in groups of one, and individually."""
-    return [
-        lambda calls: inventory.answers(*calls),
-        lambda calls: [inventory.answers(one)[0] for one in calls],
-        lambda calls: [inventory.individually(one) for one in calls],
-    ]
 
 
 @on(FENCES)
 def test_counters_move_amounts_and_refuse_alike_in_each_mode(inventory: Inventory) -> None:
     create(inventory, 100, 0, LARGEST)
     take = declare(inventory, counter.take("purse", **NAMES))
-    hold = declare(inventory, counter.take("purse", **NAMES, reserved="held", refuse=("no", "low")))
+    hold = declare(inventory, counter.take("purse", **FREE, refuse=("no", "low")))
     add = declare(inventory, counter.add("purse", **NAMES, missing="no_payee"))
     refusals = {
-        (take, 1, 0): "invalid_amount: n is not positive",
-        (add, 1, -1): "invalid_amount: n is not positive",
-        (take, 9, 1): "not_found: purse has no row with id=9",
-        (take, 9, 10**30): "not_found: purse has no row with id=9",
+        (take, 1, -1): "invalid_amount: n is negative",
+        (add, 1, -1): "invalid_amount: n is negative",
+        (take, 9, 1): "not_found: there is no row for id=9",
+        (take, 9, 10**30): "not_found: there is no row for id=9",
         (add, 9, 1): "no_payee",
         (take, 1, 101): "insufficient",
         (hold, 1, 10**30): "no: low",
-        (add, 3, 1): "overflow: purse.free cannot hold the sum for id=3",
-        (add, 2, 10**30): "overflow: purse.free cannot hold the sum for id=2",
+        (add, 3, 1): "overflow: free cannot hold the sum for id=3",
+        (add, 2, 10**30): "overflow: free cannot hold the sum for id=2",
     }
 
     for done, answer in enumerate(in_each_mode(inventory)):
@@ -146,7 +107,8 @@ def test_lone_operation_of_a_counter_is_one_statement(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create(inventory, 9)
-    verbs = [declare(inventory, make("purse", **NAMES)) for make in (counter.take, counter.add)]
+    verbs = [declare(inventory, counter.add("purse", **NAMES))]
+    verbs += [declare(inventory, counter.take("purse", **names)) for names in (NAMES, FREE, TOTAL)]
     monkeypatch.setattr("trypact.participant.calls.forms.run_handler", None)
 
     for verb, end in itertools.product(verbs, ("confirm", "cancel")):
@@ -198,7 +160,7 @@ def test_counter_fills_its_column_exactly_and_is_stuck_beyond_that(
 ) -> None:
     create(inventory, largest - 5, type_=type_)
     add = declare(inventory, counter.add("purse", **NAMES))
-    hold = declare(inventory, counter.take("purse", **NAMES, reserved="held"))
+    hold = declare(inventory, counter.take("purse", **FREE))
     first, second = (new_try(add, Move(1, 5)) for _ in range(2))
     held = new_try(hold, Move(1, 5))
     assert refused_by(inventory.answers(new_try(add, Move(1, 6)))[0]) == "overflow"
@@ -216,15 +178,17 @@ def test_counter_fills_its_column_exactly_and_is_stuck_beyond_that(
 
 
 @on(["postgresql"])
-def test_stuck_confirm_succeeds_when_its_column_is_widened(inventory: Inventory) -> None:
+def test_stuck_confirm_succeeds_when_its_column_is_widened(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create(inventory, 0, type_="SMALLINT")
     add = declare(inventory, counter.add("purse", **NAMES))
     tries = [new_try(add, Move(1, 30_000)) for _ in range(2)]
     inventory.answers(*tries)
     inventory.answers(*(then("confirm", one) for one in tries))
     inventory.sql("ALTER TABLE purse ALTER free TYPE bigint")
+    monkeypatch.setattr(AGE_MAX, 0)
 
-    assert isinstance(inventory.individually(then("confirm", tries[1])), RetryLater)
     assert inventory.answers(then("confirm", tries[1]), new_try(add, Move(1, 10**9))) == [Ok()] * 2
     assert balances(inventory) == [(60_000, 0)]
 
@@ -240,7 +204,7 @@ def test_lines_of_one_row_add_up_and_take_effect_together(inventory: Inventory) 
         full = new_try(add, Order([Move(2, 6), Move(1, 1), Move(2, 5)]))
         assert answer([short, full, new_try(add, Order([]))]) == [
             Refused("insufficient: lines[2] (id=1)"),
-            Refused("overflow: lines[2] (id=2): purse.free cannot hold the sum for id=2"),
+            Refused("overflow: lines[2] (id=2): free cannot hold the sum for id=2"),
             Refused("invalid payload: lines is empty", failed=True),
         ]
     taken = new_try(take, Order([Move(1, 6), Move(1, 4)]))
@@ -284,7 +248,7 @@ def test_counter_quotes_names_and_takes_any_field(inventory: Inventory) -> None:
         connection.execute(quoted.insert().values(row))
     request = make_dataclass("Odd", [("group", UUID), ("branch_id", date), ("ceiling", int)])
     key = {branch: "branch_id", group: "group"}
-    handler = counter.take(table, key=key, column=column, reserved=reserved, amount="ceiling")
+    handler = counter.take(table, key=key, free=column, reserved=reserved, amount="ceiling")
     verb = declare(inventory, handler, request)
 
     for answer in in_each_mode(inventory):
@@ -318,43 +282,49 @@ def test_counter_uses_the_schema_of_its_name_or_of_its_tenant(inventory: Invento
 @on(DATABASES)
 def test_counters_pass_conformance(inventory: Inventory) -> None:
     create(inventory, 10_000)
+    inventory.sql("ALTER TABLE purse ADD active INT DEFAULT 1 CHECK (active < 2)")
 
-    def start() -> Participant:
+    def new_bank() -> Participant:
         bank = Participant("bank", fence=SqlAlchemyFence(inventory.store.observer))
         for kind in (bank.tcc, bank.saga):
             kind("take", request=Move, handler=counter.take("purse", **NAMES))
-        bank.tcc("hold", request=Move, handler=counter.take("purse", **NAMES, reserved="held"))
+            kind("sell", request=Move, handler=counter.take("purse", **TOTAL, where={"active": 1}))
+        bank.tcc("hold", request=Move, handler=counter.take("purse", **FREE))
         for kind in (bank.tcc, bank.message):
             kind("add", request=Move, handler=counter.add("purse", **NAMES))
         return bank
 
-    for verb in ("take", "hold", "add"):
+    for verb in ("take", "sell", "hold", "add"):
         options = {"refused_payload": Move(2, 1), "probe": lambda: balances(inventory)}
         # On a busy machine, calls may be too slow for the check of lost updates.
         asyncio.run(
-            conformance(start, f"bank.{verb}", Move(1, 1), waive=["lost-updates"], **options)
+            conformance(new_bank, f"bank.{verb}", Move(1, 1), waive=["lost-updates"], **options)
         )
 
 
 KEY = "id INT PRIMARY KEY"
-FREE = "free INT NOT NULL"
+AMOUNT = "free INT NOT NULL"
 # The databases, a table, the request, and a part of the error.
 UNFIT = [
     (DATABASES, "", Move, "the table {} does not exist; allowed:"),
     (DATABASES, f"({KEY}, cents INT)", Move, "{}.free does not exist; allowed: id, cents"),
-    (DATABASES, f"({KEY}, free INT)", Move, "{}.free can be NULL"),
-    (DATABASES, f"(id INT, {FREE})", Move, "{} (id) is not unique"),
-    (DATABASES, f"(id INT, k INT, {FREE}, UNIQUE (id, k))", Move, "allowed: the key (id, k), or"),
-    (DATABASES, f"(id VARCHAR(8) PRIMARY KEY, {FREE})", Move, "but the field id is an integer"),
-    (DATABASES, f"({KEY}, {FREE})", make_dataclass("R", [("id", str), ("n", int)]), "is a string"),
+    (DATABASES, f"(id INT, {AMOUNT})", Move, "{} (id) is not unique"),
+    (DATABASES, f"(id INT, k INT, {AMOUNT}, UNIQUE (id, k))", Move, "allowed: the key (id, k), or"),
+    (DATABASES, f"(id VARCHAR(8) PRIMARY KEY, {AMOUNT})", Move, "but the field id is an integer"),
+    (
+        DATABASES,
+        f"({KEY}, {AMOUNT})",
+        make_dataclass("R", [("id", str), ("n", int)]),
+        "is a string",
+    ),
     (DATABASES, "VIEW", Move, "allowed: a table (not a view)"),
     (SERVERS, f"({KEY}, free REAL NOT NULL)", Move, "which is no exact number"),
     (SERVERS, f"({KEY}, free TEXT NOT NULL)", Move, "which is no exact number"),
     (SERVERS, f"({KEY}, free NUMERIC(9, 1) NOT NULL)", Payment, "would round n, which declares 2"),
     (["sqlite"], f"({KEY}, free NUMERIC(9, 2) NOT NULL)", Move, "computes fractions with floats"),
-    (["sqlite"], f"({KEY}, {FREE})", Payment, "computes fractions with floats"),
+    (["sqlite"], f"({KEY}, {AMOUNT})", Payment, "computes fractions with floats"),
     (["postgresql"], f'({KEY}, "Free" INT NOT NULL)', Move, "{}.free does not exist"),
-    (SERVERS[1:], f"({KEY}, {FREE}) ENGINE=MyISAM", Move, "uses MyISAM, which cannot roll back"),
+    (SERVERS[1:], f"({KEY}, {AMOUNT}) ENGINE=MyISAM", Move, "uses MyISAM, which cannot roll back"),
 ]
 
 
@@ -374,7 +344,8 @@ def test_unfit_table_fails_the_start_and_the_first_call(inventory: Inventory, na
 
         with pytest.raises(ParticipantError, match=re.escape(error.format(table))):
             shop.runner.check_database()
-        answer = answer_one(shop, new_try("add", {"id": 1, "n": 1}))
+        key = request.__annotations__["id"](1)
+        answer = answer_one(shop, new_try("add", {"id": key, "n": 1}))
         assert isinstance(answer, Refused)
         assert answer.failed
         assert error.format(table) in answer.reason
@@ -396,22 +367,37 @@ def test_counter_increments_the_version_so_that_an_orm_cannot_overwrite_its_chan
     inventory: Inventory,
 ) -> None:
     inventory.sql("CREATE TABLE purse (id INT PRIMARY KEY, free INT NOT NULL, lock_version INT)")
-    inventory.sql("INSERT INTO purse VALUES (1, 100, 0)")
-    undeclared = declare(inventory, counter.take("purse", **NAMES))
+    inventory.sql("INSERT INTO purse VALUES (1, 100, NULL)")
     ignoring = declare(inventory, counter.take("purse", **NAMES, version=False))
     take = declare(inventory, counter.take("purse", **NAMES, version="lock_version"))
     add = declare(inventory, counter.add("purse", **NAMES, version="lock_version"))
 
-    assert (
-        'allowed: version="lock_version"'
-        in inventory.answers(new_try(undeclared, Move(1, 1)))[0].reason
-    )
     assert inventory.answers(new_try(ignoring, Move(1, 1))) == [Ok()]
     for done, answer in enumerate(in_each_mode(inventory), 1):
         taken, added = new_try(take, Move(1, 5)), new_try(add, Move(1, 5))
         assert answer([taken, added]) == [Ok()] * 2
         assert answer([then("cancel", taken), then("confirm", added)]) == [Ok()] * 2
         assert inventory.sql("SELECT free, lock_version FROM purse") == [(99 + 5 * done, 3 * done)]
+
+
+@on(["sqlite"])
+@pytest.mark.parametrize(("version", "warnings"), [(None, 1), (False, 0), ("lock_version", 0)])
+def test_undeclared_version_column_causes_one_warning(
+    inventory: Inventory,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    version: Any,
+    warnings: int,
+) -> None:
+    monkeypatch.setattr(AGE_MAX, 0)
+    create(inventory, 9)
+    inventory.sql("ALTER TABLE purse ADD lock_version INT")
+    take = declare(inventory, counter.take("purse", **NAMES, version=version))
+
+    start(inventory)
+
+    assert inventory.answers(new_try(take, Move(1, 1)), new_try(take, Move(1, 1))) == [Ok()] * 2
+    assert sum('version="lock_version"' in line for line in caplog.messages) == warnings
 
 
 @on(["mariadb"])

@@ -64,7 +64,11 @@ def bank(url: str, tmp_path: Path) -> Participant:
         ({"key": ()}, "key: is empty"),
         ({"key": {"id": 1}}, "key: 1; allowed: a name"),
         ({"column": ""}, "column: ''; allowed: a name"),
-        ({"reserved": "Cents"}, "the column cents is named twice"),
+        ({"column": None, "free": "cents", "reserved": "Cents"}, "the column cents is named twice"),
+        ({"where": {"cents": 1}}, "the column cents is named twice"),
+        ({"where": {"id": 1}}, "the column id is named twice"),
+        ({"where": {"rate": 1.5}}, "where"),
+        ({"where": {"state": ["open"]}}, "where"),
         ({"key": ("id", "cents")}, "the column cents is named twice"),
         ({"amount": "id"}, "amount: id is also a field of the key"),
         ({"missing": ""}, "missing: ''; allowed: a reason"),
@@ -76,12 +80,30 @@ def test_counter_rejects_invalid_names(arguments: dict[str, Any], error: str) ->
 
 
 @pytest.mark.parametrize(
+    "roles",
+    ["", "reserved", "column reserved", "free", "total", "column total", "free total reserved"],
+)
+def test_counter_requires_one_meaning_of_its_column(roles: str) -> None:
+    columns: dict[str, Any] = {role: f"c{number}" for number, role in enumerate(roles.split())}
+    error = "needs `reserved`" if roles in ("free", "total") else "allowed: (?=.*free)(?=.*total)"
+
+    with pytest.raises(ValueError, match=error):
+        counter.take("checking", key="id", amount="n", **columns)
+
+
+@pytest.mark.parametrize(
     ("kind", "handler", "options", "remedy"),
     [
         ("message", TAKE, {}, "a tcc or saga action"),
         ("notice", TAKE, {}, "a tcc or saga action"),
         ("saga", TAKE, {"compensation": False}, "no compensation=False"),
-        ("saga", counter.take("checking", **NAMES, reserved="held"), {}, "a tcc action"),
+        (
+            "saga",
+            counter.take("checking", key="id", free="cents", reserved="held", amount="n"),
+            {},
+            "a tcc action",
+        ),
+        ("message", counter.add("savings", **NAMES, where={"active": True}), {}, "a tcc action"),
         ("saga", ADD, {}, "a tcc action, or a message"),
         ("saga", ADD, {"compensation": False}, "a tcc action, or a message"),
         ("notice", ADD, {}, "a message"),
@@ -168,7 +190,7 @@ request = {{ store = "integer", lines = [{{ sku = "string", kg = "decimal(3)" }}
 [tcc.sell.take]
 table = "stock"
 key = ["store", "sku"]
-column = "free"
+total = "on_hand"
 reserved = "held"
 amount = "kg"
 each = "lines"
@@ -183,7 +205,7 @@ async def test_order_of_the_guide_runs_in_python_and_in_a_file(
     url = request.getfixturevalue(f"{server}_url")
     table, action = GUIDE["Reservations and order lines"]
     sql.execute(url, table.text)
-    sql.execute(url, "INSERT INTO stock VALUES (1, 'cup', 9, 0), (1, 'tea', 1, 0)")
+    sql.execute(url, "INSERT INTO stock VALUES (1, 'cup', 9, 0), (1, 'tea', 7, 6)")
     (tmp_path / "shop.toml").write_text(ORDER_FILE.format(url=url))
     from_file = load(tmp_path / "shop.toml", creates_fence=True)
     in_python = Participant("shop", fence=from_file.fence)
@@ -201,8 +223,28 @@ async def test_order_of_the_guide_runs_in_python_and_in_a_file(
                 await env.execute("order", order("0.876"), wait_until="settled")
         assert raised.value.reason == "insufficient: lines[1] (store=1, sku=tea)"
 
-    rows = sql.execute(url, "SELECT free, held FROM stock ORDER BY sku")
-    assert rows == [(7, 0), (Decimal("0.75"), 0)]
+    rows = sql.execute(url, "SELECT on_hand, held FROM stock ORDER BY sku")
+    assert rows == [(7, 0), (Decimal("6.75"), 6)]
+
+
+async def test_flags_of_the_guide_refuse_in_python_and_in_a_file(
+    bank: Participant, url: str, tmp_path: Path
+) -> None:
+    code, action = GUIDE["Blocked and deleted rows"]
+    for column in ("active BOOLEAN DEFAULT true", "deleted_at TIMESTAMP"):
+        sql.execute(url, f"ALTER TABLE checking ADD {column}")
+    sql.execute(url, "INSERT INTO checking VALUES (2, 9, false, NULL), (3, 9, true, '2027-01-01')")
+    exec(code.text, {"bank": bank, "Move": Move, "counter": counter})
+    (tmp_path / "bank.toml").write_text(FILE.partition("[")[0] + action.text)
+
+    for participant in (bank, load(tmp_path / "bank.toml", creates_fence=False)):
+        async with Environment([participant]) as env:
+            await env.execute("pay", [tcc("bank.debit", Move(1, 5))])
+            for row, column in [(2, "active"), (3, "deleted_at")]:
+                with pytest.raises(TransactionCancelled, match=f"ineligible: .*{column}"):
+                    await env.execute("pay", [tcc("bank.debit", Move(row, 5))])
+
+    assert sql.execute(url, "SELECT cents FROM checking ORDER BY id") == [(590,), (9,), (9,)]
 
 
 def run(folder: Path, text: str, option: str) -> tuple[int, str]:
@@ -223,6 +265,9 @@ def test_file_and_attribute_show_the_sql_of_the_guide(url: str, tmp_path: Path) 
 
 # A part of the guide's file, its replacement, and the start of the error.
 INVALID_KEYS = [
+    ("take = {", "take = { where.a = 1.5,", "tcc.debit.take.where.a: is invalid"),
+    ("take = {", "take = { where.a.null = false,", "tcc.debit.take: where: the value of a"),
+    ("take = {", "take = { where.a = {},", "tcc.debit.take.where.a"),
     ("tcc.debit", "message.debit", "message.debit.take: is invalid; allowed: take in [tcc.NAME]"),
     ("tcc.credit", "saga.credit", "saga.credit.add: is invalid; allowed: add in [tcc.NAME] or"),
     ("take =", 'try.sql = "DELETE FROM a"\ntake =', "tcc.debit: has try and take; allowed: a"),
@@ -233,12 +278,15 @@ INVALID_KEYS = [
     ("add = {", 'add = { reserved = "a",', "tcc.credit.add.reserved: is unknown; allowed: table,"),
 ]
 INVALID_MEANINGS = [
+    ("take = {", 'take = { reserved = "held",', "tcc.debit.take: "),
+    ("column =", "total =", "tcc.debit.take: "),
+    ("take = {", "take = { where.a = 1,", "tcc.debit.take: the column checking.a does not exist"),
     ('"checking"', '"check"', "tcc.debit.take: the table check does not exist"),
     ('"cents"', '"cent"', "tcc.debit.take: the column checking.cent does not exist; allowed: id,"),
     ('id = "integer"', 'id = "string"', "tcc.debit.take: the column checking.id is INTEGER, but"),
-    ('n = "integer"', 'n = "string"', "tcc.debit.take: bank.debit: the amount n is no exact"),
-    ('n = "integer"', 'n = "integer?"', "tcc.debit.take: bank.debit: the field n is optional"),
-    ('n = "integer"', 'm = "integer"', "tcc.debit.take: bank.debit: the request has no field n"),
+    ('n = "integer"', 'n = "string"', "tcc.debit.take: the amount n is no exact"),
+    ('n = "integer"', 'n = "integer?"', "tcc.debit.take: the field n is optional"),
+    ('n = "integer"', 'm = "integer"', "tcc.debit.take: the request has no field n"),
 ]
 
 

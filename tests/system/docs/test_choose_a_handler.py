@@ -86,7 +86,7 @@ async def test_form_sells_exactly_the_stock(form: str, coordinator: str, engine:
         invalid = await asyncio.gather(order(("cup", -5)), order(("cup", 0)), order(("pot", 1)))
 
     assert Counter(outcomes) == {"confirmed": 12, "out_of_stock": 18}
-    codes = ["invalid_amount", "invalid_amount", "not_found"]
+    codes = ["invalid_amount", "confirmed", "not_found"]
     assert list(invalid) == (codes if form == "A counter" else ["out_of_stock"] * 3)
     assert stock(engine) == [("cup", 88, 0), ("tea", 1, 0)]
 
