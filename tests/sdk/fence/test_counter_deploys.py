@@ -227,6 +227,25 @@ def test_branch_ends_even_if_the_new_declaration_would_refuse_its_request(
     assert balances(inventory) == [(10, 0)]
 
 
+@on(["sqlite"])
+def test_record_keeps_its_format_in_which_only_columns_are_renamed(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE free (id INT PRIMARY KEY, free INT, held INT)")
+    inventory.sql("INSERT INTO free VALUES (1, 100, 0)")
+    names = FREE | {"amount": "free"}
+    request = with_defaults(id=1, free=10)
+    tried = new_try(MOVE, {})
+    assert instance(inventory, counter.take("free", **names), request).answers(tried) == [Ok()]
+    record = 'effect: 3fc6367f ["free free",{"id":":id"},"free","held",null,":free",null]'
+    assert inventory.sql("SELECT reason FROM trypact_fence WHERE status = 'TRIED'") == [(record,)]
+
+    inventory.sql("ALTER TABLE free RENAME COLUMN free TO cents")
+    inventory.sql("""UPDATE trypact_fence SET reason = REPLACE(reason, '"free"', '"cents"')""")
+
+    new = instance(inventory, counter.take("free", **names | {"free": "cents"}), request)
+    assert new.answers(then("cancel", tried)) == [Ok()]
+    assert inventory.sql("SELECT cents, held FROM free") == [(100, 0)]
+
+
 class Hold:
     try_ = statement("UPDATE purse SET free = free - :n, held = held + :n WHERE id = :id")
     confirm = statement("UPDATE purse SET held = held - :n WHERE id = :id")

@@ -66,15 +66,32 @@ class CounterDeclaration:
 
     @cached_property
     def record(self) -> str:
-        """All that a Confirm or Cancel needs of it, as JSON. This is a stored format."""
-        names = [self.table, self.key, self.column, self.reserved, self.amount, self.each]
-        return json.dumps([self.meaning, *names, self.version or None], separators=(",", ":"))
+        """All that a Confirm or Cancel needs of it, as JSON. This is a stored format.
+
+        Only the name of a column is a string by itself, so that a migration can rename a column
+        with SQL's REPLACE, even if the table, a field or the meaning has the same name.
+        """
+        key = {column: f":{name}" for column, name in self.key.items()}
+        columns = [self.column, self.reserved, self.version or None]
+        fields = [f":{self.amount}", self.each and f":{self.each}"]
+        parts = [f"{self.meaning} {self.table}", key, *columns, *fields]
+        return json.dumps(parts, separators=(",", ":"))
 
     @classmethod
     def from_record(cls, record: str) -> "CounterDeclaration":
         """Return the declaration of a `record`. Raises ValueError for another format."""
-        meaning, table, key, column, reserved, amount, each, version = json.loads(record)
-        return cls(Meaning(meaning), table, key, column, reserved, amount, each, version or False)
+        subject, key, column, reserved, version, amount, each = json.loads(record)
+        meaning, table = subject.split(" ", 1)
+        return cls(
+            Meaning(meaning),
+            table,
+            {name: value.removeprefix(":") for name, value in key.items()},
+            column,
+            reserved,
+            amount.removeprefix(":"),
+            each and each.removeprefix(":"),
+            version or False,
+        )
 
 
 def taken_column(
