@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 from trypact import Participant, counter
 from trypact.call import Ok
+from trypact.enums import Kind
 from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence
 
@@ -260,3 +261,11 @@ def test_missing_right_fails_the_start_and_later_tries(
             assert [
                 one.failed for one in answer([new_try(MOVE, Move(1, 1)) for _ in range(2)])
             ] == [True] * 2
+
+
+@on(["postgresql", "mysql"])
+def test_saga_step_needs_no_right_to_update_the_reservations(clerk: Inventory) -> None:
+    create_with(clerk, [TABLE, "GRANT SELECT, UPDATE (free) ON purse TO clerk"])
+    shop = instance(clerk, counter.take("purse", **TOTAL), kind="saga")
+
+    assert shop.answers(new_try(MOVE, Move(1, 1))._replace(kind=Kind.SAGA)) == [Ok()]

@@ -124,7 +124,7 @@ class CounterAction:
         self._planner.current(database, read)
 
     def _plan(self, catalog: Catalog) -> Mapping[Operation, CounterPlan]:
-        columns = CounterColumns(self._name, self._declared, self._fields, catalog)
+        columns = CounterColumns(self._name, self.sql, self._fields, catalog)
         if version := columns.possible_version:
             message = (
                 "%s: the column %s.%s may be the version of an ORM's optimistic locking, and that "

@@ -15,6 +15,7 @@ from trypact.participant.sql.attribute_types import attribute_types, parameter_t
 from trypact.participant.sql.checks import table_problem
 from trypact.participant.sql.columns import Catalog
 from trypact.participant.sql.counter_declaration import CounterDeclaration
+from trypact.participant.sql.counter_sql import CounterSql
 from trypact.participant.sql.problems import Problem, UnfitTable
 from trypact.participant.sql.values import INTEGER_BITS, ColumnValues
 from trypact.payload.places import Annotation, allows_null, alternatives
@@ -205,10 +206,10 @@ class CounterColumns:
     """
 
     def __init__(
-        self, action: str, declared: CounterDeclaration, fields: RequestFields, catalog: Catalog
+        self, action: str, sql: CounterSql, fields: RequestFields, catalog: Catalog
     ) -> None:
         self._action = action
-        self._declared = declared
+        self._declared = declared = sql.declared
         self._dialect = catalog.dialect
         self._table = self._safe_table(catalog)
         self.backend = catalog.backend
@@ -225,12 +226,12 @@ class CounterColumns:
         self.fixed_values = dict(self._fixed_values())
         self.possible_version = self._check_version()
         rules = catalog.rules[declared.table_name]
-        for name in declared.written:
+        for name in sql.written:
             if name.lower() in rules.denied:
                 allowed = f"GRANT SELECT, UPDATE ON {declared.table} for that user"
                 self._reject_column(name, "cannot be updated by the fence's user", allowed)
         guarded = rules.guarded.union(self._table.key_order)
-        self.are_guarded = any(name.lower() in guarded for name in declared.written)
+        self.are_guarded = any(name.lower() in guarded for name in sql.written)
 
     def check_key(self, name: str, value: object, connection: SqlConnection | None) -> None:
         """Raise ValueError if the database would alter or reject a value of the key."""

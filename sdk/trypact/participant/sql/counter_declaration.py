@@ -60,8 +60,8 @@ class CounterDeclaration:
         return [self.column, self.reserved] if self.reserved else [self.column]
 
     @property
-    def written(self) -> list[str]:
-        """All columns that change."""
+    def numbers(self) -> list[str]:
+        """The `counters` and the version."""
         return [*self.counters, self.version] if self.version else self.counters
 
     @cached_property

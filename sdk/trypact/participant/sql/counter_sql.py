@@ -77,6 +77,7 @@ class CounterSql:
         key: the parameter of each column of the key.
         where: the parameter of each column of `where`.
         amount: the parameter of the amount.
+        written: the columns that the statements change.
     """
 
     def __init__(self, declared: CounterDeclaration, kind: Kind) -> None:
@@ -85,6 +86,9 @@ class CounterSql:
         self.key = {column: _parameter(field) for column, field in declared.key.items()}
         self.where = {column: f"where_{_parameter(column)}" for column in declared.where}
         self.amount = _parameter(declared.amount)
+        # A saga step only reads the reservations.
+        only_read = declared.reserved if kind is Kind.SAGA else None
+        self.written = [name for name in declared.numbers if name != only_read]
         self._table, self._columns = _table(declared)
         self._of_key = [self._columns[name] == sa.bindparam(self.key[name]) for name in self.key]
         self._of_where = [
@@ -144,7 +148,7 @@ def _table(declared: CounterDeclaration) -> tuple[sa.Table, dict[str, sa.Column[
     # SQLAlchemy reserves the key of a column for a parameter, and no field's parameter has a space.
     columns: dict[str, sa.Column[object]] = {
         name: sa.Column(name, key=f"column {number}", quote=True)
-        for number, name in enumerate((*declared.key, *declared.written, *declared.where))
+        for number, name in enumerate((*declared.key, *declared.numbers, *declared.where))
     }
     schema, name, _ = declared.table_name
     schema = schema and sa.quoted_name(schema, quote=True)
