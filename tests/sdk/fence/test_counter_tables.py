@@ -183,6 +183,19 @@ def test_where_fails_the_start_when_it_does_not_fit_its_column(inventory: Invent
             start(instance(inventory, counter.take("purse", **NAMES, where={column: value})))
 
 
+@on(["postgresql", "asyncpg"])
+def test_where_follows_the_enums_and_booleans_of_postgresql(inventory: Inventory) -> None:
+    create(inventory, 9)
+    inventory.sql("CREATE TYPE realm AS ENUM ('shop', 'outlet')")
+    inventory.sql("ALTER TABLE purse ADD realm realm DEFAULT 'shop', ADD active BOOLEAN")
+
+    for realm, code in [("shop", "ok"), ("outlet", "ineligible")]:
+        take = declare(inventory, counter.take("purse", **NAMES, where={"realm": realm}))
+        assert codes(inventory.answers(new_try(take, Move(1, 1)))) == [code]
+    with pytest.raises(ParticipantError, match="is not a boolean"):
+        start(instance(inventory, counter.take("purse", **NAMES, where={"active": 2})))
+
+
 @on(["sqlite", "postgresql"])
 def test_key_must_be_unique_without_where(inventory: Inventory) -> None:
     inventory.sql("CREATE TABLE purse (id INT, free INT, deleted DATE, UNIQUE (id, deleted))")

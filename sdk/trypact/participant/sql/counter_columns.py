@@ -43,13 +43,13 @@ _KEY_TYPES = {
 # The keys that a column compares exactly, by the start of its type. MySQL converts other values,
 # so that "1x" would find the row 1, and 0 would find each row whose key is a word.
 _KEYS_OF_COLUMNS: dict[str, tuple[type, ...]] = {
-    r"bool|tinyint\(1\)": (bool, int),
+    r"bool(ean)?|tinyint\(1\)": (bool, int),
     r"(tiny|small|medium|big)?int(eger|\d)?\b|numeric|decimal|real|float|double|year|bit": (int,),
-    r"timestamp|datetime": (datetime,),
+    r"timestamp(tz)?|datetime": (datetime,),
     r"date": (date,),
     r"binary\(16\)": (UUID, bytes, str),
     r"bytea|(var)?binary|\w*blob": (bytes, str),
-    r".": (str, UUID),
+    r".+": (str, UUID),
 }
 
 
@@ -160,9 +160,16 @@ class KeyColumn:
         self._has_uuids = type_ == "uuid" and dialect != "sqlite"
         # Hibernate stores a UUID as its 16 bytes.
         self._has_binary_uuids = type_ == "binary(16)"
-        matching = (keys for start, keys in _KEYS_OF_COLUMNS.items() if re.match(start, type_))
+        # An enum of PostgreSQL can have a name such as "realm" or "date_kind".
+        matching = (
+            keys
+            for start, keys in _KEYS_OF_COLUMNS.items()
+            if re.match(f"({start})(?![a-z_])", type_)
+        )
         # A column of SQLite may have no type.
         self.types = next(matching, tuple(_KEY_TYPES))
+        if dialect == "postgresql" and type_ == "boolean":
+            self.types = (bool,)
         if dialect == "sqlite" and str in self.types:
             self.types += (date, datetime)
 
