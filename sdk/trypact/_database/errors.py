@@ -42,7 +42,7 @@ _VIOLATIONS = frozenset(
     | {f"SQLITE_CONSTRAINT_{name}" for name in ("UNIQUE", "PRIMARYKEY", "ROWID", "CHECK")}
 )
 # PostgreSQL: any constraint, RAISE in a trigger, a right or a policy, a number out of range.
-_REJECTION_STATES = ("23", "P0", "42501", "22003", "SQLITE_CONSTRAINT")
+_REJECTION_STATES = ("23", "P0", "45", "42501", "22003", "SQLITE_CONSTRAINT")
 # MySQL: SIGNAL in a trigger, a right for the table or for the column, a number out of range.
 _REJECTION_NUMBERS = frozenset({1644, 1142, 1143, 1264, 1690})
 # PostgreSQL: a result of another type, a parameter of another type, an internal error for a type

@@ -34,16 +34,20 @@ def read_update_rules(send: Send, dialect: str, name: Sequence[str]) -> UpdateRu
 # For each column: its name, whether it is guarded, and whether the user may update it.
 _Columns = Sequence[tuple[str, bool, bool]]
 # In the definition of a table: a CHECK, or a generated column, which may overflow.
-_CHECK = re.compile(r"(?i)\b(CHECK|AS)\s*\(")
+_CHECK = re.compile(r"(?i)\b(?:CHECK|AS)\s*\(.*")
 
-# The recursion finds partitions, which can have rules of their own. The bit 16 stands for UPDATE.
+# The recursion finds partitions, which can have rules of their own. A CHECK on other columns
+# matters only if the existing rows may violate it. The bit 16 stands for UPDATE.
 _POSTGRESQL_RULES = """WITH RECURSIVE family (id) AS (
     SELECT CAST(to_regclass($name${table}$name$) AS oid)
     UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = id)
 SELECT CAST(attname AS text),
     (SELECT typtype = 'd' FROM pg_type t WHERE t.oid = atttypid) OR EXISTS (
         SELECT FROM pg_class c WHERE c.oid = ANY (ARRAY(SELECT id FROM family)) AND (
-            relchecks > 0 OR relhasrules OR row_security_active(c.oid)
+            relhasrules OR row_security_active(c.oid)
+            OR 0 < (SELECT count(*) FROM pg_constraint WHERE conrelid = c.oid AND contype = 'c'
+                AND (attnum = ANY (conkey) OR 0 = ANY (conkey)
+                    OR NOT convalidated OR c.oid <> attrelid))
             OR 0 < (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '')
             OR 0 < (SELECT count(*) FROM pg_trigger
                 WHERE tgrelid = c.oid AND NOT tgisinternal AND tgtype & 16 > 0))),
@@ -75,12 +79,16 @@ OR EXISTS (SELECT 1 FROM information_schema.user_privileges)
 def _read_mysql(send: Send, name: Sequence[str]) -> _Columns:
     schema = name[0] if len(name) > 1 else send("SELECT DATABASE()").rows[0][0]
     table = name[-1]
-    is_guarded = bool(
-        _CHECK.search(send(f"SHOW CREATE TABLE {quoted(name, '`')}").rows[0][1])
-        or send(_MYSQL_MAY_HAVE_TRIGGERS, (schema, table, schema, schema, table)).rows[0][0]
-    )
+    definition = send(f"SHOW CREATE TABLE {quoted(name, '`')}").rows[0][1]
+    # The server prints each expression in one line.
+    expressions = " ".join(_CHECK.findall(definition)).lower()
+    has_triggers = send(_MYSQL_MAY_HAVE_TRIGGERS, (schema, table, schema, schema, table)).rows[0][0]
     return [
-        (column, is_guarded, {"select", "update"} <= set(as_text(rights).split(",")))
+        (
+            column,
+            bool(has_triggers or re.search(rf"\W{re.escape(column.lower())}\W", expressions)),
+            {"select", "update"} <= set(as_text(rights).split(",")),
+        )
         for column, *_, rights, _comment in send(f"SHOW FULL COLUMNS FROM {quoted(name, '`')}").rows
     ]
 

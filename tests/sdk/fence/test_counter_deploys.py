@@ -11,6 +11,7 @@ from trypact.enums import Kind
 from trypact.errors import RetryLater
 
 from tests.sdk.fence.counters import (
+    AGE_MAX,
     DATABASES,
     FENCES,
     FREE,
@@ -19,7 +20,9 @@ from tests.sdk.fence.counters import (
     SERVERS,
     TOTAL,
     Move,
+    Payment,
     balances,
+    codes,
     create,
     in_each_mode,
     instance,
@@ -266,3 +269,36 @@ def test_branch_without_a_record_ends_by_the_current_declaration_unless_it_has_a
         assert answer(check_waits(of_total, tries, "total")) == [Ok()] * 2
 
     assert balances(inventory) == [(70, 0)]
+
+
+@on(DATABASES)
+def test_where_blocks_neither_a_replay_nor_a_cancel_when_its_column_has_changed(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(AGE_MAX, 0)
+    create(inventory, 100)
+    shop = instance(inventory, counter.take("purse", **NAMES, where={"held": 1}))
+    replay = new_try(MOVE, Move(1, 10))._replace(is_replay=True)
+    assert codes(shop.answers(new_try(MOVE, Move(1, 10)))) == ["ineligible"]
+
+    assert shop.individually(replay) == Ok()
+    assert balances(inventory) == [(90, 0)]
+    inventory.sql("ALTER TABLE purse RENAME COLUMN held TO active")
+    assert shop.individually(then("cancel", replay._replace(is_replay=False))) == Ok()
+    assert inventory.sql("SELECT free FROM purse") == [(100,)]
+
+
+@on(SERVERS)
+def test_cancel_is_stuck_when_a_migration_would_round_its_amount(inventory: Inventory) -> None:
+    create(inventory, 100, type_="NUMERIC(9, 2)")
+    tried = new_try(MOVE, {"id": 1, "n": "1.50"})
+    assert instance(inventory, counter.take("purse", **NAMES), Payment).answers(tried) == [Ok()]
+    inventory.sql("DROP TABLE purse")
+    create(inventory, 9850)
+    request = make_dataclass("InCents", [("cents", int, 0)], bases=(Payment,))
+    new = instance(inventory, counter.take("purse", **NAMES | {"amount": "cents"}), request)
+
+    for answer in in_each_mode(new):
+        assert "n would be rounded" in answer([then("cancel", tried)])[0].reason
+
+    assert balances(inventory) == [(9850, 0)]

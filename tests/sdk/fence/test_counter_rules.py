@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 import sqlalchemy as sa
 from trypact import Participant, counter
+from trypact._database.update_rules import read_update_rules
 from trypact.call import Ok
 from trypact.enums import Kind
 from trypact.errors import ParticipantError
@@ -17,6 +18,7 @@ from tests.sdk.fence.counters import (
     AGE_MAX,
     DATABASES,
     FENCES,
+    FREE,
     MOVE,
     NAMES,
     SERVERS,
@@ -25,6 +27,7 @@ from tests.sdk.fence.counters import (
     Order,
     balances,
     codes,
+    create,
     declare,
     in_each_mode,
     instance,
@@ -269,3 +272,27 @@ def test_saga_step_needs_no_right_to_update_the_reservations(clerk: Inventory) -
     shop = instance(clerk, counter.take("purse", **TOTAL), kind="saga")
 
     assert shop.answers(new_try(MOVE, Move(1, 1))._replace(kind=Kind.SAGA)) == [Ok()]
+
+
+@on(DATABASES)
+def test_try_is_refused_when_negative_reservations_would_block_its_end(
+    inventory: Inventory,
+) -> None:
+    create(inventory, 10)
+    inventory.sql("UPDATE purse SET held = -3")
+    verbs = [declare(inventory, counter.take("purse", **names)) for names in (FREE, TOTAL)]
+
+    for answer in in_each_mode(inventory):
+        assert codes(answer([new_try(verb, Move(1, 2)) for verb in verbs])) == ["ineligible"] * 2
+
+    assert balances(inventory) == [(10, -3)]
+
+
+@on(SERVERS)
+def test_check_guards_only_its_own_columns(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE purse (id INT PRIMARY KEY, free INT, age INT, CHECK (age > 0))")
+    fence = inventory.fence
+
+    rules = fence.read(lambda sql: read_update_rules(sql.send, fence.dialect, ["purse"]))
+
+    assert rules.guarded == {"age"}

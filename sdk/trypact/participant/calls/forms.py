@@ -237,7 +237,21 @@ class StatementForm(Form):
         except Exception as error:
             return fence.fail_batch(calls, self._together, error)
         work = self._together._replace(batch_lock_wait_ms=self._lock_wait_ms(calls))
-        return fence.run(calls, work)
+        return fence.run(list(map(self._with_effect, calls)), work)
+
+    def run_alone(self, call: IncomingCall, fence: Fence) -> list[CallResult]:
+        """Answer a call without the shortcut, and with the usual wait for locks."""
+        return super().run_alone(self._with_effect(call), fence)
+
+    def _with_effect(self, call: IncomingCall) -> IncomingCall:
+        """Add the record of a Try, so that the claim stores it without a further statement."""
+        if call.operation is Operation.TRY:
+            handler = self._actions.handler_of(call)
+            if handler.sql and handler.sql.records_effect:
+                # An invalid request fails again after the claim, where it affects no other call.
+                with suppress(Exception):
+                    return call._replace(effect=handler.sql.effect(handler.argument(call)))
+        return call
 
     def _lock_wait_ms(self, calls: Sequence[IncomingCall]) -> int:
         size = 0

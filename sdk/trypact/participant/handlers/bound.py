@@ -1,7 +1,7 @@
 """Decodes calls, passes them to a service's handler, and encodes its results for the fence."""
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from trypact._database.running_handler import running_transaction
@@ -78,10 +78,6 @@ class BoundHandler:
 
     def amend(self, call: IncomingCall) -> IncomingCall:
         """Add the facts that the fence stores when it claims a call."""
-        if self.sql and self.sql.records_effect and call.operation is Operation.TRY:
-            # An invalid request fails again after the claim, where it affects no other call.
-            with suppress(Exception):
-                return call._replace(effect=self.sql.effect(self.argument(call)))
         return call._replace(no_cancel=True) if self._no_cancel else call
 
     def decode(self, claim: Claim, handle: Any) -> Call[object]:

@@ -91,6 +91,9 @@ class Planner(Generic[PlansT]):
         known = self._plans.get(database)
         if known and time.monotonic() - known[1] < AGE_MAX_S:
             return known[0]
+        if known:
+            # Concurrent calls keep the former plans, instead of reading the catalog too.
+            self._plans[database] = known[0], time.monotonic()
         return self.renewed(database, read)
 
     def latest(self, database: str, read: Read) -> PlansT:

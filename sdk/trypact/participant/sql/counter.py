@@ -110,8 +110,9 @@ class CounterAction:
         self._warnings = FirstWarnings()
         query = partial(Catalog, tables=[declared.table_name], with_rules=True)
         self._planner = Planner(query, self._plan)
-        # The counters whose branches this one has finished, by their records.
-        self._by_record = {declared.record: self}
+        # The counters whose branches this one has finished, by their records. A record has no
+        # `where`, so a migration that removes such a column blocks no Confirm or Cancel.
+        self._by_record = {} if declared.where else {declared.record: self}
 
     @property
     def operations(self) -> Collection[Operation]:
@@ -148,7 +149,10 @@ class CounterAction:
 
     def execution(self, call: Call[object], effect: str, connection: SqlConnection) -> Execution:
         """Raise RetryLater for a Confirm or Cancel that cannot follow its Try."""
-        if call.operation not in AFTER_TRY:
+        if call.is_replay and call.operation is Operation.TRY:
+            # The Try has passed `where` before, and the restore may have reset these columns too.
+            plan = self._counter_of(self._declared.record).current_plan(call, connection)
+        elif call.operation not in AFTER_TRY:
             plan = self.current_plan(call, connection)
         elif effect:
             plan = self._recorded_plan(call, effect, connection)
@@ -215,9 +219,8 @@ class CounterAction:
             if declared.table == self._declared.table:
                 # The version belongs to the table as it is now, and not to the effect of the Try.
                 declared = replace(declared, version=self._declared.version or False)
-            self._by_record[record] = CounterAction(
-                self._name, declared, self._kind, UNKNOWN_FIELDS
-            )
+            fields = self._fields if record == self._declared.record else UNKNOWN_FIELDS
+            self._by_record[record] = CounterAction(self._name, declared, self._kind, fields)
         return self._by_record[record]
 
 

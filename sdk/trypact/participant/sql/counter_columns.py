@@ -1,5 +1,6 @@
 """Compares the declaration of a counter with the type of its request, and with its table."""
 
+import math
 import re
 from collections.abc import Iterator, Mapping
 from datetime import date, datetime
@@ -206,7 +207,8 @@ class CounterColumns:
         key: the columns that select the row.
         lock_order: the same names, in the order by which statements sort the rows that they lock.
         maxima: the largest number that each of the `counters` can hold.
-        places: the decimal places of the amount, which these columns keep.
+        scale: the decimal places that these columns keep.
+        places: those that the amount declares.
         fixed_values: those of `where` in the form of their columns, without the NULLs.
         are_guarded: whether a rule of the database may reject a change.
         possible_version: an undeclared column that is named like the version of an ORM, or "".
@@ -230,6 +232,8 @@ class CounterColumns:
         self.maxima = {
             name: _maximum(self._counter(name), self._dialect) for name in declared.counters
         }
+        scales = (self._column(name).scale for name in declared.counters)
+        self.scale = min(math.inf if scale is None else scale for scale in scales)
         self.fixed_values = dict(self._fixed_values())
         self.possible_version = self._check_version()
         rules = catalog.rules[declared.table_name]

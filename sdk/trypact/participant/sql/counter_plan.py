@@ -140,10 +140,10 @@ class CounterPlan(Plan):
 
     def _check_amount(self, line: Line, key: Mapping[str, object]) -> None:
         name = self._declared.amount
-        places = self._columns.places
+        # Confirm and Cancel may have other `Places` than their Try, so only the columns limit them.
+        places = self._columns.scale if self._operation in AFTER_TRY else self._columns.places
         amount = line.amount
-        is_new = self._operation not in AFTER_TRY
-        if is_new and isinstance(amount, Decimal) and decimal_places(amount) > places:
+        if isinstance(amount, Decimal) and decimal_places(amount) > places:
             why = f"{name} would be rounded; allowed: {places} places"
             raise invalid_payload(self._declared.each, line.element, why)
         if amount < 0:
@@ -199,7 +199,8 @@ class CounterPlan(Plan):
         declared = self._declared
         rows = connection.execute(self._sql.select_row, run.values).rows
         if not rows:
-            return Refuse(self._reason(run, NOT_FOUND, "there is no row", declared.missing))
+            code = Refuse(declared.missing or NOT_FOUND).code or NOT_FOUND
+            return Refuse(self._reason(run, code, "there is no row", declared.missing))
         row = dict(zip((*declared.counters, *declared.where), rows[0], strict=True))
         for name in declared.where if self._operation is Operation.TRY else ():
             if not row[name]:
@@ -231,6 +232,8 @@ class CounterPlan(Plan):
                 why = f"{name} is less than the amount"
                 return self._reason(run, INSUFFICIENT, why, declared.refuse or INSUFFICIENT)
         increased = change.increases
+        if increased and increased == declared.reserved and row[increased] < 0:
+            return self._reason(run, INELIGIBLE, f"{increased} is negative")
         if increased and (row[increased] > _number(run.values[CEILING]) or self._is_too_large(run)):
             return self._reason(run, OVERFLOW, f"{increased} cannot hold the sum")
         return ""

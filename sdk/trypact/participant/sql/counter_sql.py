@@ -132,6 +132,9 @@ class CounterSql:
         if change.increases:
             conditions.append(self._number(change.increases) <= sa.bindparam(CEILING))
             assignments[columns[change.increases]] = self._number(change.increases) + amount
+        if change.increases and change.increases == declared.reserved:
+            # Otherwise neither Confirm nor Cancel would find the amount in the reservations.
+            conditions.append(self._number(change.increases) >= _ZERO)
         if change.is_check:
             return sa.select(_ONE).where(*conditions)
         if declared.version:
