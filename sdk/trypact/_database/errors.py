@@ -27,14 +27,16 @@ _UNAVAILABLE_NUMBERS = frozenset(
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 # The server has ended a session that was idle for too long.
 _IDLE_TOO_LONG = frozenset({"25P03", 4031})
-_CANCELLED = frozenset({"57014", 1317})
+_QUERY_CANCELED = "57014"
+_CANCELLED = frozenset({_QUERY_CANCELED, 1317})
 # MongoDB reports a locked document as a conflict, without waiting for it.
 _LOCK_TIMEOUTS = frozenset({"55P03", 1205, 3572, "WriteConflict"})
 # With deadlocks, and SQLite's lock on the whole database.
 _LOCK_WAITS = _LOCK_TIMEOUTS | {"40P01", 1213, "SQLITE_BUSY"}
-# A lost connection, or a session that the server has ended.
+# A lost connection, or a session that the server has ended. MySQL can report that as an interrupted
+# query (1317).
 _LOST_STATES = ("08", "57P")
-_LOST_NUMBERS = frozenset({1053, 1927, 2006, 2013, 2055})
+_LOST_NUMBERS = frozenset({1053, 1317, 1927, 2006, 2013, 2055})
 _NOWAIT = re.compile(r"\bNOWAIT\b", re.IGNORECASE)
 # Unique, check and exclusion constraints.
 _VIOLATIONS = frozenset(
@@ -96,19 +98,24 @@ def is_lock_timeout(error: Exception) -> bool:
 
 
 def is_interruption(error: Exception, statement: str) -> bool:
-    """Whether a conflict, a timeout or a lost connection has kept a statement from its result.
+    """Whether a conflict, a lock timeout or a lost connection has kept a statement from its result.
 
-    The failure of a lock with NOWAIT does not count, because it is the result that was requested.
+    The failure of a lock with NOWAIT and the timeout of a statement do not count, because the
+    application has requested them.
     """
     code = error_code(error)
     if code in _LOCK_TIMEOUTS:
         return not _NOWAIT.search(statement)
+    if code == _QUERY_CANCELED:
+        # PostgreSQL can report a lock timeout with these words if it fires between two waits.
+        # Only the text distinguishes that from a statement's timeout.
+        return "due to user request" in driver_message(error)
     if not code:
         # The client library's own errors have no code.
         is_invalidated = getattr(error, "connection_invalidated", False)
         return is_invalidated or "OperationalError" in class_names(error)
     is_lost = code.startswith(_LOST_STATES) if isinstance(code, str) else code in _LOST_NUMBERS
-    return is_lost or code in _RETRYABLE | _IDLE_TOO_LONG | _CANCELLED
+    return is_lost or code in _RETRYABLE | _IDLE_TOO_LONG
 
 
 def is_violation(error: Exception) -> bool:

@@ -21,6 +21,7 @@ from tests.sdk.fence.stock import LOCKING, Shop, open_store
 from tests.support.databases import execute, savepoint
 from tests.support.language_services import connect
 from tests.support.lock_conflicts import deadlock, locked_row
+from tests.support.waiting import SECONDS_MAX
 
 ON_SERVERS = [name for name in LOCKING if "sqlite" not in name and name != "psycopg pool"]
 # Each with the way in which the handler sends its statements.
@@ -152,10 +153,13 @@ def lost_connection(service: Service, shop: Shop) -> None:
 
 
 def raised_codes(service: Service, shop: Shop) -> None:
-    # The second is the code of `statement_timeout`, which can end a wait for a lock.
-    for name in ("serialization_failure", "query_canceled") if service.is_postgres else ():
+    failures = (
+        "DO 'BEGIN RAISE serialization_failure; END'",
+        # A lock timeout can have the same error as this cancellation.
+        f"SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep({SECONDS_MAX})",
+    )
+    for failure in failures if service.is_postgres else ():
         with pytest.raises(FenceUnavailable):
-            failure = f"DO 'BEGIN RAISE {name}; END'"
             shop.run("try", service.handler(failure, nested=True))
         assert shop.status is None
 

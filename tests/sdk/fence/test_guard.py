@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
 from trypact._database.adapters.asynchronous import in_greenlet
+from trypact._database.errors import error_code
 from trypact.call import PENDING, IncomingCall, Ok, Refused
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse
@@ -43,6 +44,7 @@ from tests.support.calls import BatchCall, answer_async, run_call_async
 from tests.support.databases import execute, update
 from tests.support.django_stock import add_database
 from tests.support.inbox import Delivery
+from tests.support.waiting import SECONDS_MAX
 
 UNCHANGED, SOLD = (10, 0, 0), (10, 0, 1)
 STOCK = Table("stock", MetaData(), Column("sold", Integer))
@@ -159,6 +161,34 @@ def test_guard_detects_hidden_database_error(runner: Runner) -> None:
     with pytest.raises(FAILURES, match="hid a database error"):
         runner.run(hide)
     runner.assert_recovers()
+
+
+@on(tuple(name for name in LOCKING if "sqlite" not in name))
+def test_guard_accepts_fallback_after_timeout_of_optional_query(runner: Runner) -> None:
+    if runner.store in POSTGRES:
+        query = ["SET LOCAL statement_timeout = 200", f"SELECT pg_sleep({SECONDS_MAX})"]
+    else:
+        # MariaDB reads the first comment, and MySQL the second.
+        query = [
+            (
+                "/*M! SET STATEMENT max_statement_time = 0.02 FOR */ "
+                f"SELECT /*+ MAX_EXECUTION_TIME(20) */ sku FROM stock WHERE SLEEP({SECONDS_MAX})"
+            )
+        ]
+    errors = []
+
+    def estimate(handle: Any) -> None:
+        execute(handle, "SAVEPOINT estimate")
+        try:
+            for statement in query:
+                execute(handle, statement)
+        except Exception as error:
+            errors.append(error_code(error))
+        execute(handle, "ROLLBACK TO SAVEPOINT estimate")
+
+    runner.run(estimate)
+    assert errors in (["57014"], [1969], [3024])
+    assert runner.shop.stock == SOLD
 
 
 @on(LOCKING)

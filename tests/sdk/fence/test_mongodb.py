@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trypact
 from pymongo import AsyncMongoClient, InsertOne, MongoClient, WriteConcern
-from pymongo.errors import DuplicateKeyError, PyMongoError
+from pymongo.errors import DuplicateKeyError, ExecutionTimeout, PyMongoError
 from trypact._database.errors import is_lock_timeout
 from trypact.call import PENDING, Ok, Refused
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse, RetryLater
@@ -117,6 +117,19 @@ def test_fence_commits_nothing_when_the_handler_ends_its_transaction(shop: Shop)
         with pytest.raises(ParticipantError, match="tried to end its local transaction"):
             shop.run("try", end)
         assert (shop.stock, shop.status) == UNCHANGED
+
+
+@everywhere
+def test_handler_can_succeed_after_timeout_of_query_in_another_session(shop: Shop) -> None:
+    def estimate(session: Any) -> bytes:
+        own = session.client.start_session()
+        slow = {"$where": f"sleep({SECONDS_MAX * 1_000})"}
+        with pytest.raises(ExecutionTimeout):
+            finish(session.client.stock.stock.find_one(slow, max_time_ms=20, session=own))
+        finish(own.end_session())
+        return shop.move_try(session)
+
+    assert (shop.run("try", estimate), shop.stock) == (Ok(b"result of run 1"), (8, 2, 0))
 
 
 @everywhere

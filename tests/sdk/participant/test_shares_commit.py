@@ -3,14 +3,14 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from trypact import Call, Participant, RetryLater, batch_handler, shares_commit, statement
+from trypact import Call, Participant, Refuse, RetryLater, batch_handler, shares_commit, statement
 from trypact.call import IncomingCall, Ok
 from trypact.enums import Kind, Operation
 from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
@@ -272,6 +272,7 @@ async def test_lone_call_runs_once_when_its_handler_raises(
     [
         ("postgresql", "in Python"),
         ("postgresql", "in a statement"),
+        ("postgresql", "in a statement with a fallback"),
         ("mariadb", "in Python"),
         ("mariadb", "between statements"),
     ],
@@ -287,6 +288,11 @@ async def test_neighbours_of_a_hanging_handler_commit_without_it(
         credit(connection, 2 if is_slow else 1)
         if is_slow and waits == "in a statement" and not warnings(caplog):
             connection.exec_driver_sql(f"SELECT pg_sleep({SECONDS_MAX})")
+        if is_slow and waits == "in a statement with a fallback" and not warnings(caplog):
+            with suppress(sa.exc.OperationalError), connection.begin_nested():
+                connection.exec_driver_sql(f"SELECT pg_sleep({SECONDS_MAX})")
+            # The timeout is that of the batch, so this refusal must not count.
+            raise Refuse("no_estimate")
         while is_slow and waits == "between statements" and not release.wait(0.05):
             connection.exec_driver_sql("SELECT 1")
         assert not is_slow or release.wait(SECONDS_MAX)

@@ -127,8 +127,8 @@ class Turns:
         """Whether the last handler would have given the same answer in a transaction of its own.
 
         The shared transaction may have caused an error that the handler has caught, because it
-        checks constraints earlier. Its calls also share `now()`, so a statement may have found a
-        row with the same time, and changed nothing.
+        checks constraints earlier and limits the time of statements. Its calls also share `now()`,
+        so a statement may have found a row with the same time, and changed nothing.
         """
         transaction = self._transaction
         if self.obstacle or transaction.has_violation or transaction.has_failed_statement:
