@@ -11,6 +11,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from difflib import SequenceMatcher
 from functools import partial
+from itertools import product
 from pathlib import Path
 from types import GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
@@ -28,14 +29,14 @@ from trypact._database.time_limits import time_limits
 from trypact.enums import Kind
 from trypact.errors import FenceUnavailable, PayloadError
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
-from trypact.participant.handlers.bound import NEW_PAYLOAD_CHECK
+from trypact.participant.handlers.bound import ON_NEW_PAYLOAD
 from trypact.participant.participant import Participant
 from trypact.participant.sql.columns import read_on
 from trypact.participant.sql.counter import Counter, CounterAction
 from trypact.participant.sql.counter_declaration import Meaning, declare_counter, taken_column
 from trypact.participant.sql.execution import AnySql
 from trypact.participant.sql.null_operands import null_operands
-from trypact.participant.sql.problems import UnfitTable, problem_of
+from trypact.participant.sql.problems import FirstWarnings, UnfitTable, problem_of
 from trypact.participant.sql.statement import statement
 from trypact.payload.encoding import JSON_SYNTAX, decode, encode
 from trypact.payload.models import join_path
@@ -243,7 +244,8 @@ def _add_action(
     with _at(f"{kind}.{verb}.request"):
         model = _type(request) if request or action.get("strict") else None
     if model and "strict" not in action:
-        setattr(model, NEW_PAYLOAD_CHECK, partial(_reject_misspelt, request))
+        warn = partial(_warn_of_misspelling, f"{kind}.{verb}", request, FirstWarnings())
+        setattr(model, ON_NEW_PAYLOAD, warn)
     if "take" in action or "add" in action:
         _add_counter(participant, kind, verb, action, model, database)
         return
@@ -412,24 +414,21 @@ def _is_similar(one: str, other: str) -> bool:
     return one in other or other in one or SequenceMatcher(None, one, other).ratio() >= 0.65
 
 
-def _reject_misspelt(request: Table, payload: bytes) -> None:
-    """Raise PayloadError for an unknown field that may be an optional one, which is missing."""
+def _warn_of_misspelling(key: str, request: Table, warnings: FirstWarnings, payload: bytes) -> None:
+    """Warn once for each optional field that a payload lacks while it has a similar name."""
     given = JSON_SYNTAX.decode(payload.decode("utf-8", "surrogatepass"))
-    objects = [("", request, given)]
+    objects = [(request, given)]
     for name, declared in request.items():
         if isinstance(declared, list) and isinstance(declared[0], dict):
-            objects += [(join_path(name, n), declared[0], one) for n, one in enumerate(given[name])]
-    for path, fields, value in objects:
-        missing = [name for name in fields if name not in value]
-        for unknown in (name for name in value if name not in fields):
-            similar = [name for name in missing if _is_similar(name, unknown)]
-            if not similar:
-                continue
-            raise PayloadError(
-                join_path(path, unknown),
-                f"is unknown, and may be the missing {similar[0]}; allowed: {', '.join(fields)}, "
-                "or any field with strict = false in the action",
-            )
+            objects += [(declared[0], one) for one in given[name]]
+    message = (
+        "%s ignores the unknown field %.80r of a payload that lacks the optional field %r; set "
+        "strict = true to reject unknown fields, or strict = false to turn this warning off"
+    )
+    for fields, value in objects:
+        for missing, unknown in product(fields.keys() - value, value.keys() - fields):
+            if _is_similar(missing, unknown):
+                warnings.warn(missing, message, key, unknown, missing)
 
 
 @contextmanager

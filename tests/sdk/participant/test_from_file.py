@@ -377,13 +377,13 @@ cancel = { sql = "UPDATE stock SET free = free + :n + :gift WHERE sku = :sku", e
 @pytest.mark.parametrize(
     ("strict", "taken"),
     [
-        ("", [3, 3, 7, 0, 7, 3]),
+        ("", [3, 3, 7, 3, 7, 3]),
         ("strict = true", [3, 3, 7, 0, 0, 0]),
         ("strict = false", [3, 3, 7, 3, 7, 3]),
     ],
 )
-def test_default_replaces_a_missing_field_unless_it_may_be_misspelt(
-    url: str, tmp_path: Path, strict: str, taken: list[int]
+def test_default_replaces_a_missing_field_with_one_warning_if_it_may_be_misspelt(
+    url: str, tmp_path: Path, strict: str, taken: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "stock.toml").write_text(GIFTS + strict)
     stock = load(tmp_path / "stock.toml", creates_fence=True)
@@ -406,6 +406,9 @@ def test_default_replaces_a_missing_field_unless_it_may_be_misspelt(
     for xid, fields in enumerate(further):
         assert missing_after(Operation.TRY, xid, fields) == taken[xid]
         assert missing_after(Operation.CANCEL, xid, fields) == 0
+    for operation in (Operation.TRY, Operation.CANCEL):
+        missing_after(operation, 8, {"lift": True})
+    assert caplog.text.count("lacks the optional field 'gift'") == (0 if strict else 1)
     # An earlier file may have accepted an unknown field in the Try.
     assert missing_after(Operation.TRY, 9, {}) == 3
     assert missing_after(Operation.CANCEL, 9, {"note": ""}) == (3 if "true" in strict else 0)

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 Handler = Callable[..., object]
 
-# A function of a request's type, which raises PayloadError for the payload of a Try or a message.
-NEW_PAYLOAD_CHECK = "__trypact_check_new_payload__"
+# A function of a request's type, which receives the valid payload of each Try or message.
+ON_NEW_PAYLOAD = "__trypact_on_new_payload__"
 
 
 def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:
@@ -100,11 +100,11 @@ class BoundHandler:
         places = call.operation in WITH_RESULT
         try:
             request = decode(call.payload, self._request, strict=self._strict, places=places)
-            if places and (check := getattr(self._request, NEW_PAYLOAD_CHECK, None)):
-                check(call.payload)
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
+        if places and (on_new_payload := getattr(self._request, ON_NEW_PAYLOAD, None)):
+            on_new_payload(call.payload)
         return Call(
             xid=call.xid,
             branch_id=call.branch_id,
