@@ -162,17 +162,9 @@ class WrongArguments:
     ("handler", "message"),
     [
         (WrongArguments().bare, "is a Request; allowed: call: Call[...]"),
-        (
-            WrongArguments().swapped,
-            "takes 'call' as its second argument; allowed: a plain function of (call, conn",
-        ),
-        (WrongArguments().unsaid, "takes 'call' as its second argument"),
+        (WrongArguments().swapped, "is a Connection; allowed: call: Call[...]"),
         (WrongArguments().one, "is a Call[Request]; allowed: calls: Seq"),
         (WrongArguments().bares, "is a Sequence[Request]; allowed"),
-        (
-            WrongArguments().swapped_sets,
-            "takes 'calls' as its second argument; allowed: a plain function of (calls, ",
-        ),
     ],
 )
 def test_decorators_reject_handler_with_wrong_annotation(
@@ -184,18 +176,30 @@ def test_decorators_reject_handler_with_wrong_annotation(
         participant.message("notify")(handler)
 
 
-def test_decorators_reject_misspelt_handler_name(fence: SqlAlchemyFence) -> None:
+def test_decorators_only_warn_of_suspicious_names(
+    fence: SqlAlchemyFence, caplog: pytest.LogCaptureFixture
+) -> None:
     class Misspelt(Handlers):
         def cancle(self, call: Any, connection: Any) -> None: ...
 
     class Helped(Handlers):
         def cancelled(self) -> None: ...
         def tries(self) -> None: ...
+        def _cancel(self) -> None: ...
+        def confirm(self, call: Any, connection: Any) -> None: ...
+        async def aconfirm(self) -> None: ...
 
     participant = trypact.Participant("shop", fence=fence)
-    with pytest.raises(TypeError, match=r"Misspelt has a cancle, which would never be called; all"):
-        participant.tcc("reserve")(Misspelt)
-    participant.tcc("reserve")(Helped)
+    participant.tcc("misspelt")(Misspelt)
+    participant.tcc("helped")(Helped)
+    participant.message("one")(WrongArguments().unsaid)
+    participant.message("many")(WrongArguments().swapped_sets)
+
+    assert [message.partition(";")[0] for message in caplog.messages] == [
+        "shop.misspelt: Misspelt has a cancle, but its handler is the inherited cancel",
+        "shop.one: WrongArguments.unsaid names its second argument 'call'",
+        "shop.many: WrongArguments.swapped_sets names its second argument 'calls'",
+    ]
 
 
 def test_serve_rejects_participant_without_actions(fence: SqlAlchemyFence) -> None:

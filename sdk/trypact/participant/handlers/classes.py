@@ -2,7 +2,8 @@
 
 import difflib
 import inspect
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, Union, overload
 
 from trypact.enums import Kind, Operation
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from trypact.participant.sql.counter import Counter
+
+logger = logging.getLogger("trypact.participant")
 
 # The method names of handler classes.
 METHODS: Mapping[Kind, Mapping[Operation, str]] = {
@@ -147,7 +150,7 @@ def find_handlers(
             f"{action}: {type(instance).__name__} has no {', '.join(missing)}; "
             f"{allowed}{without_cancel if missing == ['cancel'] else ''}"
         )
-    _reject_similar_names(action, instance)
+    _warn_of_misspelt_overrides(action, type(instance), names.values())
     return {operation: getattr(instance, name) for operation, name in names.items()}
 
 
@@ -162,16 +165,11 @@ def _instantiate(action: str, handlers: type) -> object:
     return handlers()
 
 
-def _reject_similar_names(action: str, instance: object) -> None:
-    """Raise TypeError for a method whose name is probably a misspelt handler name.
-
-    The handler names of another kind are allowed: one class may serve an action as tcc and as saga.
-    """
-    known = list(METHODS[Kind.TCC].values())
-    for name in vars(type(instance)):
-        near = difflib.get_close_matches(name, known, 1, 0.8)
-        if near and name not in known and abs(len(name) - len(near[0])) <= 1:
-            raise TypeError(
-                f"{action}: {type(instance).__name__} has a {name}, which would never be called; "
-                f"allowed: {near[0]}, or a less similar name"
-            )
+def _warn_of_misspelt_overrides(action: str, cls: type, handlers: Iterable[str]) -> None:
+    """Warn of each public method whose name resembles that of an inherited handler."""
+    inherited = [name for name in handlers if name not in vars(cls)]
+    for name in vars(cls):
+        for near in difflib.get_close_matches(name, inherited, 1, 0.8):
+            if not name.startswith("_") and abs(len(name) - len(near)) <= 1:
+                message = "%s: %s has a %s, but its handler is the inherited %s"
+                logger.warning(message, action, cls.__name__, name, near)

@@ -1,6 +1,7 @@
 """Checks the signatures and annotations of handlers at registration."""
 
 import inspect
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import SimpleNamespace
@@ -9,6 +10,8 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 from trypact.call import Call
 from trypact.fence.fence import Fence
 from trypact.participant.handlers.marks import is_batch_handler, is_statement
+
+logger = logging.getLogger("trypact.participant")
 
 
 def handler_name(handler: object) -> str:
@@ -70,7 +73,7 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
     except TypeError:
         raise TypeError(f"{action}: {name} takes {signature}; {allowed}") from None
     if list(signature.parameters)[1:2] == [argument]:
-        raise TypeError(f"{action}: {name} takes {argument!r} as its second argument; {allowed}")
+        logger.warning("%s: %s names its second argument %r; %s", action, name, argument, allowed)
 
 
 def _forms(handler: object) -> tuple[object, object]:
