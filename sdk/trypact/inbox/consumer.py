@@ -1,7 +1,6 @@
 """The consumer: commits a message's effects and its inbox row together, then acknowledges it."""
 
 import asyncio
-import inspect
 import logging
 import math
 import time
@@ -25,6 +24,7 @@ from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
 from trypact.outbox.subscription import Delivery, UnreadableMessage
 from trypact.participant.handlers.sessions import blocking_handler
+from trypact.participant.handlers.signatures import is_async_def, is_or_wraps_async_def
 from trypact.replays import handling
 
 logger = logging.getLogger("trypact.inbox")
@@ -93,12 +93,12 @@ class Consumer:
         self._limits = time_limits(round(call_timeout * 1_000), runs_user_code=True)
         self._guarded = SqlAlchemyDatabase(engine)
         self._database = LocalDatabase(self._guarded.engine)
-        if inspect.iscoroutinefunction(handler) != self._guarded.dialect.is_async:
+        is_async = self._guarded.dialect.is_async
+        fits = is_or_wraps_async_def(handler) if is_async else not is_async_def(handler)
+        if not fits:
             raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
         self._inbox = inbox
-        self._handler = blocking_handler(
-            "the consumer", handler, 1, is_async=self._guarded.dialect.is_async
-        )
+        self._handler = blocking_handler("the consumer", handler, 1, is_async=is_async)
         self._outage_log = OutageLog(logger)
         self._purge_at = self._purged_at = time.monotonic()
         self._purge_lag = 0.0

@@ -229,6 +229,16 @@ def test_guard_reports_constraint_that_fails_at_commit_as_known_failure(runner: 
     runner.assert_recovers()
 
 
+@on(("aiosqlite",), "inbox")
+def test_consumer_awaits_an_object_with_an_async_call(runner: Runner) -> None:
+    class Seller:
+        async def __call__(self, message: Message, session: AsyncSession) -> None:
+            await session.execute(text(update(sold=1)))
+
+    runner.consume(Seller())
+    assert runner.shop.stock == SOLD
+
+
 @on(ALCHEMY, "try", "batch", "completer")
 def test_guard_stores_refusal_after_session_has_rolled_back(runner: Runner) -> None:
     def refuse(connection: Connection) -> None:

@@ -222,12 +222,25 @@ def test_participant_rejects_session_of_wrong_mode(tmp_path: Path) -> None:
 
     def plain(call: Call[int], session: AsyncSession) -> None: ...
 
-    def unresolved(call: Call[int], session: "MissingSession") -> None: ...  # type: ignore[name-defined]  # noqa: F821
-
     with pytest.raises(TypeError, match="takes a AsyncSession; allowed: Session"):
         hall.message("plain")(plain)
-    with pytest.raises(TypeError, match="imported outside of `if TYPE_CHECKING`"):
-        hall.message("unresolved")(unresolved)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_session"), [("orm.Session", True), ("ClientSession", False)]
+)
+def test_handler_runs_when_its_annotation_is_imported_only_for_type_checkers(
+    tmp_path: Path, annotation: str, is_session: bool
+) -> None:
+    def handler(call: Call[int], handle: object) -> None:
+        assert isinstance(handle, Session) == is_session
+
+    handler.__annotations__["handle"] = annotation
+    fence = SqlAlchemyFence(sqlite_engine(tmp_path / "shop.db"))
+    fence.create_tables()
+    hall = Participant("hall", fence=fence)
+    hall.saga("book", compensation=False)(handler)
+    assert answer_one(hall, incoming("a", "1")._replace(kind=Kind.SAGA)) == Ok()
 
 
 def test_handler_with_session_needs_fence_over_sqlalchemy(tmp_path: Path) -> None:

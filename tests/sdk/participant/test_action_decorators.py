@@ -126,6 +126,20 @@ def test_sync_fence_rejects_async_handler(shop: trypact.Participant, handler: An
         shop.message("notify")(handler)
 
 
+async def test_async_fence_awaits_handler_below_a_plain_decorator(
+    async_shop: trypact.Participant,
+) -> None:
+    async def reserve(call: Call[Reserve], connection: Any) -> str:
+        return call.request.sku
+
+    @functools.wraps(reserve)
+    def decorated(*arguments: Any) -> Any:
+        return reserve(*arguments)
+
+    async_shop.saga("reserve", compensation=False)(decorated)
+    assert await answer_async(async_shop, incoming(kind=Kind.SAGA)) == Ok(b'"a"')
+
+
 def test_async_fence_rejects_sync_handler(
     async_shop: trypact.Participant,
 ) -> None:

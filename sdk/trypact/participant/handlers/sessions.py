@@ -7,14 +7,21 @@ session.add(Reservation(xid=call.xid))
 import inspect
 import sys
 from collections.abc import Callable
+from importlib import import_module
 
 from trypact._database.running_handler import running_sessions
 from trypact.participant.handlers.signatures import (
     annotated_type,
     annotation_of,
     handler_name,
-    is_async_def,
+    is_or_wraps_async_def,
 )
+
+# The module and the name of SQLAlchemy's class, by whether it is async.
+_SESSION_TYPES = {
+    False: ("sqlalchemy.orm", "Session"),
+    True: ("sqlalchemy.ext.asyncio", "AsyncSession"),
+}
 
 
 def blocking_handler(
@@ -37,7 +44,9 @@ def blocking_handler(
         from trypact._database.adapters.asynchronous import in_greenlet
 
         call = in_greenlet(function)
-    takes_connection, session_type = _annotated_handle(subject, function, position)
+    takes_connection, session_type = _annotated_handle(
+        subject, function, position, is_async=is_async
+    )
     if takes_connection:
         return call
 
@@ -55,25 +64,23 @@ def blocking_handler(
 
 
 def _annotated_handle(
-    subject: str, function: Callable[..., object], position: int
+    subject: str, function: Callable[..., object], position: int, *, is_async: bool
 ) -> tuple[bool, type | None]:
     """Return whether a function is annotated with a connection, and its class of sessions."""
     annotated = None
     try:
         annotated = annotated_type(function, position)
-    except Exception as error:  # the annotation may be valid for type checkers only
+    except Exception:  # the annotation may be valid for type checkers only
         annotation = str(annotation_of(function, position))
         if annotation.endswith("Connection"):
             return True, None
-        if annotation.endswith("Session"):
-            raise TypeError(
-                f"{subject}: {handler_name(function)} takes a {annotation}, but {error}; allowed: "
-                "a class that is imported outside of `if TYPE_CHECKING`"
-            ) from None
+        for module, name in _SESSION_TYPES.values():
+            if annotation.rpartition(".")[2] == name:
+                annotated = getattr(import_module(module), name)
     if getattr(annotated, "__name__", "").endswith("Connection"):
         return True, None
     session_types = _session_types()
-    asynchronous = is_async_def(function)
+    asynchronous = is_async and is_or_wraps_async_def(function)
     if not inspect.isclass(annotated) or not issubclass(annotated, tuple(session_types.values())):
         return False, None
     if not issubclass(annotated, session_types[asynchronous]):
@@ -87,13 +94,9 @@ def _annotated_handle(
 
 def _session_types() -> dict[bool, type]:
     """Return the base class of sync sessions (False) and of async ones (True), if imported."""
-    modules = {
-        False: ("sqlalchemy.orm", "Session"),
-        True: ("sqlalchemy.ext.asyncio", "AsyncSession"),
-    }
     return {
         asynchronous: getattr(sys.modules[module], name)
-        for asynchronous, (module, name) in modules.items()
+        for asynchronous, (module, name) in _SESSION_TYPES.items()
         if module in sys.modules
     }
 

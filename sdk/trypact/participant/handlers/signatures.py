@@ -24,6 +24,11 @@ def is_async_def(function: object) -> bool:
     return any(inspect.iscoroutinefunction(form) for form in _forms(function))
 
 
+def is_or_wraps_async_def(function: Callable[..., object]) -> bool:
+    """Do the same as `is_async_def`, also below decorators, which may pass its coroutine on."""
+    return is_async_def(inspect.unwrap(function, stop=is_async_def))
+
+
 def require_sql(action: str, fence: Fence) -> None:
     """Raise TypeError for a fence that can run neither a statement nor a counter."""
     if not fence.dialect:
@@ -54,7 +59,7 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
         )
     if any(map(inspect.isgeneratorfunction, forms)):
         raise TypeError(f"{action}: {name} is a generator, whose body would not run; {allowed}")
-    if async_fence and not is_async_def(handler):
+    if async_fence and not is_or_wraps_async_def(handler):
         raise TypeError(
             f"{action}: {name} is not async, but {fence_name} awaits handlers; {allowed}, or a "
             "fence that is not async"
