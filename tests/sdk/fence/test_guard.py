@@ -291,6 +291,21 @@ def test_guard_accepts_reads_and_allowed_writes_on_another_connection(runner: Ru
         assert (connection.scalar(text("SELECT * FROM log")), runner.shop.stock) == (1, SOLD)
 
 
+@on(("postgresql",), "confirm")
+def test_guard_warns_once_of_procedure_on_another_connection(
+    runner: Runner, caplog: pytest.LogCaptureFixture
+) -> None:
+    def read(handle: Any) -> None:
+        with another_connection(handle) as other:
+            for _ in range(2):
+                execute(other, "CALL rate(NULL)")
+
+    with runner.shop.store.observer.begin() as connection:
+        execute(connection, "CREATE PROCEDURE rate(INOUT n int) LANGUAGE sql AS 'SELECT 1'")
+    runner.run(read)
+    assert (caplog.text.count("calls a procedure"), runner.shop.stock) == (1, SOLD)
+
+
 @on(("psycopg pool",), "try")
 def test_guard_keeps_instrumentation_of_pool(runner: Runner) -> None:
     pools, taken = [], []

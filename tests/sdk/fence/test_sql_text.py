@@ -1,7 +1,7 @@
 """SQL statements that a handler in a batch must not run."""
 
 import pytest
-from trypact._database.adapters.sql_text import find_transaction_end
+from trypact._database.adapters.sql_text import find_transaction_end, is_write
 from trypact.fence.sql.shared_commit.patterns import find_lasting_effect, sorted_by
 
 
@@ -39,11 +39,50 @@ def test_find_transaction_end_detects_transaction_control(statement: str, words:
         "rollback work to savepoint mine",
         "ROLLBACK TRANSACTION TO SAVEPOINT mine",
         "COMMITMENTS",
+        r"UPDATE notes SET text = E'it\'s late; end of day'",
+        "CREATE TRIGGER t AFTER INSERT ON a BEGIN DELETE FROM b; END",
+        "CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT 1; END",
         "PREPARE plan AS SELECT 1",
     ],
 )
 def test_find_transaction_end_ignores_other_statements(statement: str) -> None:
     assert find_transaction_end(statement) is None
+
+
+@pytest.mark.parametrize(
+    ("statement", "words"),
+    [
+        ("SELECT * FROM stock # read first; lock later", None),
+        (r"UPDATE notes SET text = 'it\'s fragile; drop at the door'", None),
+        ("SELECT 1 AS `a; commit`", None),
+        ("CREATE OR REPLACE TEMPORARY TABLE basket (n INT)", None),
+        ("BEGIN NOT ATOMIC IF 1 THEN DELETE FROM basket; END IF; END", None),
+        ("DROP PREPARE plan", None),
+        ("ANALYZE SELECT 1", None),
+        ("ANALYZE LOCAL TABLE stock", "ANALYZE"),
+        ("CREATE OR REPLACE TABLE basket (n INT)", "CREATE"),
+        ("# it's done\nCOMMIT", "COMMIT"),
+        ("begin work;", "BEGIN"),
+    ],
+)
+def test_find_transaction_end_reads_the_syntax_of_mysql(statement: str, words: str | None) -> None:
+    assert find_transaction_end(statement, is_mysql=True) == words
+
+
+@pytest.mark.parametrize(
+    ("statement", "writes"),
+    [
+        ("WITH a AS (SELECT 1) SELECT sum(TRUNCATE(price, 2)), count(merge.id) FROM merge", False),
+        ("WITH a AS (SELECT 1) SELECT upper(INSERT(card, 1, 4, '****')) FROM b", False),
+        ("SELECT 1 # cached; update daily", False),
+        ("# the buyer's row\nUPDATE account SET state = 'open'", True),
+        ("WITH a AS (DELETE FROM b RETURNING n) SELECT * FROM a", True),
+        ("WITH a AS (SELECT 1) INSERT INTO b SELECT * FROM a", True),
+        ("WITH a AS (SELECT 1) UPDATE `b` SET n = 1", True),
+    ],
+)
+def test_is_write_distinguishes_verbs_from_names_and_comments(statement: str, writes: bool) -> None:
+    assert is_write(statement, is_mysql=True) == writes
 
 
 def test_find_transaction_end_does_not_join_two_comments() -> None:

@@ -18,11 +18,12 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import lru_cache
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
 
-from trypact._database.adapters.sql_text import find_transaction_end, is_write
+from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_interruption
@@ -120,6 +121,7 @@ class SqlConnection(ABC):
         self.dialect = dialect
         self.driver = driver
         self.backend = backend_of(dialect.name)
+        self.is_mysql = self.backend.dialect == "mysql"
         self.schemas = schemas
 
     def execute(self, statement: Executable, values: Mapping[str, object]) -> Result:
@@ -325,8 +327,10 @@ class SqlTransaction(SqlConnection):
 
     def check_other_statement(self, text: str, where: str = "on another connection") -> None:
         """Reject a handler's statement on another connection if it writes."""
-        if is_write(text) and not others_allowed.get():
-            raise self.note_other_write(f"writes {where}")
+        if may_write(text, is_mysql=self.is_mysql) and not others_allowed.get():
+            if is_write(text, is_mysql=self.is_mysql):
+                raise self.note_other_write(f"writes {where}")
+            _warn_of_procedure(self._subject)
         if self.before_other_statement is not None:
             self.before_other_statement()
 
@@ -341,11 +345,11 @@ class SqlTransaction(SqlConnection):
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
         self.fresh_savepoint = ""
-        self.has_written = self.has_written or is_write(text)
-        if words := find_transaction_end(text, implicit_commits=self.backend.commits_ddl):
+        self.has_written = self.has_written or may_write(text, is_mysql=self.is_mysql)
+        if words := find_transaction_end(text, is_mysql=self.is_mysql):
             self.reject_end(words)
         # In MySQL, a temporary table even hides a table that is named with its database.
-        if self.backend.commits_ddl and self.fence_table in _TEMPORARY_TABLE.findall(text):
+        if self.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
         if self.before_statement is not None:
             self.before_statement(text)
@@ -462,6 +466,15 @@ class SqlDatabase(ABC):
     def has_begin_hooks(self) -> bool:
         """Whether the application runs code at the start of each transaction."""
         return False
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_procedure(subject: str) -> None:
+    logger.warning(
+        "%s calls a procedure on another connection, where no rollback would undo a write; use the "
+        "handler's connection, or `with trypact.fence.allow_other_connections()` if it only reads",
+        subject,
+    )
 
 
 def savepoint_problem(error: Exception) -> str:

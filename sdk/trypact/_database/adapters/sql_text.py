@@ -3,40 +3,52 @@
 import re
 from functools import lru_cache
 
+_CONTROL = r"""COMMIT | START \s+ TRANSACTION
+    | ROLLBACK (?! \s+ (?: (?:WORK|TRANSACTION) \s+ )? TO \b )"""
 # Statements of SQLite and PostgreSQL that begin or end a transaction.
-_TRANSACTION_CONTROL = re.compile(
-    r"""(?: \s | -- [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*+
-    ( COMMIT | END | ABORT | BEGIN | START \s+ TRANSACTION | PREPARE \s+ TRANSACTION
-    | ROLLBACK (?! \s+ (?: (?:WORK|TRANSACTION) \s+ )? TO \b ) ) \b""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+_ENDS = re.compile(
+    rf"\s* ( {_CONTROL} | BEGIN | END | ABORT | PREPARE \s+ TRANSACTION ) \b",
+    re.IGNORECASE | re.VERBOSE,
 )
-# Other statements before which MySQL commits implicitly.
-_IMPLICIT_COMMIT = re.compile(
-    r"""(?: \s | -- [^\n]* (?:\n|$) | \# [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*+
-    ( (?: CREATE | DROP ) (?! \s+ TEMPORARY \b ) | ALTER | TRUNCATE | RENAME | LOCK | UNLOCK | GRANT
-    | REVOKE | ANALYZE | OPTIMIZE | REPAIR | FLUSH | SET \s+ (?:@@|SESSION\s+)? AUTOCOMMIT ) \b""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+# MySQL also commits implicitly before many statements. In MariaDB, BEGIN can start a block.
+_ENDS_IN_MYSQL = re.compile(
+    rf"""\s* ( {_CONTROL} | BEGIN (?= \s* (?: WORK \s* )? $ )
+    | (?: CREATE | DROP ) (?! \s+ (?: OR \s+ REPLACE \s+ )? TEMPORARY \b | \s+ PREPARE \b )
+    | ALTER | TRUNCATE | RENAME | LOCK | UNLOCK | GRANT | REVOKE | OPTIMIZE | REPAIR | FLUSH
+    | ANALYZE (?= \s+ (?: \w+ \s+ )? TABLES? \b ) | SET \s+ (?:@@|SESSION\s+)? AUTOCOMMIT ) \b""",
+    re.IGNORECASE | re.VERBOSE,
 )
 # Strings, quoted names and comments, in which a semicolon is no separator.
 _QUOTED = re.compile(
-    r"""' (?:[^']|'')* ' | " [^"]* " | \$(\w*)\$ .*? \$\1\$ | -- [^\n]* | /\* .*? \*/""",
+    r"""\b [Ee] ' (?:[^'\\]|\\.|'')* ' | ' (?:[^']|'')* ' | " [^"]* " | \$(\w*)\$ .*? \$\1\$
+    | -- [^\n]* | /\* .*? \*/""",
     re.DOTALL | re.VERBOSE,
 )
+_QUOTED_IN_MYSQL = re.compile(
+    r"""' (?:[^'\\]|\\.)* ' | " (?:[^"\\]|\\.)* " | ` [^`]* ` | (?:--|\#) [^\n]* | /\* .*? \*/""",
+    re.DOTALL | re.VERBOSE,
+)
+# The body of a trigger in SQLite, or of a function in PostgreSQL, whose END is no commit.
+_BODY = re.compile(r"(?is)\bCREATE\b[^;]*\bBEGIN\b.*?;\s*END\b")
+# After a parenthesis, a verb alone could also be a column or a function.
 _WRITE = re.compile(
-    r"""(?: ^ \s* | ^ \s* WITH \b .* [()] \s* )
-    ( INSERT | UPDATE | DELETE | MERGE | REPLACE (?! \s* \( ) | TRUNCATE | CALL
-    | BEGIN \s+ IMMEDIATE | COPY (?! \s* \( ) \b .* \b FROM ) \b""",
+    r"""\s* (?: INSERT | UPDATE | DELETE | MERGE | REPLACE | TRUNCATE | BEGIN \s+ IMMEDIATE
+    | COPY (?! \s* \( ) \b .* \b FROM
+    | WITH \b .* [()] \s* (?: (?: INSERT | MERGE | REPLACE ) \s [\w\s]* \b INTO
+        | UPDATE \b .* \b SET | DELETE \s [^()]* \b FROM ) ) \b""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
+_CALL = re.compile(r"(?i)\s*CALL\b")
 # A default of a key may be `now()`, so ON CONFLICT can depend on the clock too.
 _CLOCK = re.compile(
     r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
 )
 
 
-def without_quoted(statement: str) -> str:
+def without_quoted(statement: str, *, is_mysql: bool = False) -> str:
     """Return an SQL text without its comments, and with `?` for strings and quoted names."""
-    return _QUOTED.sub(lambda found: " " if found[0][0] in "-/" else "?", statement)
+    quoted = _QUOTED_IN_MYSQL if is_mysql else _QUOTED
+    return quoted.sub(lambda found: " " if found[0][0] in "-/#" else "?", statement)
 
 
 def without_strings(statement: str) -> str:
@@ -45,28 +57,29 @@ def without_strings(statement: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def is_write(statement: str) -> bool:
+def is_write(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether a statement of an SQL text changes rows, or takes SQLite's write lock."""
-    return any(map(_WRITE.match, without_quoted(statement).split(";")))
+    return any(map(_WRITE.match, without_quoted(statement, is_mysql=is_mysql).split(";")))
 
 
 @lru_cache(maxsize=256)
-def find_transaction_end(statement: str, *, implicit_commits: bool = False) -> str | None:
+def may_write(statement: str, *, is_mysql: bool = False) -> bool:
+    """Whether an SQL text writes, or calls a procedure, whose effect the text does not show."""
+    parts = without_quoted(statement, is_mysql=is_mysql).split(";")
+    return any(_WRITE.match(part) or _CALL.match(part) for part in parts)
+
+
+@lru_cache(maxsize=256)
+def find_transaction_end(statement: str, *, is_mysql: bool = False) -> str | None:
     """Return the words of an SQL text that begin or end a transaction, in upper case.
 
-    Args:
-        statement: one statement, or several with semicolons between them.
-        implicit_commits: whether other statements commit too, as in MySQL.
+    The text may have several statements, with semicolons between them.
     """
-    patterns = (_TRANSACTION_CONTROL, _IMPLICIT_COMMIT)[: 2 if implicit_commits else 1]
-    parts = [statement]
-    if ";" in statement:
-        # PostgreSQL accepts several statements in one text.
-        parts += without_quoted(statement).split(";")
-    for part in parts:
-        for pattern in patterns:
-            if found := pattern.match(part):
-                return found[1].upper()
+    text = without_quoted(statement, is_mysql=is_mysql)
+    pattern = _ENDS_IN_MYSQL if is_mysql else _ENDS
+    for part in _BODY.sub("CREATE", text).split(";"):
+        if found := pattern.match(part):
+            return found[1].upper()
     return None
 
 

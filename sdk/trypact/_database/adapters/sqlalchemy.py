@@ -284,7 +284,7 @@ def _check_write(connection: Connection, text: str) -> None:
     if connection is not transaction.handle:
         if connection.engine in transaction.engines:
             transaction.check_other_statement(text)
-    elif transaction.sessions and is_write(text):
+    elif transaction.sessions and is_write(text, is_mysql=transaction.is_mysql):
         transaction.sessions.has_written = True
 
 
