@@ -284,6 +284,32 @@ def test_handler_can_only_refuse_after_discarding_writes(
     assert free(engine) == 10
 
 
+@pytest.mark.parametrize("earlier", ["nothing", "change", "flushed change", "entity"])
+def test_handler_succeeds_after_rollback_of_duplicate_unless_it_loses_another_write(
+    engine: sa.Engine, earlier: str
+) -> None:
+    def handler(call: Any, session: Session) -> None:
+        if earlier == "entity":
+            session.add(Item(sku="ink", free=1, held=0))
+        elif earlier != "nothing":
+            sell(session)
+        if earlier == "flushed change":
+            session.flush()
+        try:
+            session.add(Stock(sku="pen", free=0, held=0))
+            session.commit()
+        except IntegrityError:
+            session.rollback()
+        sell(session)
+
+    shop = shop_of(engine, handler)
+    if earlier == "nothing":
+        assert (answer_one(shop, TRY), free(engine)) == (Ok(), 9)
+    else:
+        with pytest.raises(ParticipantError, match="discarded writes"):
+            answer_one(shop, TRY)
+
+
 def test_handler_succeeds_after_rollback_of_savepoint_or_reads(engine: sa.Engine) -> None:
     def handler(call: Any, session: Any) -> None:
         sell(session)

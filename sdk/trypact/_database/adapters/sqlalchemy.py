@@ -23,6 +23,7 @@ from trypact._database.errors import (
     BEGIN_FIRST,
     ErrorClass,
     classify,
+    is_violation,
     may_be_outdated,
     not_a_connection,
 )
@@ -274,7 +275,12 @@ def _check_statement(connection: Connection, cursor: "DBAPICursor", text: str, *
 def _note_error(context: "ExceptionContext") -> None:
     error = context.sqlalchemy_exception
     if isinstance(error, DBAPIError) and (transaction := _transaction_of(context.connection)):
-        transaction.note_error(error, context.statement or "")
+        text = context.statement or ""
+        transaction.note_error(error, text)
+        is_rejected = is_violation(error) and is_write(text, is_mysql=transaction.backend.is_mysql)
+        execution = context.execution_context
+        if is_rejected and transaction.sessions and execution and not execution.executemany:
+            transaction.sessions.note_rejected_write(execution.invoked_statement)
 
 
 def _check_write(connection: Connection, text: str) -> None:
@@ -284,8 +290,8 @@ def _check_write(connection: Connection, text: str) -> None:
     if connection is not transaction.handle:
         if connection.engine in transaction.engines:
             transaction.check_other_statement(text)
-    elif transaction.sessions and is_write(text, is_mysql=transaction.is_mysql):
-        transaction.sessions.has_written = True
+    elif transaction.sessions and is_write(text, is_mysql=transaction.backend.is_mysql):
+        transaction.sessions.writes += 1
 
 
 @cache
