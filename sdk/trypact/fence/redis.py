@@ -692,11 +692,16 @@ def _inspected(stored: Sequence[_Stored]) -> list[InspectedRow]:
 def _read_commands(client: Redis) -> list[str]:
     """Return the names of the commands that change no data."""
     commands = client.command()
+    flags = {name: details["flags"] for name, details in commands.items()}
+    for details in commands.values():
+        flags |= {name: own for name, _, own, *_ in details.get("subcommands", ())}
     read_only = [
-        _text(name).upper()
-        for name, details in commands.items()
-        if "readonly" in set(map(_text, details["flags"]))
+        _text(name).upper().replace("|", " ")
+        for name in flags
+        if "readonly" in set(map(_text, flags[name]))
     ]
+    # Redis gives the flag only to commands that read keys.
+    read_only += ["TIME", "PING", "INFO"]
     # Before EXEC, redis-py loads the registered scripts that a new primary lacks.
     return [*read_only, "WATCH", "SCRIPT EXISTS", "SCRIPT LOAD"]
 

@@ -179,6 +179,16 @@ def test_redis_fence_rejects_writes_before_multi(shop: Shop, write: str) -> None
     assert (shop.status, shop.stock) == (None, (10, 0, 0))
 
 
+def test_redis_fence_accepts_clock_and_reading_subcommands_before_multi(shop: Shop) -> None:
+    def reserve(pipeline: Any) -> bytes:
+        assert pipeline.time()[0] > 0
+        assert pipeline.memory_usage(REDIS_STOCK) > 0
+        return shop.move_try(pipeline)
+
+    shop.run("try", reserve)
+    assert shop.stock == (8, 2, 0)
+
+
 def test_redis_fence_raises_when_a_command_fails_at_exec(shop: Shop) -> None:
     def wrong(pipeline: Any) -> bytes:
         shop.store.change(pipeline, sold=1)
