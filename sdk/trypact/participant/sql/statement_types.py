@@ -92,8 +92,8 @@ def action_problems(
     if tried.each and is_same_table and not (one.each or one.declares_rows):
         yield Problem(
             f"expects one row, but its Try changes a row for each of {tried.each}",
-            f"each={tried.each!r}, or rows=(1, None)",
-            f'each = "{tried.each}", or rows = [1, "any"]',
+            f"each={tried.each!r}, rows=(1, None), or rows=1 if one row is right",
+            f'each = "{tried.each}", rows = [1, "any"], or rows = 1 if one row is right',
         )
     if one.try_fields and not parse(tried, backend).returned:
         yield Problem(
