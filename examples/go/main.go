@@ -88,8 +88,17 @@ func run() error {
 	}
 	http.Handle("GET /limits/{account}", show(db))
 
+	// The handlers have their own pool, so that other requests cannot take their connections.
+	handlerPool, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
+	if err != nil {
+		return err
+	}
+	defer handlerPool.Close()
+	handlerPool.SetMaxOpenConns(10)
+	handlerPool.SetMaxIdleConns(10)
+
 	secret := os.Getenv("TRYPACT_SIGNING_SECRET") // empty, unless the service has a fixed URL
-	limits, err := trypact.NewParticipant(db, trypact.PostgreSQL, secret)
+	limits, err := trypact.NewParticipant(handlerPool, trypact.PostgreSQL, secret)
 	if err != nil {
 		return err
 	}

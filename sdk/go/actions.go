@@ -20,7 +20,6 @@ func TCC[Tx, P any](
 	serve(p, route{action, KindTCC, OperationTry}, try)
 	serve(p, route{action, KindTCC, OperationConfirm}, withoutResult(confirm))
 	serve(p, route{action, KindTCC, OperationCancel}, withoutResult(cancel))
-	ownActions.Store(action, p.pool)
 }
 
 // Saga serves an action whose try has its effect at once, and whose cancel compensates the effect.
@@ -31,7 +30,6 @@ func Saga[Tx, P any](
 	p.declare(action, KindSaga, options)
 	serve(p, route{action, KindSaga, OperationTry}, try)
 	serve(p, route{action, KindSaga, OperationCancel}, withoutResult(cancel))
-	ownActions.Store(action, p.pool)
 }
 
 // Message serves an action that receives messages or notices after the decision.

@@ -202,14 +202,6 @@ func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, er
 	if err != nil {
 		return nil, err
 	}
-	for _, branch := range request.Branches {
-		if branch.isDelivery() {
-			continue
-		}
-		if err := checkOwnActions(ctx, &request, branch.Action); err != nil {
-			return nil, err
-		}
-	}
 	return c.transaction(ctx, http.MethodPut, orNewXid(request.Xid), "", body)
 }
 

@@ -14,7 +14,7 @@ var databaseName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
 // Databases has a database for each tenant or shard, each with the routines of the fence. The zero
 // value is empty, and its methods may be called while a participant serves requests.
 type Databases[Tx any] struct {
-	byName sync.Map // of *database[Tx]; the single database of a participant has the empty name
+	byName sync.Map // of *fence[Tx]; the single database of a participant has the empty name
 }
 
 // Set adds or replaces a database, without connecting to it. It fails if the name is malformed.
@@ -22,7 +22,7 @@ func (d *Databases[Tx]) Set(name string, transactions Transactions[Tx]) error {
 	if !databaseName.MatchString(name) {
 		return fmt.Errorf("trypact: the database name %q does not match %s", name, databaseName)
 	}
-	d.byName.Store(name, &database[Tx]{transactions: transactions})
+	d.byName.Store(name, &fence[Tx]{transactions: transactions})
 	return nil
 }
 

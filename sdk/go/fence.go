@@ -73,36 +73,29 @@ func (c Conn) unbroken(ctx context.Context, work func() error) error {
 	return nil
 }
 
-// database is the state that all participants of one database share.
-type database[Tx any] struct {
+// fence runs the application's transactions in one database, and checks that they keep their
+// contract. All participants of that database share it.
+type fence[Tx any] struct {
 	transactions Transactions[Tx]
 	isBuiltIn    bool        // transactions is known to report a failed commit
 	isVerified   atomic.Bool // a call has passed checkRollback
 	lockWaits    lockWaits
 }
 
-// fence runs the application's transactions for a participant, and checks that they keep their
-// contract.
-type fence[Tx any] struct {
-	*database[Tx]
-	pool *pool
-}
-
-func (p *Participant[Tx]) fence(name string) (fence[Tx], error) {
+func (p *Participant[Tx]) fence(name string) (*fence[Tx], error) {
 	found, isKnown := p.databases.byName.Load(name)
 	if !isKnown {
-		return fence[Tx]{}, fmt.Errorf("%w: this instance has no database named %q", errDatabase, name)
+		return nil, fmt.Errorf("%w: this instance has no database named %q", errDatabase, name)
 	}
-	return fence[Tx]{found.(*database[Tx]), p.pool}, nil
+	return found.(*fence[Tx]), nil
 }
 
 // transact runs work in a local transaction, and returns nil only if work has succeeded.
-func (f fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
-	defer f.pool.count(&f.pool.requested)()
-	var hasSucceeded bool
+func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
+	var hasBegun, hasSucceeded bool
 	var failure error
 	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
-		defer f.pool.count(&f.pool.running)()
+		hasBegun = true
 		if failure = recovering(work, tx, conn); failure != nil {
 			failure = fmt.Errorf("%w", failure) // errors.Is needs a comparable value
 			if conn.dialect == MySQL {
@@ -117,6 +110,10 @@ func (f fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) e
 		return nil
 	case err == nil:
 		return errSwallowed
+	case !hasBegun && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)):
+		return fmt.Errorf("%w, or its pool has had no free connection in time (%w); give the participant "+
+			"a pool of its own, because requests that wait for a handler can hold all connections "+
+			"of a shared pool", errDatabase, err)
 	case errors.Is(err, failure):
 		return errors.Unwrap(failure)
 	case failure != nil:
@@ -128,7 +125,7 @@ func (f fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) e
 }
 
 // refuse stores a refusal after the rollback of its handler, and returns the answer.
-func (f fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refusal) (answer string, err error) {
+func (f *fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refusal) (answer string, err error) {
 	routine := "trypact_refuse"
 	if refusal.Failed {
 		routine = "trypact_fail"
@@ -141,7 +138,7 @@ func (f fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refus
 }
 
 // checkRollback fails unless work gets an open transaction, and its error is returned.
-func (f fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
+func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 	if f.isVerified.Load() {
 		return nil
 	}
@@ -161,7 +158,7 @@ func (f fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 
 // checkCommit repeats a routine in a new transaction, and returns what it finds stored. Each commit
 // needs this, because a function that drops the commit's error works until a commit fails.
-func (f fence[Tx]) checkCommit(
+func (f *fence[Tx]) checkCommit(
 	ctx context.Context, call Envelope, routine string, args ...any,
 ) (stored string, err error) {
 	err = f.transact(ctx, call, func(_ Tx, conn Conn) (err error) {

@@ -26,7 +26,6 @@ type ActiveTransaction struct {
 
 	mutex      sync.Mutex
 	branchIDs  []string
-	tccActions []string // whose Confirm the commit waits for
 	calls      map[string]*OutgoingCall
 	unsettled  map[string]error // each Try without a result
 	required   []string         // the names of participants
@@ -165,9 +164,6 @@ func (t *ActiveTransaction) Try(ctx context.Context, branch Branch, result any) 
 	if !t.opening.hasBegun() {
 		body.Begin = &t.opening.request
 	}
-	if err := checkOwnActions(ctx, t, branch.Action); err != nil {
-		return err
-	}
 	response, err := t.put(ctx, branchPath(id), body, "result")
 	if err != nil || result == nil {
 		return err
@@ -190,9 +186,6 @@ func (t *ActiveTransaction) addTry(id string, branch Branch) error {
 	}
 	if !t.hasBranch(id) {
 		t.branchIDs = append(t.branchIDs, id)
-	}
-	if branch.Kind != KindSaga {
-		t.tccActions = append(t.tccActions, branch.Action)
 	}
 	t.unsettled[id] = errNoResult
 	return nil
@@ -237,9 +230,6 @@ func (t *Interactive) Commit(ctx context.Context, messages ...Branch) (*Transact
 	}
 	body, err := t.end()
 	if err != nil {
-		return nil, err
-	}
-	if err := checkOwnActions(ctx, t, t.tccActions...); err != nil {
 		return nil, err
 	}
 	if err := t.ensureBegun(ctx); err != nil {

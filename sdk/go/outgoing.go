@@ -49,7 +49,7 @@ type OutgoingCall struct {
 // of the call is that of [WithCallID], or else the next one of "call", "call-2" and so on.
 func BeginCall(ctx context.Context, name string) (*OutgoingCall, error) {
 	current := scopeOf(ctx)
-	if current.handlerPool != nil {
+	if current.isHandler {
 		return nil, notSentError(name, errInHandler)
 	}
 	if id := current.callID; id != nil && (!isID(id.value) || strings.Contains(id.value, "/")) {

@@ -28,14 +28,9 @@ type Participant[Tx any] struct {
 	Logger *slog.Logger
 	// Client registers the instance, and reports completed operations.
 	Client *Client
-	// ConnectionsInUse returns how many connections are taken from the pools of the handlers. It is
-	// needed only if this process also starts branches of its own actions; see [ErrSharedPool].
-	// [NewParticipant] sets it.
-	ConnectionsInUse func() int
 
 	databases *Databases[Tx]
 	database  func(context.Context, Envelope) (string, error) // nil with a single database
-	pool      *pool
 	keys      keys
 	actions   map[string][]*declaration // by the name of their participant
 	handlers  map[route]TryHandler[Tx, json.RawMessage]
@@ -46,34 +41,24 @@ type Participant[Tx any] struct {
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
-// the routines of the fence. Limit db with SetMaxOpenConns, because each call takes a connection.
+// the routines of the fence. Open db for the participant alone, so that other work cannot take the
+// connections of its handlers. Limit it with SetMaxOpenConns, because each call takes a connection.
 //
 // The secret is empty for an instance that calls [Participant.Register], and the signing secret for
 // a fixed URL. NewParticipant fails if the secret is malformed.
 func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant[*sql.Tx], error) {
-	only := &database[*sql.Tx]{transactions: SQLTransactions(db, dialect), isBuiltIn: true}
-	p, err := withDatabase(only, secret)
-	if err != nil {
-		return nil, err
-	}
-	p.ConnectionsInUse = func() int {
-		stats := db.Stats()
-		if stats.MaxOpenConnections == 0 {
-			return 0 // no handler waits for a pool without a limit
-		}
-		return stats.InUse
-	}
-	return p, nil
+	only := &fence[*sql.Tx]{transactions: SQLTransactions(db, dialect), isBuiltIn: true}
+	return withDatabase(only, secret)
 }
 
 // NewParticipantWith is [NewParticipant] for the transactions of another driver or an ORM.
 func NewParticipantWith[Tx any](
 	transactions Transactions[Tx], secret string,
 ) (*Participant[Tx], error) {
-	return withDatabase(&database[Tx]{transactions: transactions}, secret)
+	return withDatabase(&fence[Tx]{transactions: transactions}, secret)
 }
 
-func withDatabase[Tx any](only *database[Tx], secret string) (*Participant[Tx], error) {
+func withDatabase[Tx any](only *fence[Tx], secret string) (*Participant[Tx], error) {
 	var databases Databases[Tx]
 	databases.byName.Store("", only)
 	return newParticipant(&databases, secret)
@@ -84,16 +69,14 @@ func newParticipant[Tx any](databases *Databases[Tx], secret string) (*Participa
 	if err != nil {
 		return nil, err
 	}
-	p := &Participant[Tx]{
+	return &Participant[Tx]{
 		Logger:    slog.Default(),
 		Client:    NewClient(),
 		databases: databases,
 		keys:      keys{secret: key},
 		actions:   map[string][]*declaration{},
 		handlers:  map[route]TryHandler[Tx, json.RawMessage]{},
-	}
-	p.pool = newPool(&p.ConnectionsInUse)
-	return p, nil
+	}, nil
 }
 
 // ServeHTTP verifies a call, runs its handler unless the fence has the answer, and responds.
@@ -187,7 +170,7 @@ func (p *Participant[Tx]) answer(request context.Context, call incomingCall) (st
 // execution has the local transactions in which a participant answers one call.
 type execution[Tx any] struct {
 	participant *Participant[Tx]
-	fence       fence[Tx]
+	fence       *fence[Tx]
 	call        incomingCall
 	// Makes the context independent of the request. Returns false if the request has ended.
 	detach func() bool
@@ -230,7 +213,7 @@ func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn, run ha
 	p := e.participant
 	call := e.call.Envelope
 	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", e.call.argument) }
-	handlerScope := scope{handlerPool: p.pool, traceParent: call.TraceParent}
+	handlerScope := scope{isHandler: true, traceParent: call.TraceParent}
 	result, err := p.handlers[routeOf(call)](handlerScope.bind(ctx), tx, call)
 	if call.Operation == OperationTry {
 		err = p.orRefusal(err)

@@ -31,7 +31,7 @@ func isID(value string) bool {
 // that it does not inherit the id of a call, or that calls are optional.
 type scope struct {
 	transaction *ActiveTransaction
-	handlerPool *pool // of the participant whose handler runs; nil outside of handlers
+	isHandler   bool
 	traceParent string
 	callID      *explicitID // nil if the outgoing calls are numbered
 	isOptional  bool
@@ -65,7 +65,7 @@ func (r Request) context(ctx context.Context) (context.Context, error) {
 	if r.TraceParent == "" {
 		return ctx, nil
 	}
-	return scope{handlerPool: scopeOf(ctx).handlerPool, traceParent: r.TraceParent}.bind(ctx), nil
+	return scope{isHandler: scopeOf(ctx).isHandler, traceParent: r.TraceParent}.bind(ctx), nil
 }
 
 // Outside returns a context whose calls are no part of the transaction, for routes that do not

@@ -4,11 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -54,7 +52,7 @@ func ownOrder(t *testing.T, action string) trypact.Request {
 }
 
 func tryInBlock(ctx context.Context, order trypact.Request) error {
-	_, err := trypact.NewClient().Run(ctx, trypact.Request{Name: order.Name},
+	_, err := trypact.NewClient().Run(ctx, trypact.Request{Name: order.Name, Timeout: order.Timeout},
 		func(ctx context.Context, tx *trypact.Interactive) error { return tx.Try(ctx, order.Branches[0], nil) })
 	return err
 }
@@ -62,26 +60,6 @@ func tryInBlock(ctx context.Context, order trypact.Request) error {
 func execute(ctx context.Context, order trypact.Request) error {
 	_, err := trypact.NewClient().Execute(ctx, order)
 	return err
-}
-
-// expectAll places orders at once, and expects the same error from each.
-func expectAll(t *testing.T, orders int, expected error, place func(context.Context) error) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(background, 2*time.Minute)
-	defer cancel()
-	var running sync.WaitGroup
-	var others atomic.Int32
-	for range orders {
-		running.Go(func() {
-			if err := place(ctx); !errors.Is(err, expected) && others.Add(1) == 1 {
-				t.Errorf("error %v, expected %v", err, expected)
-			}
-		})
-	}
-	running.Wait()
-	if others.Load() > 0 {
-		t.Fatalf("%d of %d orders have another outcome", others.Load(), orders)
-	}
 }
 
 func expectOperations(t *testing.T, db *sql.DB, expected string) {
@@ -93,109 +71,71 @@ func expectOperations(t *testing.T, db *sql.DB, expected string) {
 	expectValues(t, []string{found}, expected)
 }
 
-func TestOrdersThatHoldAConnectionOfTheirParticipantAreRejected(t *testing.T) {
-	holders := map[string]func(*sql.DB) (release func() error){
-		"tx":   func(db *sql.DB) func() error { return must(db.Begin()).Rollback },
-		"conn": func(db *sql.DB) func() error { return must(db.Conn(background)).Close },
-		"rows": func(db *sql.DB) func() error { return must(db.Query("SELECT 1")).Close },
-	}
-	// Each case takes two seconds of waiting, so the cases run side by side.
-	var cases sync.WaitGroup
-	defer cases.Wait()
-	for name, hold := range holders {
-		for _, orders := range []int{1, burst} {
-			action := fmt.Sprintf("shop.%s_%d", name, orders)
-			cases.Go(func() {
-				t.Run(action, func(t *testing.T) {
-					db := openPool(t)
-					newShop(t, db, action)
-					expectAll(t, orders, trypact.ErrSharedPool, func(ctx context.Context) error {
-						defer hold(db)()
-						return execute(ctx, ownOrder(t, action))
-					})
-				})
-			})
-		}
-	}
-}
-
-func TestBlockThatHoldsAConnectionIsRejectedAtItsTryOrItsCommit(t *testing.T) {
+func TestOrdersSucceedWhileOtherWorkUsesASharedPool(t *testing.T) {
 	db := openPool(t)
 	serveShop(t, db)
-	order := ownOrder(t, "bank.debit")
-	// This order holds no connection, which is no evidence for the other places in the code.
-	must(0, tryInBlock(background, order))
-	local := must(db.Begin())
-	err := tryInBlock(background, order)
-	expectError(t, err, trypact.ErrSharedPool)
-	expectMessage(t, err, "give the participant a pool of its own")
-	must(0, local.Rollback())
-	expectOperations(t, db, "1 1")
-
-	_, err = trypact.NewClient().Run(background, trypact.Request{Xid: t.Name(), Name: "order"},
-		func(ctx context.Context, tx *trypact.Interactive) error {
-			must(0, tx.Try(ctx, order.Branches[0], nil))
-			local = must(db.Begin())
-			return nil
-		})
-	must(0, local.Rollback())
-	expectError(t, err, trypact.ErrSharedPool)
-	if found := must(trypact.NewClient().Get(background, t.Name())); found.Decision != trypact.DecisionCancel {
-		t.Fatal(found)
+	for range poolSize - 1 {
+		defer must(db.Conn(background)).Close()
 	}
+	must(0, execute(background, ownOrder(t, "bank.debit")))
+	must(0, tryInBlock(background, ownOrder(t, "bank.debit")))
+	expectOperations(t, db, "2 2")
 }
 
-func TestParallelTriesThatShareOneConnectionAreRejected(t *testing.T) {
-	db := openPool(t)
-	newShop(t, db, "shop.parallel")
-	local := must(db.Begin())
-	defer func() { must(0, local.Rollback()) }()
-	_, err := trypact.NewClient().Run(background, trypact.Request{Name: "order"},
-		func(ctx context.Context, tx *trypact.Interactive) error {
-			results := make(chan error)
-			for _, id := range []string{"tea", "milk"} {
-				go func() { results <- tx.Try(ctx, trypact.Branch{ID: id, Action: "shop.parallel"}, nil) }()
+func TestTimeoutForAConnectionNamesTheRemedy(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	held := must(b.db.Conn(background))
+	ctx, cancel := context.WithTimeout(background, 10*time.Millisecond)
+	defer cancel()
+	b.expect(b.debit("try").WithContext(ctx), `500 {"error": "database_unavailable"}`)
+	expectMessage(t, errors.New(b.log.String()), "give the participant a pool of its own")
+	must(0, held.Close())
+	b.expect(b.debit("try"), ok)
+}
+
+// keepBusy occupies half of a pool until the test ends, with slow queries and with queries that wait
+// for a locked table.
+func keepBusy(t *testing.T, db *sql.DB) {
+	locker := must(open(t, trypact.PostgreSQL).Begin())
+	must(locker.Exec("LOCK TABLE locks"))
+	const slow, blocked = "SELECT pg_sleep(0.2)", "SELECT * FROM locks"
+	var visitors sync.WaitGroup
+	for _, query := range []string{slow, slow, slow, blocked, blocked} {
+		conn := must(db.Conn(background))
+		visitors.Go(func() {
+			defer conn.Close()
+			for t.Context().Err() == nil {
+				must(conn.ExecContext(background, query))
 			}
-			expectError(t, <-results, trypact.ErrSharedPool)
-			return <-results
 		})
-	expectError(t, err, trypact.ErrSharedPool)
+	}
+	t.Cleanup(func() {
+		must(0, locker.Rollback())
+		visitors.Wait()
+	})
 }
 
-func TestOrdersThatHoldAConnectionSucceedWhenTheParticipantHasItsOwnPool(t *testing.T) {
+func TestBusyServiceConfirmsAllOrders(t *testing.T) {
+	if testing.Short() {
+		t.Skip("runs in `make soak`")
+	}
 	db := openPool(t)
 	serveShop(t, openPool(t))
-	expectAll(t, burst, nil, func(ctx context.Context) error {
-		defer must(db.Begin()).Rollback()
-		return execute(ctx, ownOrder(t, "bank.debit"))
-	})
-	expectOperations(t, db, "500 500")
-}
-
-func TestOrdersThatHoldNoConnectionSucceedOnABusySharedPool(t *testing.T) {
-	db := openPool(t)
-	serveShop(t, db)
-	// Other work of the application, with which the pool is never idle.
-	defer must(db.Conn(background)).Close()
-	var ready sync.WaitGroup
-	ready.Add(5 * poolSize)
-	expectAll(t, 5*poolSize, nil, func(ctx context.Context) error {
-		must(db.Exec("SELECT 1"))
-		ready.Done()
-		ready.Wait()
-		return execute(ctx, ownOrder(t, "bank.debit"))
-	})
-	expectOperations(t, db, "50 50")
-}
-
-func TestOwnActionIsRejectedInAHandlerAndWithAnUnknownPool(t *testing.T) {
-	b := newBank(t, trypact.PostgreSQL)
-	b.then = func(ctx context.Context, _ *sql.Tx, _ call) (any, error) {
-		return nil, trypact.Refuse(execute(ctx, b.request()).Error())
+	keepBusy(t, db)
+	ctx, cancel := context.WithTimeout(background, 5*time.Minute)
+	defer cancel()
+	styles := []func(context.Context, trypact.Request) error{execute, tryInBlock}
+	var orders sync.WaitGroup
+	for number := range burst {
+		orders.Go(func() {
+			if holdsConnection := number < burst/2; holdsConnection {
+				defer must(db.Begin()).Rollback()
+			}
+			if err := styles[number%len(styles)](ctx, ownOrder(t, "bank.debit")); err != nil {
+				t.Error(err)
+			}
+		})
 	}
-	b.expect(b.debit("try"), `200 {"refused": "`+trypact.ErrSharedPool.Error()+": a handler waits")
-
-	shop := must(trypact.NewParticipantWith(trypact.SQLTransactions(b.db, b.dialect), ""))
-	trypact.Saga[*sql.Tx, string](shop, "shop.unknown", nil, nil)
-	expectMessage(t, execute(background, ownOrder(t, "shop.unknown")), "set ConnectionsInUse")
+	orders.Wait()
+	expectOperations(t, db, "500 500")
 }

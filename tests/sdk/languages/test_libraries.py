@@ -23,6 +23,7 @@ from tests.sdk.languages.builds import (
 )
 from tests.sdk.languages.conformance import check_conformance
 from tests.support.language_services import (
+    TOOL_SECONDS_MAX,
     execute,
     install_fence,
     run_tool,
@@ -66,7 +67,18 @@ def servers(
 
 @pytest.mark.go
 def test_go_library_passes_its_tests(servers: dict[str, str]) -> None:
-    go(GO_LIBRARY / "integration", "test", "-count=1", **servers)
+    go(GO_LIBRARY / "integration", "test", "-count=1", "-short", **servers)
+
+
+@pytest.mark.go
+@pytest.mark.soak
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_go_service_confirms_all_orders_when_it_is_busy(servers: dict[str, str]) -> None:
+    name = "TestBusyServiceConfirmsAllOrders"
+
+    output = go(GO_LIBRARY / "integration", "test", "-count=1", "-v", "-run", name, **servers)
+
+    assert f"PASS: {name}" in output
 
 
 @pytest.mark.go

@@ -170,9 +170,7 @@ func main() {
 	if address.Scheme == "postgresql" {
 		dialect, driver = trypact.PostgreSQL, postgres.Open(address.String())
 		pool := must(pgxpool.New(background, address.String()))
-		shop := must(withSqlc(pool))
-		shop.ConnectionsInUse = func() int { return int(pool.Stat().AcquiredConns()) }
-		serve("sqlc", shop, moveSqlc)
+		serve("sqlc", must(withSqlc(pool)), moveSqlc)
 		serve("handler-on-pool", must(withSqlc(pool)), func(_ *store.Queries, m move) error {
 			return moveSqlc(store.New(pool), m)
 		})
