@@ -12,7 +12,9 @@ await pool.query(`
   INSERT INTO shows VALUES ('hamlet', 500, 0) ON CONFLICT DO NOTHING`);
 const app = express();
 
-const seats = new Participant(pool);
+// The handlers have their own pool, so that other requests cannot take their connections.
+const handlerPool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
+const seats = new Participant(handlerPool);
 seats.tcc("seats.book", {
   parse({ show, count }): { show: string; count: number } {
     if (typeof show === "string" && Number.isSafeInteger(count) && count > 0)
@@ -59,6 +61,6 @@ if (!process.env.TRYPACT_SIGNING_SECRET) {
   const instance = seats.register(server, `http://127.0.0.1:${port}/trypact`);
   process.once("SIGTERM", async () => {
     await instance.stop();
-    server.close(() => pool.end());
+    server.close(() => Promise.all([handlerPool.end(), pool.end()]));
   });
 }

@@ -1,8 +1,8 @@
-// For tests/sdk/languages/test_typescript_pools.py: a service whose orders keep a local transaction
-// open while they wait for their own Try, with each data layer and its default pool.
+// For tests/sdk/languages/test_typescript_pools.py: a busy service whose orders wait for their own
+// Try. The requests and the participant each have a default pool of one data layer.
 //
-// The arguments are "shared" or "own", for the participant's pool, the number of concurrent
-// orders of each layer, and the names of the layers. It prints how each order has ended, and exits.
+// The arguments are the number of concurrent orders, and the name of the layer. The program prints
+// how each order has ended, and exits.
 
 import { once } from "node:events";
 import { createServer } from "node:http";
@@ -23,10 +23,15 @@ import { PrismaClient as MySqlClient } from "./generated/mysql/client.js";
 import { PrismaClient } from "./generated/postgresql/client.js";
 import { isPostgres, postgresPool, url } from "./stock.js";
 
+const TIMEOUT_MS = 300_000;
+const SLOW_QUERY = isPostgres ? "SELECT 1 FROM pg_sleep(0.2)" : "SELECT SLEEP(0.2)";
+// The test locks this table.
+const BLOCKED_QUERY = "SELECT * FROM reports";
+
 /** A new pool, for a participant or for the transactions of orders. */
 interface Layer {
   database: Database<any>;
-  hold(work: () => Promise<unknown>): PromiseLike<unknown>;
+  hold(work: (tx: any) => Promise<unknown>): PromiseLike<unknown>;
   write(tx: any, sql: string): PromiseLike<unknown>;
 }
 
@@ -45,7 +50,7 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
       database: pool,
       async hold(work) {
         const connection = await ("totalCount" in pool ? pool.connect() : pool.getConnection());
-        return work().finally(() => connection.release());
+        return work(connection).finally(() => connection.release());
       },
       write: (connection, sql) => connection.query(sql),
     };
@@ -70,9 +75,9 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
   async prisma() {
     const prisma: any = isPostgres
       ? new PrismaClient({ adapter: new PrismaPg(url) })
-      : new MySqlClient({ adapter: new PrismaMariaDb(`${url}?acquireTimeout=60000`) });
+      : new MySqlClient({ adapter: new PrismaMariaDb(`${url}?acquireTimeout=${TIMEOUT_MS}`) });
     return ormLayer({
-      run: (work) => prisma.$transaction(work, { maxWait: 60_000, timeout: 60_000 }),
+      run: (work) => prisma.$transaction(work, { maxWait: TIMEOUT_MS, timeout: TIMEOUT_MS }),
       query: (tx, ...statement) => tx.$queryRaw(...statement),
     });
   },
@@ -86,13 +91,17 @@ const LAYERS: Record<string, () => Promise<Layer>> = {
   },
 };
 
-const [pools, count, ...names] = process.argv.slice(2);
 const client = new Client();
+const optionsOf = (xid: string) => ({
+  xid,
+  timeoutMs: TIMEOUT_MS,
+  signal: AbortSignal.timeout(TIMEOUT_MS),
+});
 
 /** The ways to wait for a Try, which the orders use in turn. */
 const STYLES = [
-  (xid: string, branch: Branch) => client.execute("order", [branch], { xid }),
-  (xid: string, branch: Branch) => client.run("order", { xid }, (tx) => tx.try(branch)),
+  (xid: string, branch: Branch) => client.execute("order", [branch], optionsOf(xid)),
+  (xid: string, branch: Branch) => client.run("order", optionsOf(xid), (tx) => tx.try(branch)),
 ];
 
 async function startShop(name: string, { database, write }: Layer) {
@@ -108,18 +117,29 @@ async function startShop(name: string, { database, write }: Layer) {
   while (!instance.isRegistered) await sleep(20);
 }
 
-async function placeOrders(name: string) {
+/** Occupies half of the pool until the process exits. A failed query ends the process. */
+function keepBusy({ hold, write }: Layer) {
+  for (const sql of [SLOW_QUERY, SLOW_QUERY, SLOW_QUERY, BLOCKED_QUERY, BLOCKED_QUERY]) {
+    void hold(async (tx) => {
+      for (;;) await write(tx, sql);
+    });
+  }
+}
+
+async function placeOrders(count: number, name: string) {
   const requests = await LAYERS[name]!();
-  await startShop(name, pools === "shared" ? requests : await LAYERS[name]!());
-  const orders = Array.from({ length: Number(count) }, async (_, number) => {
+  keepBusy(requests);
+  await startShop(name, await LAYERS[name]!());
+  const orders = Array.from({ length: count }, async (_, number) => {
     const xid = `${name}-${number}`;
     const order = () =>
       STYLES[number % STYLES.length]!(xid, { action: `${name}.take`, kind: "saga" });
-    const ending = await requests.hold(order).then(() => "confirmed", String);
-    return [xid, ending];
+    const holdsConnection = number < count / 2;
+    const placed: PromiseLike<unknown> = holdsConnection ? requests.hold(order) : order();
+    return [xid, await placed.then(() => "confirmed", String)];
   });
   return Promise.all(orders);
 }
 
-const endings = await Promise.all(names.map(placeOrders));
-process.stdout.write(JSON.stringify(Object.fromEntries(endings.flat())), () => process.exit());
+const endings = await placeOrders(Number(process.argv[2]), process.argv[3]!);
+process.stdout.write(JSON.stringify(Object.fromEntries(endings)), () => process.exit());

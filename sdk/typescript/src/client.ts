@@ -7,8 +7,7 @@ import { signalOf } from "./interactive.js";
 import { checkDuration, checkOptions, checkParticipants } from "./options.js";
 import { incomingCallOf, type IncomingRequest } from "./propagation.js";
 import { scope } from "./run.js";
-import { awaitedParticipants, type Branch, decodeTransaction } from "./transaction.js";
-import { encodeBranch, type Transaction } from "./transaction.js";
+import { type Branch, decodeTransaction, encodeBranch, type Transaction } from "./transaction.js";
 
 export interface TransactionOptions extends RequestOptions {
   /** The idempotency key; generated if missing. */
@@ -74,7 +73,7 @@ export class Client {
     checkOptions("execute", options, TRANSACTION_OPTIONS);
     const { xid, start, signal, traceparent } = startOf(name, options);
     const body = { ...start, branches: branches.map(encodeBranch) };
-    const sending = { signal, traceparent, awaits: awaitedParticipants(branches) };
+    const sending = { signal, traceparent };
     return decodeTransaction(await this.#coordinator.send("PUT", [xid], body, sending));
   }
 

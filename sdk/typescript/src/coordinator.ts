@@ -16,7 +16,6 @@ import type { SecureContextOptions } from "node:tls";
 import { OutcomeUnknown, TrypactError } from "./errors.js";
 import { parse, stringify } from "./json.js";
 import { checkOptions } from "./options.js";
-import { WaitingRequest } from "./pool-waits.js";
 import { decodeTransaction, type WireTransaction } from "./transaction.js";
 
 const DEFAULT_DEADLINE_MS = 60_000;
@@ -47,8 +46,6 @@ export interface SendOptions extends RequestOptions {
   /** A field that the body of a success has; by default "decision". */
   field?: string;
   traceparent?: string;
-  /** The participants whose handlers must run before the response. */
-  awaits?: readonly string[];
 }
 
 export type Path = [xid: string, ...rest: string[]];
@@ -122,12 +119,7 @@ export class Coordinator {
       headers: this.headers(options.traceparent),
       body: value === undefined ? undefined : stringify(value),
     };
-    const waiting = new WaitingRequest(path[0], options.awaits ?? [], signal);
-    try {
-      return await this.#repeat(request, field, waiting);
-    } finally {
-      waiting.end();
-    }
+    return this.#repeat(path[0], request, field, signal);
   }
 
   /** Sends a request once, and follows no redirect. It never rejects. */
@@ -148,8 +140,7 @@ export class Coordinator {
     }
   }
 
-  async #repeat(request: Request, field: string, waiting: WaitingRequest) {
-    const { xid, signal } = waiting;
+  async #repeat(xid: string, request: Request, field: string, signal: AbortSignal) {
     const unknown = (cause: unknown) => new OutcomeUnknown(xid, this.url, cause);
     let mayHaveEffect = false;
     let cause: unknown;
@@ -167,8 +158,7 @@ export class Coordinator {
       // An attempt that the deadline has cut short must not hide why the earlier attempts failed.
       cause = problem ?? (signal.aborted ? cause : undefined) ?? response.cause;
       await sleep(response.retryAfterMs + Math.random() * backoffMs, null, { signal }).catch(() => {
-        const error = waiting.interruption ?? cause;
-        throw mayHaveEffect ? unknown(error) : error;
+        throw mayHaveEffect ? unknown(cause) : cause;
       });
     }
   }

@@ -1,8 +1,6 @@
 // The fence of a participant's single database, or those of its tenants or shards.
 
 import { DatabaseUnavailable, Fence, type Transactions } from "./fence.js";
-import type { Log } from "./log.js";
-import { PoolWaits } from "./pool-waits.js";
 import { type MySqlPool, type PostgresPool, transactionsOf } from "./pools.js";
 
 /** A database that has the routines of the fence. */
@@ -11,25 +9,15 @@ export type Database<C> = Transactions<C> | PostgresPool<C> | MySqlPool<C>;
 const NAME = /^[A-Za-z0-9_.-]{1,64}$/;
 const isName = (name: unknown) => typeof name === "string" && NAME.test(name);
 
-/** What the databases need of their Participant. */
-interface Owner {
-  /** Whether it has the option `database`. */
-  canChoose: boolean;
-  serves(participant: string): boolean;
-  log: Log;
-}
-
 /** Reads the application's map for each call, so that it can change while the service runs. */
 export class Databases<C> {
   // The single database of a participant has no name.
   readonly #byName: ReadonlyMap<string | undefined, Database<C>>;
   readonly #fences = new WeakMap<Database<C>, Fence<C>>();
 
-  constructor(
-    source: Database<C> | ReadonlyMap<string, Database<C>>,
-    private readonly owner: Owner,
-  ) {
-    if (source instanceof Map !== owner.canChoose) {
+  /** @param canChoose the Participant has the option `database` */
+  constructor(source: Database<C> | ReadonlyMap<string, Database<C>>, canChoose: boolean) {
+    if (source instanceof Map !== canChoose) {
       throw new TypeError("trypact: several databases need both a Map and the option `database`");
     }
     this.#byName = source instanceof Map ? source : new Map([[undefined, source]]);
@@ -58,10 +46,7 @@ export class Databases<C> {
     const database = this.#byName.get(name)!;
     if (!this.#fences.has(database)) {
       const transactions = transactionsOf(database);
-      const { canChoose, serves, log } = this.owner;
-      // One tenant's pool must not fail the requests for the other tenants.
-      const poolWaits = new PoolWaits(canChoose ? () => false : serves, log);
-      this.#fences.set(database, new Fence(transactions, transactions !== database, poolWaits));
+      this.#fences.set(database, new Fence(transactions, transactions !== database));
     }
     return this.#fences.get(database)!;
   }

@@ -3,7 +3,6 @@
 import type { Occasion } from "./call.js";
 import { storable, UNICODE_ON_MYSQL, UNICODE_ON_POSTGRESQL, withReason } from "./character-sets.js";
 import { LockWaits } from "./lock-waits.js";
-import type { PoolWaits } from "./pool-waits.js";
 
 /**
  * Opens local transactions in the database that has the fence and the business tables. C is the
@@ -27,20 +26,10 @@ export interface Done<C> {
   readonly transaction: C;
 }
 
-/** The transactions of a driver's pool also report when they have taken a connection. */
-export interface Runner<C> extends Transactions<C> {
-  run(
-    work: Work,
-    call: Occasion,
-    signal?: AbortSignal,
-    onConnection?: () => void,
-  ): PromiseLike<Done<C>>;
-}
-
 /** The database has not responded, or has rejected the commit. */
 export class DatabaseUnavailable extends Error {
-  constructor(cause: unknown) {
-    super("the database is unavailable, or has rejected the commit", { cause });
+  constructor(cause: unknown, message = "the database is unavailable, or has rejected the commit") {
+    super(message, { cause });
   }
 }
 
@@ -162,6 +151,11 @@ type Query = (parts: string[], ...values: string[]) => Promise<unknown>;
 const WRONG_RUN =
   "trypact: run must call work once and return its result, as in (work) => db.transaction(work)";
 
+const NO_CONNECTION =
+  "the database is unavailable, or its pool has had no free connection in time. Give the " +
+  "Participant a pool or an ORM client of its own, because requests that wait for a handler can " +
+  "hold all connections of a shared pool";
+
 // Undoes the limit that trypact_enter sets on MySQL, where it outlasts a rollback.
 const RESTORE_LOCK_WAIT =
   "SET innodb_lock_wait_timeout = CAST(COALESCE(@trypact_lock_wait, " +
@@ -169,14 +163,13 @@ const RESTORE_LOCK_WAIT =
 
 export class Fence<C> {
   readonly lockWaits = new LockWaits();
-  readonly #transactions: Runner<C>;
+  readonly #transactions: Transactions<C>;
   #isMySql: boolean | undefined;
 
   /** @param isPool the transactions are known to report a failed commit */
   constructor(
-    transactions: Runner<C>,
+    transactions: Transactions<C>,
     readonly isPool: boolean,
-    private readonly poolWaits: PoolWaits,
   ) {
     this.#transactions = transactions;
   }
@@ -193,13 +186,11 @@ export class Fence<C> {
     let outcome: { result: T; done: unknown } | { error: unknown } | undefined;
     let hasBegun = false;
     let hasReturned = false;
-    const use = this.poolWaits.request(occasion.xid);
     const work = async (transaction: C): Promise<Done<C>> => {
       const done = { transaction };
       if (hasReturned) return done;
       if (hasBegun) throw new TypeError(WRONG_RUN);
       hasBegun = true;
-      use.begin();
       // A call that was abandoned in the pool's queue does not run.
       signal?.throwIfAborted();
       const query: Query = async (parts, ...values) => {
@@ -219,13 +210,20 @@ export class Fence<C> {
     };
     let returned: unknown;
     try {
-      const onConnection = this.isPool ? use.begin : undefined;
-      returned = await this.#transactions.run(work as Work, occasion, signal, onConnection);
+      returned = await new Promise((resolve, reject) => {
+        // Most pools have no timeout, so the end of the call ends the wait for a connection.
+        signal?.throwIfAborted();
+        signal?.addEventListener("abort", () => {
+          if (!hasBegun) reject(signal.reason);
+        });
+        const running = this.#transactions.run(work as Work, occasion, signal);
+        Promise.resolve(running).then(resolve, reject);
+      });
     } catch (error) {
+      if (!hasBegun) throw new DatabaseUnavailable(error, NO_CONNECTION);
       if (!outcome || "result" in outcome) throw new DatabaseUnavailable(error);
     } finally {
       hasReturned = true;
-      use.end();
     }
     if (outcome && "error" in outcome) throw outcome.error;
     if (!outcome || returned !== outcome.done) throw new TypeError(WRONG_RUN);

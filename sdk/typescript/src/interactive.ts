@@ -4,18 +4,8 @@ import { parse, stringify } from "./json.js";
 import { checkOptions, checkParticipants } from "./options.js";
 import type { IncomingCall } from "./propagation.js";
 import { DECLARATION_REMEDY, freeId, Run, scope, shorten } from "./run.js";
-import {
-  awaitedParticipants,
-  type Branch,
-  decodeTransaction,
-  encodeBranch,
-} from "./transaction.js";
-import {
-  isDelivery,
-  type Transaction,
-  type WireBranch,
-  type WireTransaction,
-} from "./transaction.js";
+import { type Branch, decodeTransaction, encodeBranch, isDelivery } from "./transaction.js";
+import type { Transaction, WireBranch, WireTransaction } from "./transaction.js";
 
 // A rollback only saves time, because the deadline has the same effect.
 const ROLLBACK_TIMEOUT_MS = 5000;
@@ -32,8 +22,6 @@ export type Send = <T = WireTransaction>(
 export abstract class ActiveTransaction {
   readonly xid: string;
   protected readonly branchIds = new Set<string>();
-  /** The participants of the Tries, for whose Confirms a commit waits. */
-  protected readonly participants = new Set<string>();
   /** The id of each Try without a result -> the reason. They prevent the commit. */
   readonly #unsettled = new Map<string, string>();
   readonly #failedIds = new Set<string>();
@@ -72,10 +60,8 @@ export abstract class ActiveTransaction {
     this.#unsettled.set(id, `the Try of ${id} has no result`);
     const after = branch.after?.map((earlier) => this.currentRun.prefix + earlier);
     const body = { ...fields, after, ...this.call };
-    const awaits = awaitedParticipants([branch]);
-    for (const participant of awaits) this.participants.add(participant);
     try {
-      const sending = { signal, awaits, field: "result" };
+      const sending = { signal, field: "result" };
       const answer = await this.request<{ result: unknown }>(
         "PUT",
         ["branches", id],
@@ -175,8 +161,7 @@ export class Interactive extends ActiveTransaction {
     const { deliveries = [], signal } = options;
     for (const message of deliveries) await this.send(message, { signal });
     const body = { ...this.end(), deliveries: this.#deliveries };
-    const awaits = [...this.participants];
-    return decodeTransaction(await this.request("POST", ["commit"], body, { signal, awaits }));
+    return decodeTransaction(await this.request("POST", ["commit"], body, { signal }));
   }
 
   /** Decides Cancel. Throws if the decision is Confirm. */

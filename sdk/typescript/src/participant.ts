@@ -56,7 +56,10 @@ export class Participant<C> {
   readonly #runningCalls = new Set<Promise<unknown>>();
   #instance: Instance | undefined;
 
-  /** Takes one database, or a Map by name that may change while the service runs. */
+  /**
+   * Takes one database, or a Map by name that may change while the service runs. Create each pool
+   * or ORM client for the participant alone, so that other work cannot take its connections.
+   */
   constructor(
     databases: Database<C> | ReadonlyMap<string, Database<C>>,
     options: ParticipantOptions = {},
@@ -64,11 +67,7 @@ export class Participant<C> {
     checkOptions("Participant", options, ["database", "secret", "client", "log"]);
     this.#log = options.log ?? logToConsole;
     this.#chooseDatabase = options.database;
-    this.#databases = new Databases(databases, {
-      canChoose: Boolean(options.database),
-      serves: (participant) => this.#actions.serves(participant),
-      log: this.#log,
-    });
+    this.#databases = new Databases(databases, Boolean(options.database));
     this.#keys = new Keys(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);
     this.#coordinator = coordinatorOf(options.client ?? new Client());
   }

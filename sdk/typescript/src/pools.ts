@@ -1,6 +1,6 @@
 // The transactions of a pool of pg or mysql2.
 
-import { intercept, type Runner, type Transactions } from "./fence.js";
+import { intercept, type Transactions } from "./fence.js";
 import { ExactDecimal } from "./json.js";
 
 /** A `Pool` of node-postgres, whose connections have the type C. */
@@ -46,7 +46,7 @@ const ENDS_TRANSACTION = new Set<string | symbol>(["beginTransaction", "commit",
 /** Returns the transactions of a pool, or the application's own. */
 export function transactionsOf<C>(
   source: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
-): Runner<C> {
+): Transactions<C> {
   if ("run" in source && "query" in source) return source;
   if ("getConnection" in source && !("promise" in source)) {
     return {
@@ -75,10 +75,9 @@ export function transactionsOf<C>(
 }
 
 /** The signal interrupts only the begin, so that a silently lost connection is replaced. */
-function runner<C>(take: () => Promise<Lease<C>>): Runner<C>["run"] {
-  return async (work, _, signal, onConnection) => {
+function runner<C>(take: () => Promise<Lease<C>>): Transactions<C>["run"] {
+  return async (work, _, signal) => {
     const lease = await take();
-    onConnection?.();
     let isBroken = !signal?.aborted;
     try {
       await new Promise((resolve, reject) => {

@@ -131,13 +131,6 @@ export function decodeTransaction(wire: WireTransaction): Transaction {
   });
 }
 
-/** Returns the participants whose handlers must run before a request with these branches ends. */
-export function awaitedParticipants(branches: readonly Branch[]): string[] {
-  return branches
-    .filter((branch) => !isDelivery(branch))
-    .map(({ action }) => participantOf(String(action)));
-}
-
 export function isDelivery({ topic, kind }: Branch): boolean {
   return Boolean(topic) || kind === "message" || kind === "notice";
 }
