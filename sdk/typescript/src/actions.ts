@@ -2,7 +2,7 @@
 
 import { Refuse } from "./answers.js";
 import { type ArrivedCall, type Call, forApplication, type Operation } from "./call.js";
-import { checkDuration, checkOptions, checkSpelling } from "./options.js";
+import { checkDuration, checkOptions, warnOfSpelling } from "./options.js";
 import { type Kind, participantOf } from "./transaction.js";
 
 /**
@@ -134,7 +134,7 @@ function checkAction(name: string, kind: Kind, action: AnyAction<any>): void {
     const values = Object.entries(action).filter(([, value]) => typeof value !== "function");
     checkOptions(place, Object.fromEntries(values), allowed);
   } else {
-    checkSpelling(place, action, allowed);
+    warnOfSpelling(place, action, allowed);
   }
   checkDuration("callTimeoutMs", action.callTimeoutMs);
   if (action.topics !== undefined && !Array.isArray(action.topics)) {

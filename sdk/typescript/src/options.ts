@@ -1,25 +1,27 @@
 // Checks the names of options, because JavaScript ignores a misspelt one, such as a timeout.
 
+const printedWarnings = new Set<string>();
+
 /** Throws a TypeError unless `options` is an object that has only allowed fields. */
 export function checkOptions(place: string, options: unknown, allowed: readonly string[]): void {
   if (typeof options !== "object" || options === null || options instanceof AbortSignal) {
     throw new TypeError(`trypact: ${place} needs an object; allowed: { ${allowed.join(", ")} }`);
   }
-  checkSpelling(place, options, allowed);
   const unknown = Object.keys(options).find((name) => !allowed.includes(name));
-  if (unknown !== undefined) {
-    throw new TypeError(
-      `trypact: ${place} has no option ${unknown}; allowed: ${allowed.join(", ")}`,
-    );
-  }
+  if (unknown === undefined) return;
+  const similar = similarOption(unknown, allowed);
+  const remedy = similar ? `use ${similar}` : `allowed: ${allowed.join(", ")}`;
+  throw new TypeError(`trypact: ${place} has no option ${unknown}; ${remedy}`);
 }
 
-/** Throws a TypeError for a field that resembles an option, in an object that has other fields. */
-export function checkSpelling(place: string, options: object, allowed: readonly string[]): void {
-  for (const name of Object.keys(options)) {
-    if (allowed.includes(name)) continue;
-    const intended = allowed.find((option) => stemOf(option) === stemOf(name));
-    if (intended) throw new TypeError(`trypact: ${place} has no option ${name}; use ${intended}`);
+/** Warns once of a field that resembles a missing option, in an object that may have any fields. */
+export function warnOfSpelling(place: string, fields: object, allowed: readonly string[]): void {
+  for (const name of Object.keys(fields)) {
+    const similar = similarOption(name, allowed);
+    if (!similar || similar in fields) continue;
+    const warning = `trypact: ${place} has no option ${name}; a similar option is ${similar}`;
+    if (!printedWarnings.has(warning)) console.warn(warning);
+    printedWarnings.add(warning);
   }
 }
 
@@ -50,6 +52,10 @@ export function withoutWireNames<T extends object>(object: T, names: Record<stri
     });
   }
   return object;
+}
+
+function similarOption(name: string, allowed: readonly string[]): string | undefined {
+  return allowed.find((option) => stemOf(option) === stemOf(name));
 }
 
 /** Returns a name without its case, its separators, and a unit or a plural at its end. */

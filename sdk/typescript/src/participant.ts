@@ -13,7 +13,7 @@ import { checkInstance, Instance, Registration } from "./instance.js";
 import { stringify } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import { type Log, logToConsole } from "./log.js";
-import { checkOptions, checkSpelling } from "./options.js";
+import { checkOptions } from "./options.js";
 import { type Header, Keys } from "./signature.js";
 
 // Above the largest call, with its payload and the results of earlier steps.
@@ -147,7 +147,6 @@ export class Participant<C> {
   async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
     const { xid, branchId, operation } = key;
     if (![xid, branchId, operation].every((field) => typeof field === "string")) {
-      checkSpelling("the key", key, ["xid", "branchId", "operation"]);
       throw new TypeError("trypact: the key must have the xid, branchId and operation of its call");
     }
     if (this.#chooseDatabase && !key.database) {

@@ -1,5 +1,5 @@
 import { TrypactError } from "./errors.js";
-import { checkOptions, checkSpelling } from "./options.js";
+import { checkOptions, warnOfSpelling } from "./options.js";
 import { watchBody } from "./response-body.js";
 import { NO_RESPONSE, notSentError, scope } from "./run.js";
 import { parseUrl, Services } from "./services.js";
@@ -130,7 +130,7 @@ export function propagating(
   const listed = new Services(services);
   return async (input, options) => {
     const { callId, ...init } = options ?? {};
-    checkSpelling("a propagating fetch", init, ["callId"]);
+    warnOfSpelling("a propagating fetch", options ?? {}, ["callId"]);
     const request = input as Partial<Request>;
     const headers = new Headers(init.headers ?? request.headers);
     const url = parseUrl(request.url ?? `${input}`);

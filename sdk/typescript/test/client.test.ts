@@ -12,7 +12,7 @@ import { test, type TestContext } from "node:test";
 
 import { beginCall, Client, type Key, Participant, PENDING, propagating } from "../src/index.js";
 import { Refuse, RetryLater, type TrypactError } from "../src/index.js";
-import { Bank, openPool, serve, variable } from "./bank.js";
+import { Bank, type Db, openPool, serve, variable } from "./bank.js";
 
 type Fault = (response: ServerResponse) => void;
 
@@ -182,7 +182,7 @@ test("unknown option fails with the name of the right one", async (t) => {
     [() => shop.message("bank.a", { deliver, topic: "a" }), /use topics/],
     [() => shop.message("bank.a", { deliver, call_timeout_ms: 1 }), /use callTimeoutMs/],
     [() => shop.saga("bank.a", { try: deliver, cancel: deliver, topics: [] }), /no option topics/],
-    [() => shop.complete(oldKey, null), /use branchId/],
+    [() => shop.complete(oldKey, null), /must have the xid, branchId/],
     [() => client.execute("pay", [debit], { requires: [] }), /execute has no option requires/],
     [() => client.begin("pay", { require: ["bank"] }), /use requires/],
     [() => client.begin("pay", { requires: "bank" }), /needs names of participants/],
@@ -190,7 +190,6 @@ test("unknown option fails with the name of the right one", async (t) => {
     [() => beginCall({ id: "pay" } as never), /needs a name/],
     [() => new RetryLater(5 as never), /delayMs/],
     [() => beginCall("POST /", { callId: "pay" } as never), /allowed: id/],
-    [() => propagating(fetch, ["http://a"])("http://a", { call_id: "pay" } as never), /use callId/],
   ];
   for (const [mistake, message] of mistakes) {
     await assert.rejects(async () => mistake(), { name: "TypeError", message });
@@ -198,6 +197,24 @@ test("unknown option fails with the name of the right one", async (t) => {
   bank.finishTry = async (_, call: any) => call.branch_id;
   assert.match(await bank.call("try"), /handler_failed/);
   assert.match(String(bank.log), /use branchId/);
+});
+
+test("own field that resembles an option only warns, and only once", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const bank = new Bank(t);
+  class Publisher {
+    readonly topic = "receipts";
+    deliver(db: Db) {
+      return bank.write(db, this.topic);
+    }
+  }
+  bank.participant.message("bank.publish", new Publisher());
+  await bank.call("deliver", "publish", "message");
+  assert.deepEqual(await bank.effects(), ["receipts"]);
+  const send = propagating(async () => new Response(), ["http://a"]);
+  for (const _ of [1, 2]) assert.ok((await send("http://a", { call_id: "pay" } as never)).ok);
+  const options = warn.mock.calls.map((call) => call.arguments[0].split(" ").at(-1));
+  assert.deepEqual(options, ["topics", "callId"]);
 });
 
 test("client needs no global fetch, global agent or thread of libuv", async (t) => {
