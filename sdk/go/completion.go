@@ -105,7 +105,7 @@ func runEffect(ctx context.Context, conn Conn, effect func() error) error {
 		if err := effect(); err != nil {
 			return err
 		}
-		if conn.hasIgnoredTimeout(ctx, time.Since(started)) {
+		if conn.mayHaveTimedOut(ctx, time.Since(started)) {
 			return errIgnoredTimeout
 		}
 		return nil

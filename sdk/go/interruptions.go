@@ -3,61 +3,61 @@ package trypact
 import (
 	"context"
 	"errors"
+	"strconv"
+	"strings"
 	"time"
 )
 
 // A handler can ignore a deadlock or a lock timeout, and then refuse although the stock is there.
-// This package does not see the errors of a handler's statements, so it judges by their traces.
+// This package does not see the errors of a handler's statements, and their traces are ambiguous:
+// a violated constraint also aborts a transaction, and MariaDB reports NOWAIT as a lock timeout.
+// After such a trace the handler runs again. Its last run waits for locks without a limit, so that
+// no lock timeout can have caused the answer.
 
 const (
-	// A refusal from a broken transaction counts only in this run. A violated constraint recurs in
-	// each run, whereas a deadlock rarely does.
+	// A violated constraint recurs in each run, whereas a deadlock rarely does.
 	doubtfulRunsMax = 3
-	// MySQL waits for whole seconds, so the error of a faster handler is that of NOWAIT.
+	// MySQL waits for whole seconds.
 	shortestMySQLLockWait = time.Second
 )
 
 var (
-	errDoubtfulRefusal = errors.New("the handler has refused after its transaction had failed")
-	errIgnoredTimeout  = errors.New("the handler appears to have ignored a lock timeout")
+	errDoubtfulAnswer = errors.New("the handler may have ignored a deadlock or a lock timeout")
+	errIgnoredTimeout = errors.New("the handler has ignored a failed request for a lock")
 )
 
 // handlerRun is one run of a handler in a local transaction.
 type handlerRun struct {
-	callTimeout time.Duration
-	wait        lockWait
-	isLast      bool
-	started     time.Time
+	isLast  bool
+	started time.Time
 }
 
 // check returns the error of a handler that has just ended, or the reason to run it again.
 func (r handlerRun) check(ctx context.Context, conn Conn, err error) error {
-	if errors.As(err, new(RetryLater)) {
-		return err
-	}
-	elapsed := time.Since(r.started)
 	isRefusal := errors.As(err, new(*Refusal))
-	if (isRefusal || !isLockTimeout(err)) && conn.hasIgnoredTimeout(ctx, elapsed) {
-		return errIgnoredTimeout
-	}
-	if !isRefusal || conn.isIntact(ctx) {
+	if errors.As(err, new(RetryLater)) || (isLockTimeout(err) && !isRefusal) {
 		return err
 	}
-	if conn.dialect == PostgreSQL && elapsed >= r.postgresLockWait() {
+	if conn.mayHaveTimedOut(ctx, time.Since(r.started)) {
+		isAnswer := err == nil || isRefusal || errors.Is(err, ErrPending)
+		if isAnswer && !r.isLast && conn.isMariaDB(ctx) {
+			return errDoubtfulAnswer
+		}
 		return errIgnoredTimeout
 	}
-	if r.isLast {
-		return err
+	if isRefusal && !r.isLast && !conn.isIntact(ctx) {
+		return errDoubtfulAnswer
 	}
-	return errDoubtfulRefusal
+	return err
 }
 
-// postgresLockWait returns the limit that trypact_enter has set for each lock.
-func (r handlerRun) postgresLockWait() time.Duration {
-	if r.wait == shortWait {
-		return 100 * time.Millisecond
+// removeLockTimeout lasts as long as the limit of trypact_enter, which it replaces.
+func (c Conn) removeLockTimeout(ctx context.Context) error {
+	if c.dialect == MySQL {
+		return c.exec(ctx, "SET @trypact_lock_wait = COALESCE(@trypact_lock_wait, "+
+			"@@innodb_lock_wait_timeout), innodb_lock_wait_timeout = 100000000") // the maximum of MariaDB
 	}
-	return min(max(r.callTimeout*45/100, time.Second), 4*time.Second)
+	return c.exec(ctx, "SET LOCAL lock_timeout = 0")
 }
 
 // isIntact reports whether the transaction of trypact_enter is neither aborted nor ended.
@@ -68,14 +68,26 @@ func (c Conn) isIntact(ctx context.Context) bool {
 	return c.exec(ctx, "SELECT 1") == nil
 }
 
-// hasIgnoredTimeout reports whether the last statement on MySQL has had a lock timeout. That undoes
-// only the statement, so the transaction does not show it.
-func (c Conn) hasIgnoredTimeout(ctx context.Context, elapsed time.Duration) bool {
-	if c.dialect != MySQL || elapsed < shortestMySQLLockWait {
+// mayHaveTimedOut reports whether the last statement on MySQL has had a lock timeout. That undoes
+// only the statement, so the transaction does not show it. On MariaDB, it can also have been NOWAIT.
+func (c Conn) mayHaveTimedOut(ctx context.Context, elapsed time.Duration) bool {
+	// Half of a limit leaves a margin for the server's clock.
+	if c.dialect != MySQL || elapsed < shortestMySQLLockWait/2 {
 		return false
 	}
 	_ = c.exec(ctx, "GET DIAGNOSTICS CONDITION 1 @trypact_error = MYSQL_ERRNO")
 	number, _ := c.query(ctx, "SELECT @trypact_error")
 	_ = c.exec(ctx, "SET @trypact_error = NULL")
-	return number == "1205"
+	return number == "1205" && (!c.isMariaDB(ctx) || elapsed >= c.mariaDBLockWait(ctx)/2)
+}
+
+func (c Conn) isMariaDB(ctx context.Context) bool {
+	version, _ := c.query(ctx, "SELECT version()")
+	return strings.Contains(version, "MariaDB")
+}
+
+func (c Conn) mariaDBLockWait(ctx context.Context) time.Duration {
+	limit, _ := c.query(ctx, "SELECT LEAST(@@innodb_lock_wait_timeout, @@lock_wait_timeout)")
+	seconds, _ := strconv.Atoi(limit)
+	return time.Duration(seconds) * time.Second
 }

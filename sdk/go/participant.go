@@ -152,7 +152,7 @@ func (p *Participant[Tx]) answer(request context.Context, call incomingCall) (st
 	e := execution[Tx]{participant: p, fence: fence, call: call, detach: detach}
 	err = fence.lockWaits.limit(call.Envelope, func(wait lockWait) error {
 		for runs := 1; ; runs++ {
-			if err := e.attempt(ctx, wait, runs == doubtfulRunsMax); err != errDoubtfulRefusal {
+			if err := e.attempt(ctx, wait, runs == doubtfulRunsMax); err != errDoubtfulAnswer {
 				return err
 			}
 		}
@@ -202,7 +202,12 @@ func (e *execution[Tx]) attempt(ctx context.Context, wait lockWait, isLast bool)
 			return context.Canceled
 		}
 		e.hasRun = true
-		run := handlerRun{callTimeout: e.call.timeout, wait: wait, isLast: isLast, started: time.Now()}
+		if isLast {
+			if err := conn.removeLockTimeout(ctx); err != nil {
+				return err
+			}
+		}
+		run := handlerRun{isLast: isLast, started: time.Now()}
 		e.answer, err = e.runHandler(ctx, tx, conn, run)
 		return err
 	})

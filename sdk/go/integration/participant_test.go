@@ -477,6 +477,44 @@ func TestHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
 	})
 }
 
+func TestHandlerRunsOnceWhenItsOptionalQueryTimesOut(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	var failures []error
+	b.then = func(_ context.Context, tx *sql.Tx, c call) (any, error) {
+		must(tx.Exec("SAVEPOINT optional"))
+		_, err := tx.Exec("SET LOCAL statement_timeout = 150; SELECT pg_sleep(30)")
+		failures = append(failures, err)
+		_, err = tx.Exec("ROLLBACK TO SAVEPOINT optional")
+		return c.Payload, err
+	}
+	b.expect(b.debit("try"), ok)
+	b.expectEffects("try")
+	if len(failures) != 1 {
+		t.Fatal(failures)
+	}
+	expectMessage(t, failures[0], "57014")
+}
+
+func TestSlowHandlerSucceedsWhenItsOptionalLockIsTaken(t *testing.T) {
+	const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE NOWAIT"
+	b := newBank(t, trypact.MySQL)
+	other := must(open(t, b.dialect).Begin())
+	defer other.Rollback()
+	must(other.Exec(lock))
+	must(b.db.Exec("SET innodb_lock_wait_timeout = 1"))
+	b.then = func(_ context.Context, tx *sql.Tx, c call) (any, error) {
+		must(tx.Exec("DO SLEEP(1)"))
+		_, err := tx.Exec(lock)
+		expectMessage(t, err, "1205")
+		return c.Payload, nil
+	}
+	b.expect(b.debit("try"), ok)
+	b.expectEffects("try")
+	var limit string
+	must(0, b.db.QueryRow("SELECT @@innodb_lock_wait_timeout").Scan(&limit))
+	expectValues(t, []string{limit}, "1")
+}
+
 func TestFailedCommitIsNotOk(t *testing.T) {
 	b := newBank(t, trypact.PostgreSQL)
 	b.then = func(_ context.Context, tx *sql.Tx, _ call) (any, error) {

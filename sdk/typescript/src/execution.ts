@@ -8,8 +8,8 @@ import type { CallRequest, Key, LockWait } from "./call.js";
 import { Callbacks } from "./callbacks.js";
 import { type Fence, isLockTimeout, lend, ROUTINES_VERSION, type Session } from "./fence.js";
 import { TemporaryFailure, TransactionEnded } from "./fence.js";
-import { DOUBTFUL_RUNS_MAX, DoubtfulRefusal } from "./interruptions.js";
-import { Interruptions, postgresLockWaitMs } from "./interruptions.js";
+import { DOUBTFUL_RUNS_MAX, DoubtfulAnswer } from "./interruptions.js";
+import { Interruptions, removeLockTimeout } from "./interruptions.js";
 import { parse, stringifyResult } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
@@ -95,19 +95,21 @@ export class Execution<C> {
       if (request.isInspection) await session.call("trypact_require", ROUTINES_VERSION);
       const answer = await session.call("trypact_enter", request.forRoutines(wait));
       if (answer !== null) return answer;
-      const result = await this.#runHandler(session, callbacks, wait, run === DOUBTFUL_RUNS_MAX);
+      const result = await this.#runHandler(session, callbacks, run === DOUBTFUL_RUNS_MAX);
       return this.#store(session, result);
     };
+    // Further runs outlast the call, because a slow handler would otherwise never reach its last run.
+    const signal = run === 1 ? this.closed : undefined;
     try {
-      return await fence.transact(request.occasion, work, this.closed).finally(callbacks.run);
+      return await fence.transact(request.occasion, work, signal).finally(callbacks.run);
     } catch (error) {
-      if (error instanceof DoubtfulRefusal) return this.#transact(wait, run + 1);
+      if (error instanceof DoubtfulAnswer) return this.#transact(wait, run + 1);
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
     }
   }
 
   /** Returns the handler's result, unless the handler has caught a deadlock or a lock timeout. */
-  async #runHandler(session: Session<C>, callbacks: Callbacks, wait: LockWait, isLastRun: boolean) {
+  async #runHandler(session: Session<C>, callbacks: Callbacks, isLastRun: boolean) {
     const { route } = this;
     const { call } = this.request;
     const tryResult = async (convert = (result: any) => result) =>
@@ -115,15 +117,18 @@ export class Execution<C> {
     const argument = { ...call, tryResult, afterTransaction: callbacks.add };
     const handle = async (db: C) => route.handle(db, await parsed(route, argument));
     const handler = { isHandler: true, traceparent: call.traceparent };
+    if (isLastRun) await removeLockTimeout(session);
     const interruptions = new Interruptions(session);
     const business = (db: C) => scope.run(handler, handle, db);
     const handling = lend(session.transaction, business, interruptions.note);
     this.#handling = handling;
     const ending = await handling.catch((error) => error);
-    if (!(ending instanceof RetryLater || isLockTimeout(ending))) await interruptions.check();
-    if (ending instanceof Refuse && !this.fence.isPool) {
-      await interruptions.checkRefusalOfOrm(postgresLockWaitMs(wait, call.timeoutMs), isLastRun);
+    const isRefusal = ending instanceof Refuse;
+    const isAnswer = isRefusal || !(ending instanceof Error);
+    if (!(ending instanceof RetryLater || isLockTimeout(ending))) {
+      await interruptions.check(isAnswer && !isLastRun);
     }
+    if (isRefusal && !isLastRun && !this.fence.isPool) await interruptions.checkRefusalOfOrm();
     return handling;
   }
 

@@ -76,6 +76,8 @@ const PRISMA_CODE = /^P(1001|1002|1008|1017|2024|2034|2037)$/;
 /** The fields of the errors of drivers, and of the ORMs that wrap them. */
 interface Failure extends NodeJS.ErrnoException {
   originalCode?: string;
+  /** The function of PostgreSQL that has raised the error. */
+  routine?: string;
   original?: unknown;
   meta?: { driverAdapterError?: unknown };
 }
@@ -114,6 +116,13 @@ function failureCode(error: unknown): string {
 
 export function isLockTimeout(error: unknown): boolean {
   return hasCode(error, ["55P03", "1205", "3572"]);
+}
+
+/** Whether a failed request for a lock had NOWAIT; undefined if its error does not show that. */
+export function isNowait(error: unknown): boolean | undefined {
+  if (hasCode(error, ["3572"])) return true;
+  const routine = causes(error).find((cause) => cause.routine)?.routine;
+  return routine ? routine !== "ProcessInterrupts" : undefined;
 }
 
 /** Whether the database has aborted a transaction in favour of a concurrent one. */

@@ -428,6 +428,27 @@ test("disconnect replaces a silent connection, but does not end a handler", asyn
   assert.deepEqual([await send(second), await bank.effects()], [200, ["try"]]);
 });
 
+test("handler runs once when its slow optional query fails", async (t) => {
+  const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE NOWAIT";
+  const other: Db = openPool(t, "PostgreSQL");
+  await other.query(`BEGIN; ${lock}`);
+  const queries = {
+    "57014": "SET LOCAL statement_timeout = 150; SELECT pg_sleep(30)",
+    "55P03": `SELECT pg_sleep(0.15); ${lock}`,
+  };
+  for (const [code, query] of Object.entries(queries)) {
+    const bank = new Bank(t);
+    const caught: string[] = [];
+    bank.finishTry = async (db, { payload }) => {
+      await db.query("SAVEPOINT optional");
+      await db.query(query).catch((error) => caught.push(error.code));
+      await db.query("ROLLBACK TO SAVEPOINT optional");
+      return payload;
+    };
+    assert.deepEqual([await bank.call("try"), caught, await bank.effects()], [OK, [code], ["try"]]);
+  }
+});
+
 test("connection returns with its autocommit", async (t) => {
   const bank = new Bank(t, "MySQL");
   for (const before of [1, 0]) {

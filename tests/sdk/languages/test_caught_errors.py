@@ -12,7 +12,7 @@ import pytest
 
 from tests.sdk.languages.recipes import start_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction
-from tests.support.language_services import TOOL_SECONDS_MAX, execute, install_fence
+from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute, install_fence
 from tests.support.lock_conflicts import deadlock, locked_row
 from tests.support.waiting import wait_until
 
@@ -25,11 +25,24 @@ ROUTES = {
     "java": ["catch-jdbc", "catch-template", "catch-nested"],
     "typescript": ["driver", "prisma", "drizzle", "typeorm", "kysely"],
 }
+GO_AND_TYPESCRIPT = [*ROUTES["go"], *ROUTES["typescript"]]
 # The routes whose library can tell NOWAIT from a lock timeout, however long the handler has run.
 SEE_NOWAIT = {
-    "postgres": [*ROUTES["java"], "driver"],
-    "mariadb": ["catch-jdbc", "driver"],
-    "mysql": [*ROUTES["java"], *ROUTES["typescript"]],
+    "postgres": [*ROUTES["java"], *GO_AND_TYPESCRIPT],
+    "mariadb": ["catch-jdbc", *GO_AND_TYPESCRIPT],
+    "mysql": [*ROUTES["java"], *GO_AND_TYPESCRIPT],
+}
+# The routes on which a caught lock timeout is ambiguous, so that the last run waits for the lock.
+WAIT_FOR_LOCK = {
+    "postgres": [*ROUTES["go"], "prisma", "drizzle", "kysely"],
+    "mariadb": GO_AND_TYPESCRIPT,
+    "mysql": [],
+}
+# The statements that have run for longer than the limit of 1 s allows.
+LONG_STATEMENTS = {
+    "postgres": "SELECT query FROM pg_stat_activity "
+    "WHERE state = 'active' AND query_start < now() - interval '1.5 s'",
+    "mariadb": "SELECT info FROM information_schema.processlist WHERE time_ms > 1500",
 }
 
 
@@ -74,6 +87,15 @@ def check_lock_timeout(stock: StockAction) -> None:
     assert (send(), stock.row(sku)) == (OK, HELD), stock.route
 
 
+def check_wait_for_lock(stock: StockAction, server: str) -> None:
+    with ThreadPoolExecutor(1) as thread, connect(stock.database_url) as run:
+        with locked_row(stock.database_url, stock.add_item()) as statement:
+            sku, send = new_try(stock, statement)
+            answer = thread.submit(send, timeout_ms=1000)
+            wait_until(lambda: answer.done() or (statement,) in run(LONG_STATEMENTS[server]))
+        assert (answer.result(), stock.row(sku)) == (OK, HELD), stock.route
+
+
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize(
     "library",
@@ -100,8 +122,10 @@ def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_tim
             is_orm = library == "typescript" and route != "driver"
             check_deadlock(stocks[-1], blocks_branch=is_orm and server != "postgres")
             check_violation(stocks[-1])
-        routes = zip(ROUTES[library], stocks, strict=True)
+        routes = list(zip(ROUTES[library], stocks, strict=True))
         exact = [stock for route, stock in routes if route in SEE_NOWAIT[server]]
         list(threads.map(check_nowait_of_slow_handler, exact))
+        waiting = [stock for route, stock in routes if route in WAIT_FOR_LOCK[server]]
+        list(threads.map(partial(check_wait_for_lock, server=server), waiting))
         # Last, because the waits are short afterwards.
-        list(threads.map(check_lock_timeout, stocks))
+        list(threads.map(check_lock_timeout, [stock for stock in stocks if stock not in waiting]))

@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -115,6 +116,9 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 		return func(_ context.Context, tx Tx, l line) error {
 			if l.Then == "pend" {
 				return trypact.ErrPending
+			}
+			if l.Then == "slow" {
+				time.Sleep(1100 * time.Millisecond)
 			}
 			change := store.MoveParams{Sku: l.Sku, Free: free * l.N, Held: held * l.N}
 			if l.Needs != "" && write(tx, move{needed: l.Needs}) != nil {
