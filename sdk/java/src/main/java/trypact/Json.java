@@ -189,9 +189,9 @@ final class Json implements Payloads {
       for (var property : absent) {
         Class<?> type = property.getType().getRawClass();
         String member = property.getMember() == null ? "" : property.getMember().getName();
-        String problem = Payloads.problemOfAbsent(value, property.getName(), member, type, names);
-        if (problem != null) {
-          var error = JsonMappingException.from(parser, problem);
+        Payloads.warnOfOtherSpelling(bean.handledType(), property.getName(), names);
+        if (Payloads.isPrimitiveNumber(type) && !Payloads.hasDefault(value, member)) {
+          var error = JsonMappingException.from(parser, "a number is missing");
           error.prependPath(bean.handledType(), property.getName());
           throw error;
         }

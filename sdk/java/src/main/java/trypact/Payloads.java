@@ -10,6 +10,7 @@ import java.util.Set;
 import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
+import trypact.internal.Warnings;
 
 /** Converts payloads and results with a mapper of Jackson 2 or 3, and has their common rules. */
 interface Payloads {
@@ -76,21 +77,20 @@ interface Payloads {
   }
 
   /**
-   * Returns why a property must not be absent from the JSON, or null if it may.
+   * Warns if the JSON lacks a property, but has its name in another naming strategy. That is no
+   * error, because the sender may mean another field.
    *
-   * @param member the name of the property's field or setter
    * @param unknown the names in the JSON that belong to no property
    */
-  static String problemOfAbsent(
-      Object bean, String name, String member, Class<?> type, Set<String> unknown) {
-    for (String other : unknown) {
-      // The value would be lost without an error, because unknown names are ignored.
-      if (withoutSeparators(other).equalsIgnoreCase(withoutSeparators(name))) {
-        return "the sender has written it as %s; give both mappers the same naming strategy"
-            .formatted(other);
-      }
+  static void warnOfOtherSpelling(Class<?> bean, String absent, Set<String> unknown) {
+    if (unknown.stream()
+        .map(Payloads::withoutSeparators)
+        .anyMatch(withoutSeparators(absent)::equalsIgnoreCase)) {
+      Warnings.once(
+          "the JSON for %s lacks %s, but has that name in another spelling, which is ignored;"
+                  .formatted(bean.getName(), absent)
+              + " give the mappers of both services the same naming strategy");
     }
-    return isPrimitiveNumber(type) && !hasDefault(bean, member) ? "a number is missing" : null;
   }
 
   private static String withoutSeparators(String name) {

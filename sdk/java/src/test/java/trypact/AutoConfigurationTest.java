@@ -219,8 +219,6 @@ class AutoConfigurationTest {
           TRYPACT_URL=http://ada:hidden@host          | trypact.url (or TRYPACT_URL) is invalid
           --trypact.tokn=hidden                       | trypact.tokn is unknown; allowed: trypact.url
           --trypact.signing-secret=hidden             | trypact.participant.signing-secret
-          TRYPACT_TOKNE=hidden                        | rename it to TRYPACT_TOKEN,
-          TRYPACT_PARTICPANT_PROT=1                   | rename it to TRYPACT_PARTICIPANT_PORT
           TRYPACT_TOKEN=hidden TRYPACT_TOKEN_FILE=pom.xml | set only one of them
           --trypact.tokenFile=missing                 | names no readable file
           --trypact.services=http://storage,account   | the base URLs of the services
@@ -270,8 +268,12 @@ class AutoConfigurationTest {
   void initiatorNeedsNoDatabaseAndIgnoresTheVariablesOfOtherPrograms() {
     String variables =
         "TRYPACT_SERVER=a TRYPACT_CA=b TRYPACT_PARTICIPANT_CERT=c TRYPACT_PARTICIPANT_KEY=d"
-            + " TRYPACT_PARTICIPANT_ENDPOINTS=e TRYPACT_PORT=tcp://10.0.0.1:7080 TRYPACT_SERVICE_HOST=f";
-    try (var context = start(URL + " " + variables, HarmlessImports.class)) {
+            + " TRYPACT_PARTICIPANT_ENDPOINTS=e TRYPACT_PORT=tcp://10.0.0.1:7080 TRYPACT_SERVICE_HOST=f"
+            + " TRYPACT_TOKENS=g TRYPACT_PARTICPANT_PROT=1";
+    try (var log = new Log();
+        var context = start(URL + " " + variables, HarmlessImports.class)) {
+      assertEquals(2, log.containing("is ignored").size());
+      assertEquals(1, log.containing("rename it to TRYPACT_PARTICIPANT_PORT").size());
       for (var type :
           List.of(
               Client.class,

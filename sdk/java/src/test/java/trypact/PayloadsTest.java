@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonProperty;
 import com.fasterxml.jackson.annotation.JsonSubTypes;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.annotation.JsonUnwrapped;
@@ -135,9 +136,17 @@ class PayloadsTest {
   }
 
   @Test
-  void fieldOfAnotherNamingStrategyIsRejected() throws IOException {
-    assertEquals("$.tax_rate", mismatch("{'amount_cents': 5, 'taxRate': 0.2}", Exact.class));
-    assertEquals("$.tax_rate", mismatch("{'cents': 5, 'TaxRate': 0.1}", Defaults.class));
+  void fieldOfAnotherNamingStrategyWarnsOnceUnlessItIsRequired() throws IOException {
+    record Note(String giftText, String cardText) {}
+    record Required(@JsonProperty(required = true) String giftText) {}
+    // A field for each mapper, because each warning is logged once in a process.
+    String json = payloads instanceof Json ? "{'giftText': 'a'}" : "{'CardText': 'a'}";
+    try (var log = new Log()) {
+      assertEquals(new Note(null, null), read(json, Note.class));
+      read(json, Note.class);
+      assertEquals(1, log.containing("the same naming strategy").size());
+    }
+    mismatch("{'giftText': 'a'}", Required.class);
     var both = read("{'amount_cents': 5, 'taxRate': 0.2, 'tax_rate': 0.1}", Exact.class);
     assertEquals(new BigDecimal("0.1"), both.taxRate);
   }

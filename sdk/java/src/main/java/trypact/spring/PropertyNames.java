@@ -6,13 +6,14 @@ import java.util.Set;
 import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.core.env.EnumerablePropertySource;
 import org.springframework.core.env.PropertySource;
+import trypact.internal.Warnings;
 
 /**
  * Finds misspelt names of properties, which Spring Boot would ignore.
  *
  * <p>Each name below `trypact.` must be known. The prefix of the environment variables is shared
- * with the command line and the coordinator, so a variable is rejected only if it resembles a
- * property.
+ * with the command line and the coordinator, so a variable that resembles a property causes only a
+ * warning.
  */
 final class PropertyNames {
   private static final String PREFIX = "trypact";
@@ -25,7 +26,7 @@ final class PropertyNames {
 
   private PropertyNames() {}
 
-  static void rejectMisspelt(ConfigurableEnvironment environment, List<String> known) {
+  static void check(ConfigurableEnvironment environment, List<String> known) {
     for (PropertySource<?> source : environment.getPropertySources()) {
       if (source instanceof EnumerablePropertySource<?> listed) {
         for (String name : listed.getPropertyNames()) {
@@ -67,9 +68,10 @@ final class PropertyNames {
       String letters = lettersOf(property);
       int errorsMax = letters.length() < LONG_NAME_LETTERS ? 1 : 2;
       if (distance(lettersOf(name), letters) <= errorsMax) {
-        throw new IllegalStateException(
-            "the variable %s is unknown; rename it to %s, or remove it"
+        Warnings.once(
+            "the variable %s is ignored; if it is misspelt, rename it to %s"
                 .formatted(name, variableOf(property)));
+        return;
       }
     }
   }

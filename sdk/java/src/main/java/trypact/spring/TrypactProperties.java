@@ -61,7 +61,7 @@ final class TrypactProperties {
 
   /** Throws IllegalStateException for a misspelt, missing, invalid or contradictory property. */
   TrypactProperties(ConfigurableEnvironment environment) {
-    PropertyNames.rejectMisspelt(environment, NAMES);
+    PropertyNames.check(environment, NAMES);
     binder = Binder.get(environment);
     url = readUrl();
     token = read(TOKEN);
