@@ -12,8 +12,7 @@ import java.sql.Statement;
  * does not count then, because it may refuse although the stock is there.
  */
 public final class Interruptions {
-  // The shortest limits of trypact_enter. A lock that fails sooner was requested with NOWAIT.
-  private static final long POSTGRES_WAIT_MIN_NS = 100_000_000L;
+  // The shortest lock timeout. MariaDB reports NOWAIT with the same error, but without a wait.
   private static final long MYSQL_WAIT_MIN_NS = 1_000_000_000L;
   private static final int MYSQL_LOCK_TIMEOUT = 1205;
 
@@ -81,18 +80,17 @@ public final class Interruptions {
     try (var statement = connection.createStatement();
         var errors = statement.executeQuery("SHOW ERRORS")) {
       if (errors.next()) {
-        int number = errors.getInt("Code");
-        boolean hasWaited = System.nanoTime() - unseenSince >= MYSQL_WAIT_MIN_NS;
-        if (number != MYSQL_LOCK_TIMEOUT || hasWaited) {
-          throw new SQLException(errors.getString("Message"), "HY000", number);
-        }
+        throw new SQLException(errors.getString("Message"), "HY000", errors.getInt("Code"));
       }
     }
   }
 
   private void note(SQLException error, long since) {
-    boolean hasWaited = System.nanoTime() - since >= POSTGRES_WAIT_MIN_NS;
-    boolean hasTimedOut = hasWaited && Failures.isLockTimeout(error) && !Failures.isNowait(error);
+    boolean isNowait =
+        error.getErrorCode() == MYSQL_LOCK_TIMEOUT
+            ? System.nanoTime() - since < MYSQL_WAIT_MIN_NS
+            : Failures.isNowait(error);
+    boolean hasTimedOut = Failures.isLockTimeout(error) && !isNowait;
     if (caught == null && (hasTimedOut || Failures.isConflictOrLoss(error))) {
       caught = error;
     }
