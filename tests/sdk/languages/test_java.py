@@ -61,6 +61,26 @@ def test_java_library_passes_its_own_tests(
 
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.soak
+def test_java_service_takes_500_concurrent_orders_when_its_database_is_busy(
+    postgres_url: str, coordinator_url: str
+) -> None:
+    install_fence(postgres_url)
+    wallet.build()
+
+    output = wallet.maven(
+        wallet.LIBRARY,
+        "test",
+        "-Dtest=BusyServiceSoak",
+        TRYPACT_TEST_DATABASES=wallet.jdbc_url("postgres", postgres_url),
+        TRYPACT_URL=coordinator_url,
+    )
+
+    assert "Tests run: 2, Failures: 0, Errors: 0, Skipped: 0\n" in output, output
+
+
+@pytest.mark.maven
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
 @pytest.mark.soak  # its crash cases start the JVM seven times
 async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None:
     install_fence(mysql_url)
