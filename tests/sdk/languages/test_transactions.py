@@ -38,7 +38,6 @@ REJECTED_METHODS = {
     "supports-isolation": _ISOLATION,
     "timeout": "needs a shorter timeout",
     "read-only-entity": "is readOnly, but has changed",
-    "read-only-sql": "is readOnly, but has changed",
     "requires-new": _OUTSIDE,
     "inner-requires-new": _OUTSIDE,
     "not-supported": _OUTSIDE,

@@ -56,6 +56,11 @@ final class CallRequest {
     return text("operation").equals(operation.wireName());
   }
 
+  /** Whether the call is a Try that a Cancel can follow, unlike a pivot and the steps after it. */
+  boolean isCancellable() {
+    return is(Operation.TRY) && !field("no_cancel").asBoolean();
+  }
+
   /** Returns the participant that the request calls or inspects. */
   String participant() {
     return is(Operation.INSPECT) ? text("participant") : Actions.participantOf(text("action"));
@@ -76,7 +81,8 @@ final class CallRequest {
         Operation.of(text("operation")),
         text("action"),
         fields.path("database").textValue(),
-        metadata());
+        metadata(),
+        isCancellable());
   }
 
   /** Returns the argument CALL of the fence's routines. */

@@ -6,6 +6,9 @@ import java.util.Map;
  * The call for which {@link Transactions} opens a transaction. The action and the metadata of a
  * completion are empty, and {@link Operation#INSPECT} has no branch either. The database is null
  * unless the participant has several.
+ *
+ * @param isCancellable whether the call is a Try that a Cancel can follow; false for a pivot, for a
+ *     step after it, and for a completion
  */
 public record Envelope(
     String xid,
@@ -13,4 +16,5 @@ public record Envelope(
     Operation operation,
     String action,
     String database,
-    Map<String, String> metadata) {}
+    Map<String, String> metadata,
+    boolean isCancellable) {}

@@ -300,7 +300,8 @@ public final class Participant {
 
   private void finish(Key key, ObjectNode answer, Effect effect) throws Exception {
     var call =
-        new Envelope(key.xid(), key.branchId(), key.operation(), "", key.database(), Map.of());
+        new Envelope(
+            key.xid(), key.branchId(), key.operation(), "", key.database(), Map.of(), false);
     String operation = key.operation().wireName();
     String[] arguments = {key.xid(), key.branchId(), operation, answer.toString()};
     Fence fence = fenceOf(key.database());
@@ -528,8 +529,7 @@ public final class Participant {
       } catch (ResultTooLarge error) {
         // A repeated Try would return the same result, so its initiator gets the reason at once.
         // But the fence keeps a refusal, which would block a step after the pivot for good.
-        boolean mayFailForGood = request.is(TRY) && !request.field("no_cancel").asBoolean();
-        throw mayFailForGood ? new Refusal(error.getMessage(), true) : error;
+        throw request.isCancellable() ? new Refusal(error.getMessage(), true) : error;
       }
     }
   }

@@ -32,7 +32,12 @@ public interface Transactions {
     return null;
   }
 
-  /** Returns transactions of plain JDBC. With Spring, use SpringTransactions instead. */
+  /**
+   * Returns transactions of plain JDBC. With Spring, use SpringTransactions instead.
+   *
+   * @param database a pool that only the participant uses, because requests that wait for a branch
+   *     could hold all connections of a shared pool
+   */
   static Transactions jdbc(DataSource database) {
     if (Router.of(database) != null) {
       throw new IllegalArgumentException(
@@ -46,7 +51,7 @@ public interface Transactions {
 
       @Override
       public <T> T run(Envelope call, Work<T> work) throws Exception {
-        try (Connection connection = database.getConnection()) {
+        try (Connection connection = connect(database)) {
           boolean autoCommit = connection.getAutoCommit();
           connection.setAutoCommit(false);
           try {
@@ -68,5 +73,19 @@ public interface Transactions {
         }
       }
     };
+  }
+
+  /** Adds the remedy to each error, because the pools have no common class for their timeouts. */
+  private static Connection connect(DataSource pool) throws SQLException {
+    try {
+      return pool.getConnection();
+    } catch (SQLException error) {
+      throw new SQLException(
+          "the fence got no connection; if the pool has timed out, give the participant a pool of"
+              + " its own, because requests that wait for a branch can hold all connections",
+          error.getSQLState(),
+          error.getErrorCode(),
+          error);
+    }
   }
 }

@@ -243,14 +243,14 @@ public final class Abilities {
 
   public static void main(String[] arguments) throws Exception {
     client = Client.builder().url(arguments[0]).build();
-    var pool = new HikariDataSource();
-    pool.setJdbcUrl(System.getProperty("database"));
-    pool.setMaximumPoolSize(4);
-    pool.addDataSourceProperty("stringtype", "unspecified");
-    pool.addDataSourceProperty("connectionTimeZone", "UTC");
-    pool.addDataSourceProperty("forceConnectionTimeZoneToSession", "true");
-    pool.addDataSourceProperty("preserveInstants", "true");
-    var library = new Participant(client, Transactions.jdbc(pool));
+    var participantPool = new HikariDataSource();
+    participantPool.setJdbcUrl(System.getProperty("database"));
+    participantPool.setMaximumPoolSize(4);
+    participantPool.addDataSourceProperty("stringtype", "unspecified");
+    participantPool.addDataSourceProperty("connectionTimeZone", "UTC");
+    participantPool.addDataSourceProperty("forceConnectionTimeZoneToSession", "true");
+    participantPool.addDataSourceProperty("preserveInstants", "true");
+    var library = new Participant(client, Transactions.jdbc(participantPool));
     serveStore(library, "decimal", DecimalField.class);
     serveStore(library, "integer", IntegerField.class);
     serveStore(library, "optional", OptionalField.class);

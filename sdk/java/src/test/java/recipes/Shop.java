@@ -177,7 +177,6 @@ public final class Shop {
   private void serveAttributes() {
     serve("timeout", m -> stocks.timeout(() -> stocks.jpa(m)));
     serve("read-only-entity", m -> stocks.readOnly(() -> stocks.jpa(m)));
-    serve("read-only-sql", m -> stocks.readOnly(() -> stocks.mybatis(m)));
     serve("requires-new", m -> stocks.requiresNew(() -> stocks.jpa(m)));
     serve(
         "inner-requires-new", m -> stocks.required(() -> stocks.requiresNew(() -> stocks.jpa(m))));

@@ -52,11 +52,12 @@ class DruidTest {
       }
       var manager = TransactionGuard.of(new DataSourceTransactionManager(pool));
       var reading = new TransactionTemplate(manager);
-      reading.setReadOnly(true);
       Handler<String> handler =
           call -> {
             write(call);
-            reading.executeWithoutResult(status -> {});
+            synchronized (this) { // In a monitor, the library counts the writes.
+              reading.executeWithoutResult(status -> {});
+            }
             TransactionSynchronizationManager.registerSynchronization(listener(call));
             return switch (call.payload()) {
               case "refuse" -> throw new Refusal("NO");

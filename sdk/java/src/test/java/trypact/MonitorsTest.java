@@ -1,11 +1,14 @@
 package trypact;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.stream.Stream;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.Arguments;
@@ -23,7 +26,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
-/** A handler fails if a monitor that protects a transaction's writes ends before the commit. */
+/** A Try fails if a monitor that protects a transaction's writes ends before the commit. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
 class MonitorsTest {
   static class Seats {
@@ -112,10 +115,38 @@ class MonitorsTest {
     return (Seats) proxy.getProxy();
   }
 
+  @Test
+  void monitorAndTimeoutOnlyWarnOnceWhenNoCancelCanFollow() throws Exception {
+    Database database = Database.all().get(0);
+    var manager = TransactionGuard.of(new DataSourceTransactionManager(database.pool));
+    Seats seats = seats(database, manager);
+    var limited = new TransactionTemplate(manager);
+    limited.setTimeout(600);
+    Handler<Void> handler =
+        Database.accepting(call -> new Shop(seats, limited, call.xid()).withTemplate());
+    var transactions = new SpringTransactions(manager, database.pool);
+    var tcc = Database.participant(transactions).tcc("a.b", Void.class, Call::ok, handler, handler);
+    var saga = Database.participant(transactions).saga("a.b", Void.class, handler, Call::ok);
+
+    try (var log = new Log()) {
+      for (var ending : Map.of("confirm", "1 CONFIRMED", "cancel", "1 CANCELLED").entrySet()) {
+        String xid = Database.id();
+        Database.call(tcc, xid, "try", "null");
+        Database.call(tcc, xid, ending.getKey(), "null");
+        assertEquals(ending.getValue(), database.state(xid));
+      }
+      String step = new String(Database.body(Database.id(), "saga", "try", "null"), UTF_8);
+      String afterPivot = step.replaceFirst("\\{", "{\"no_cancel\": true, ");
+      assertEquals(200, Database.send(saga, afterPivot.getBytes(UTF_8)).status());
+      assertEquals(1, log.containing("Shop.withTemplate").size());
+      assertEquals(1, log.containing("needs a shorter timeout").size());
+    }
+  }
+
   // This method's own monitor stands for one that a server holds during the whole call.
   @ParameterizedTest
   @MethodSource("shapes")
-  synchronized void eachCallFailsOnlyIfItsTransactionWritesInAMonitor(
+  synchronized void tryFailsOnlyIfItsTransactionWritesInAMonitor(
       Database database, Work<Shop> code, String holder) throws Exception {
     var manager = TransactionGuard.of(new DataSourceTransactionManager(database.pool));
     Seats seats = seats(database, manager);

@@ -11,6 +11,7 @@ import static trypact.Database.write;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
+import com.zaxxer.hikari.HikariDataSource;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.math.BigDecimal;
@@ -475,5 +476,49 @@ class ParticipantTest {
     assertThrows(
         IllegalArgumentException.class,
         () -> Database.participant(transactions).signingSecret("whsec_!"));
+  }
+
+  @Test
+  void handlerMayContinueAfterItsOwnStatementTimeout() throws Exception {
+    String answer =
+        tryWith(
+            call -> {
+              Connection connection = call.connection();
+              var savepoint = connection.setSavepoint();
+              assertThrows(SQLException.class, () -> query(connection, queryThatTimesOut()));
+              connection.rollback(savepoint);
+            });
+    assertEquals(OK, answer);
+    assertEquals("1 TRIED", database.state(xid));
+  }
+
+  private String queryThatTimesOut() {
+    if (database.isPostgres()) {
+      return "SET LOCAL statement_timeout = 200; SELECT pg_sleep(30)";
+    }
+    return database.query("SELECT version()").contains("MariaDB")
+        ? "SET STATEMENT max_statement_time = 0.2 FOR SELECT 1 FROM effect WHERE SLEEP(30)"
+        : "SELECT /*+ MAX_EXECUTION_TIME(200) */ 1 FROM effect WHERE SLEEP(30)";
+  }
+
+  @Test
+  void timeoutOfThePoolNamesTheRemedy() throws Exception {
+    boolean isSpring = transactions instanceof SpringTransactions;
+    try (var log = new Log();
+        var pool = new HikariDataSource()) {
+      pool.setJdbcUrl(database.toString());
+      pool.setMaximumPoolSize(1);
+      pool.setConnectionTimeout(250);
+      var manager = TransactionGuard.of(new DataSourceTransactionManager(pool));
+      var participant =
+          Database.participant(
+                  isSpring ? new SpringTransactions(manager, pool) : Transactions.jdbc(pool))
+              .tcc("a.b", Void.class, Call::ok, Call::ok, Call::ok);
+      try (var held = pool.getConnection()) {
+        assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
+      }
+      String remedy = isSpring ? "release its connection" : "a pool of its own";
+      assertEquals(1, log.containing(remedy).size());
+    }
   }
 }

@@ -172,6 +172,17 @@ class RoutersTest {
     }
   }
 
+  @Test
+  void changeOfAnEntityFailsInAMethodThatHasSelectedAReplica() throws Exception {
+    Consumer<String> change =
+        xid -> {
+          persist(xid);
+          selecting(
+              "south", () -> transactional(() -> setup.entities.find(Effect.class, xid).xid = ""));
+        };
+    assertEquals("500 0 null", tryWith(true, change));
+  }
+
   private static Consumer<String> ignoringErrors(Consumer<String> code) {
     return xid -> {
       try {

@@ -2,18 +2,24 @@ package trypact;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import jakarta.persistence.AttributeConverter;
+import jakarta.persistence.Convert;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
+import jakarta.persistence.FlushModeType;
 import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.io.IOException;
+import java.io.StringWriter;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import javax.sql.DataSource;
 import org.apache.ibatis.annotations.Insert;
 import org.apache.ibatis.annotations.Param;
+import org.hibernate.Session;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedClass;
@@ -34,6 +40,7 @@ import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.interceptor.TransactionInterceptor;
+import org.springframework.transaction.support.TransactionTemplate;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 
@@ -49,6 +56,28 @@ class SpringTransactionsTest {
     String xid;
   }
 
+  /** Is always dirty, because its attribute has no `equals`. */
+  @Entity
+  @Table(name = "effect")
+  static class Converted {
+    @Id String id;
+
+    @Convert(converter = TextConverter.class)
+    StringWriter xid;
+  }
+
+  public static class TextConverter implements AttributeConverter<StringWriter, String> {
+    @Override
+    public String convertToDatabaseColumn(StringWriter text) {
+      return String.valueOf(text);
+    }
+
+    @Override
+    public StringWriter convertToEntityAttribute(String text) {
+      return new StringWriter().append(text);
+    }
+  }
+
   interface Mapper {
     @Insert("INSERT INTO effect VALUES (#{id}, #{xid})")
     void insert(@Param("id") String id, @Param("xid") String xid);
@@ -60,7 +89,11 @@ class SpringTransactionsTest {
     void write(String xid, Exception error) throws Exception;
   }
 
-  record Setup(Database database, PlatformTransactionManager manager, Service service) {}
+  record Setup(
+      Database database,
+      PlatformTransactionManager manager,
+      Service service,
+      EntityManager entities) {}
 
   private static final String FAILED = "500 {'error':'handler_failed'}";
   private final String xid = Database.id();
@@ -76,21 +109,21 @@ class SpringTransactionsTest {
       var jpa = new LocalContainerEntityManagerFactoryBean();
       jpa.setDataSource(database.pool);
       jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
-      jpa.setManagedTypes(PersistenceManagedTypes.of(Effect.class.getName()));
+      jpa.setManagedTypes(
+          PersistenceManagedTypes.of(Effect.class.getName(), Converted.class.getName()));
       jpa.afterPropertiesSet();
       var manager = TransactionGuard.of(new JpaTransactionManager(jpa.getObject()));
-      var proxy = new ProxyFactory(service(database, jpa));
+      var entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
+      var proxy = new ProxyFactory(service(database, entities));
       proxy.addAdvice(
           new TransactionInterceptor(
               (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
-      setups.add(new Setup(database, manager, (Service) proxy.getProxy()));
+      setups.add(new Setup(database, manager, (Service) proxy.getProxy(), entities));
     }
     return setups;
   }
 
-  private static Service service(Database database, LocalContainerEntityManagerFactoryBean jpa)
-      throws Exception {
-    EntityManager entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
+  private static Service service(Database database, EntityManager entities) throws Exception {
     var sessions = new SqlSessionFactoryBean();
     sessions.setDataSource(database.pool);
     sessions.getObject().getConfiguration().addMapper(Mapper.class);
@@ -154,6 +187,35 @@ class SpringTransactionsTest {
   void violationThatJpaFindsAtTheFlushCanRefuse() throws Exception {
     setup.database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
     check("200 {'refused':'DUPLICATE'}", "0 REFUSED", call -> setup.service.write(xid, null));
+  }
+
+  private void writeThenReadOnly(Runnable method) throws Exception {
+    setup.service.write(xid, null);
+    var template = new TransactionTemplate(setup.manager);
+    template.setReadOnly(true);
+    template.executeWithoutResult(status -> method.run());
+  }
+
+  @Test
+  void readOnlyMethodFailsWhenItChangesAnEntityBeforeAQuery() throws Exception {
+    Runnable mask =
+        () -> {
+          setup.entities.find(Effect.class, xid).xid = "***";
+          setup.entities.createNativeQuery("SELECT count(*) FROM effect").getSingleResult();
+        };
+    check(FAILED, "0 null", call -> writeThenReadOnly(mask));
+  }
+
+  @Test
+  void readOnlyMethodMayLoadAnEntityThatIsAlwaysDirty() throws Exception {
+    check(
+        "200 {'ok':null}",
+        "3 TRIED",
+        call -> {
+          writeThenReadOnly(() -> setup.entities.find(Converted.class, xid));
+          assertTrue(setup.entities.unwrap(Session.class).isDirty());
+          assertEquals(FlushModeType.AUTO, setup.entities.getFlushMode());
+        });
   }
 
   @Test

@@ -19,7 +19,7 @@ import trypact.internal.CallerState;
 final class SpringCallerState implements CallerState {
   private static final boolean HAS_JDBC =
       isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
-  private static final boolean HAS_HIBERNATE =
+  static final boolean HAS_HIBERNATE =
       isPresent("org.springframework.orm.jpa.EntityManagerHolder")
           && isPresent("org.hibernate.Session");
 

@@ -8,6 +8,7 @@ import static org.springframework.transaction.TransactionDefinition.PROPAGATION_
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.concurrent.Callable;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -20,36 +21,35 @@ import org.springframework.transaction.interceptor.TransactionAttribute;
 import trypact.Refusal;
 import trypact.Transactions;
 import trypact.internal.Interruptions;
-import trypact.internal.Routines;
+import trypact.internal.Warnings;
 
 /**
  * The fence's transaction on one thread. A transactional method that would mean something else in
  * it than under a controller fails the call, even if the handler catches the exception.
+ *
+ * <p>A monitor or an ignored timeout may be harmless. So they fail only a Try that can be
+ * cancelled, and cause a warning in the other calls, which the coordinator would repeat for ever.
  */
 final class SpringScope {
   static final ThreadLocal<SpringScope> CURRENT = new ThreadLocal<>();
 
-  private static final String POSTGRES_WRITES =
-      "SELECT 'rows', sum(n_tup_ins + n_tup_upd + n_tup_del) FROM pg_stat_xact_user_tables";
-  private static final String MYSQL_WRITES =
-      "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace)'";
   private static final String READ_ONLY =
-      "is readOnly, but has changed a row or an entity, which the fence would commit; remove the"
+      "is readOnly, but has changed an entity, which the fence would commit; remove the"
           + " change or readOnly";
   private static final String IN_MONITOR =
-      "writes inside the synchronized code of %s, which releases its lock before the fence commits,"
-          + " so concurrent calls would lose updates; replace synchronized with a conditional"
+      "runs inside the synchronized code of %s, which releases its lock before the fence commits,"
+          + " so concurrent calls can lose updates; replace synchronized with a conditional"
           + " UPDATE or SELECT ... FOR UPDATE";
   private static final String USE_DEFINITION =
       "; return it for this action from the third argument of SpringTransactions";
 
-  /**
-   * An outermost method, which would have a transaction of its own under a controller.
-   *
-   * @param ifWritten why the method must change no row; null if it may
-   */
-  private record Method(
-      TransactionDefinition definition, Object status, String ifWritten, long writesBefore) {}
+  /** An outermost method, which would have a transaction of its own under a controller. */
+  private record Method(TransactionDefinition definition, Object status, Ban ban) {}
+
+  /** The writes that a method must not make, and the reason. */
+  private record Ban(Writes writes, String problem) {
+    static final Ban NONE = new Ban(Writes.UNWATCHED, "");
+  }
 
   private final PlatformTransactionManager manager;
   private final TransactionDefinition definition;
@@ -57,6 +57,7 @@ final class SpringScope {
   private final Connection connection;
   private final RouterCheck routing;
   private final Interruptions interruptions;
+  private final boolean isCancellable;
   private Method running;
   private TransactionDefinition lastCommitted;
   // The status of an open transaction that is separate from the fence's.
@@ -69,12 +70,14 @@ final class SpringScope {
       TransactionDefinition definition,
       TransactionStatus status,
       ConnectionHolder holder,
-      RouterCheck routing) {
+      RouterCheck routing,
+      boolean isCancellable) {
     this.manager = targetOf(manager);
     this.definition = definition;
     this.status = status;
     this.connection = holder.getConnection();
     this.routing = routing;
+    this.isCancellable = isCancellable;
     interruptions = new Interruptions(connection);
     routing.watch(
         holder,
@@ -168,26 +171,31 @@ final class SpringScope {
       return call.proceed(); // This method begins no transaction under a controller either.
     }
     checkAttributes(wanted);
-    String ifWritten = problemOfWrites(wanted, isElsewhere);
-    long writes = 0;
-    if (ifWritten != null) {
-      status.flush();
-      writes = countWrites();
+    Ban ban = banOf(wanted, isElsewhere);
+    try {
+      running = new Method(wanted, call.proceed(), ban);
+    } catch (Throwable error) {
+      ban.writes.close();
+      throw error;
     }
-    running = new Method(wanted, call.proceed(), ifWritten, writes);
     lastCommitted = null;
     return running.status;
   }
 
-  /** Returns why an outermost method that begins now must change no row, or null if it may. */
-  private String problemOfWrites(TransactionDefinition wanted, boolean isElsewhere) {
+  /** Starts to watch the writes that an outermost method must not make. */
+  private Ban banOf(TransactionDefinition wanted, boolean isElsewhere) throws SQLException {
     if (wanted.isReadOnly()) {
-      return READ_ONLY;
+      return new Ban(Writes.ofEntities(manager), READ_ONLY);
     }
     if (isElsewhere) {
-      return routing.problem();
+      return new Ban(Writes.ofEntities(manager), routing.problem()); // RouterCheck sees the SQL.
     }
-    return Monitors.findHolder().map(IN_MONITOR::formatted).orElse(null);
+    Optional<String> inMonitor = Monitors.findHolder().map(IN_MONITOR::formatted);
+    if (inMonitor.isPresent() && isCancellable) {
+      return new Ban(Writes.ofRows(status, connection), inMonitor.get());
+    }
+    inMonitor.ifPresent(problem -> Warnings.once(describe(wanted, problem)));
+    return Ban.NONE;
   }
 
   private void checkAttributes(TransactionDefinition wanted) throws SQLException {
@@ -200,7 +208,11 @@ final class SpringScope {
     }
     int seconds = definition.getTimeout();
     if (wanted.getTimeout() >= 0 && (seconds < 0 || seconds > wanted.getTimeout())) {
-      throw reject(wanted, "needs a shorter timeout than the fence's" + USE_DEFINITION);
+      String problem = "needs a shorter timeout than the fence's" + USE_DEFINITION;
+      if (isCancellable) {
+        throw reject(wanted, problem);
+      }
+      Warnings.once(describe(wanted, problem));
     }
   }
 
@@ -220,6 +232,7 @@ final class SpringScope {
         manager.rollback(ended);
         throw error;
       } finally {
+        running.ban.writes.close();
         running = null;
       }
     }
@@ -236,30 +249,20 @@ final class SpringScope {
 
   /** Flushes as a commit would, so that later SQL reads the writes, and violations arise here. */
   private void commitMethod() throws SQLException {
-    status.flush();
-    if (running.ifWritten != null && countWrites() != running.writesBefore) {
-      throw reject(running.definition, running.ifWritten);
+    if (running.ban.writes.haveOccurred()) {
+      throw reject(running.definition, running.ban.problem);
     }
+    status.flush();
     lastCommitted = running.definition;
   }
 
-  /** Reads the session's counters, because MySQL cannot make an open transaction read-only. */
-  private long countWrites() throws SQLException {
-    String query = Routines.isPostgres(connection) ? POSTGRES_WRITES : MYSQL_WRITES;
-    try (var statement = connection.createStatement();
-        var rows = statement.executeQuery(query)) {
-      long count = 0;
-      while (rows.next()) {
-        count += rows.getLong(2);
-      }
-      return count;
-    }
+  private RuntimeException reject(TransactionDefinition subject, String problem) {
+    violation = new IllegalTransactionStateException(describe(subject, problem));
+    return violation;
   }
 
-  private RuntimeException reject(TransactionDefinition subject, String problem) {
-    String name = Objects.requireNonNullElse(subject.getName(), "a handler's transaction");
-    violation = new IllegalTransactionStateException(name + " " + problem);
-    return violation;
+  private static String describe(TransactionDefinition subject, String problem) {
+    return Objects.requireNonNullElse(subject.getName(), "a handler's transaction") + " " + problem;
   }
 
   private static PlatformTransactionManager targetOf(Object manager) {

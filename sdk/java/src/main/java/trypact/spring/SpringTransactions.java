@@ -9,6 +9,7 @@ import java.util.function.Consumer;
 import java.util.function.Function;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.transaction.CannotCreateTransactionException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
@@ -113,7 +114,7 @@ public final class SpringTransactions implements Transactions {
     }
     var definition =
         Objects.requireNonNullElse(definitions.apply(call), TransactionDefinition.withDefaults());
-    TransactionStatus status = manager.getTransaction(definition);
+    TransactionStatus status = begin(definition);
     T result;
     try {
       // Any other connection would commit the fence row separately from the business rows.
@@ -125,7 +126,8 @@ public final class SpringTransactions implements Transactions {
       }
       Connection connection = held.getConnection();
       var routing = new RouterCheck(router, hasReplicas);
-      result = new SpringScope(manager, definition, status, held, routing).run(work);
+      var scope = new SpringScope(manager, definition, status, held, routing, call.isCancellable());
+      result = scope.run(work);
       guardListeners(connection);
     } catch (Throwable error) {
       try {
@@ -137,6 +139,17 @@ public final class SpringTransactions implements Transactions {
     }
     manager.commit(status);
     return result;
+  }
+
+  private TransactionStatus begin(TransactionDefinition definition) {
+    try {
+      return manager.getTransaction(definition);
+    } catch (CannotCreateTransactionException error) {
+      throw new CannotCreateTransactionException(
+          "the fence got no connection; if the pool has timed out, let each request release its"
+              + " connection before it waits for a branch",
+          error);
+    }
   }
 
   /**

@@ -1,0 +1,50 @@
+package trypact.spring;
+
+import org.hibernate.FlushMode;
+import org.hibernate.Session;
+import org.springframework.orm.jpa.EntityManagerHolder;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/**
+ * Finds changed entities in Hibernate's session, without a query. Under a controller, a readOnly
+ * method discards such changes, but the fence's transaction would store them.
+ */
+final class EntityChanges implements Writes {
+  private final Session session;
+  private final FlushMode flushMode;
+
+  private EntityChanges(Session session) {
+    this.session = session;
+    this.flushMode = session.getHibernateFlushMode();
+    session.flush();
+    // Otherwise a query of the method would flush a change, and so hide it.
+    session.setHibernateFlushMode(FlushMode.MANUAL);
+  }
+
+  static Writes watch(PlatformTransactionManager manager) {
+    if (manager instanceof JpaTransactionManager jpa
+        && TransactionSynchronizationManager.getResource(jpa.getEntityManagerFactory())
+            instanceof EntityManagerHolder holder
+        && holder.getEntityManager().getDelegate() instanceof Session session) {
+      return new EntityChanges(session);
+    }
+    return UNWATCHED;
+  }
+
+  @Override
+  public boolean haveOccurred() {
+    if (!session.isDirty()) {
+      return false;
+    }
+    // An entity whose attribute lacks `equals` is always dirty, which is no evidence of a change.
+    session.flush();
+    return !session.isDirty();
+  }
+
+  @Override
+  public void close() {
+    session.setHibernateFlushMode(flushMode);
+  }
+}
