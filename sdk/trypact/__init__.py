@@ -40,9 +40,9 @@ from trypact.errors import (
 )
 
 if TYPE_CHECKING:
-    from trypact import counter, fence, instrumentation
+    from trypact import counter, fence, instrumentation, payload
     from trypact.action import Action
-    from trypact.call import PENDING, Call, Reserved
+    from trypact.call import PENDING, Call, PendingType, Reserved
     from trypact.client.async_client import Client
     from trypact.client.branches import Branch, message, notice, saga, tcc
     from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
@@ -53,14 +53,23 @@ if TYPE_CHECKING:
     from trypact.contrib.joining import joins
     from trypact.ids import new_xid
     from trypact.outcome import BranchOutcome, Outcome
+    from trypact.participant.completion import (
+        AsyncPendingCompleter,
+        CompletionResult,
+        PendingCompleter,
+    )
+    from trypact.participant.grpc.server import ParticipantServer
     from trypact.participant.handlers.marks import batch_handler, shares_commit
+    from trypact.participant.http.instance import HttpInstance
     from trypact.participant.participant import Participant
     from trypact.participant.sql.statement import statement
     from trypact.payload.places import Places
+    from trypact.replays import derived_id, forbid_replay
 
 __all__ = [
     "PENDING",
     "Action",
+    "AsyncPendingCompleter",
     "Attempt",
     "Branch",
     "BranchOutcome",
@@ -68,10 +77,12 @@ __all__ = [
     "BranchState",
     "Call",
     "Client",
+    "CompletionResult",
     "CoordinatorUnavailable",
     "Decision",
     "DecisionStatus",
     "DeliverOn",
+    "HttpInstance",
     "JoinedTransaction",
     "Kind",
     "NoTransaction",
@@ -81,7 +92,10 @@ __all__ = [
     "OutgoingCall",
     "Overloaded",
     "Participant",
+    "ParticipantServer",
     "PayloadError",
+    "PendingCompleter",
+    "PendingType",
     "Places",
     "Refuse",
     "ReportResult",
@@ -100,8 +114,10 @@ __all__ = [
     "batch_handler",
     "call_id",
     "counter",
+    "derived_id",
     "errors",
     "fence",
+    "forbid_replay",
     "instrumentation",
     "joins",
     "message",
@@ -109,6 +125,7 @@ __all__ = [
     "notice",
     "optional",
     "outside",
+    "payload",
     "saga",
     "shares_commit",
     "statement",
@@ -120,7 +137,7 @@ __getattr__ = lazy_exports(
     __name__,
     {
         "action": ["Action"],
-        "call": ["Call", "PENDING", "Reserved"],
+        "call": ["Call", "PENDING", "PendingType", "Reserved"],
         "client.async_client": ["Client"],
         "client.branches": ["Branch", "message", "notice", "saga", "tcc"],
         "client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
@@ -134,9 +151,14 @@ __getattr__ = lazy_exports(
         "ids": ["new_xid"],
         "instrumentation": ["instrumentation"],
         "outcome": ["BranchOutcome", "Outcome"],
+        "participant.completion": ["AsyncPendingCompleter", "CompletionResult", "PendingCompleter"],
+        "participant.grpc.server": ["ParticipantServer"],
         "participant.handlers.marks": ["batch_handler", "shares_commit"],
+        "participant.http.instance": ["HttpInstance"],
         "participant.sql.statement": ["statement"],
         "participant.participant": ["Participant"],
+        "payload": ["payload"],
         "payload.places": ["Places"],
+        "replays": ["derived_id", "forbid_replay"],
     },
 )

@@ -46,7 +46,10 @@ def handling(*origin: str, is_replay: bool = False) -> Iterator[None]:
 
 
 def derived_id(*parts: str) -> str:
-    """Return a UUID that depends only on the given texts, in all versions of trypact."""
+    """Return a UUID that depends only on the given texts, in all versions of trypact.
+
+    Use it where `Call.derived_id` does not fit, such as for one message about all calls of a batch.
+    """
     digest = hashlib.sha256(json.dumps(parts).encode()).digest()
     return str(UUID(bytes=digest[:16], version=4))
 

@@ -7,17 +7,17 @@ import pytest
 import trypact
 
 NAMES = [
-    "Action", "Attempt", "Branch", "BranchOutcome", "BranchRefused", "BranchState", "Call",
-    "Client",
-    "CoordinatorUnavailable", "Decision", "DecisionStatus", "DeliverOn", "JoinedTransaction",
-    "Kind", "NoTransaction", "Operation", "Outcome", "OutcomeUnknown", "OutgoingCall",
-    "Overloaded", "PENDING", "Participant", "PayloadError", "Places", "Refuse", "ReportResult",
-    "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient", "SyncJoinedTransaction",
-    "SyncTransaction", "Transaction", "TransactionCancelled", "TransactionFailed",
-    "TrypactError", "WaitUntil", "batch_handler", "call_id",
-    "counter", "errors", "fence", "instrumentation",
-    "joins", "message", "new_xid", "notice", "optional", "outside", "saga", "shares_commit",
-    "statement", "tcc",
+    "Action", "AsyncPendingCompleter", "Attempt", "Branch", "BranchOutcome", "BranchRefused",
+    "BranchState", "Call", "Client", "CompletionResult", "CoordinatorUnavailable", "Decision",
+    "DecisionStatus", "DeliverOn", "HttpInstance", "JoinedTransaction", "Kind", "NoTransaction",
+    "Operation", "Outcome", "OutcomeUnknown", "OutgoingCall", "Overloaded", "PENDING",
+    "Participant", "ParticipantServer", "PayloadError", "PendingCompleter", "PendingType", "Places",
+    "Refuse", "ReportResult", "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient",
+    "SyncJoinedTransaction", "SyncTransaction", "Transaction", "TransactionCancelled",
+    "TransactionFailed", "TrypactError", "WaitUntil", "batch_handler", "call_id", "counter",
+    "derived_id", "errors", "fence", "forbid_replay", "instrumentation", "joins", "message",
+    "new_xid", "notice", "optional", "outside", "payload", "saga", "shares_commit", "statement",
+    "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.
 NOT_IMPORTED = {
@@ -27,8 +27,8 @@ NOT_IMPORTED = {
 }  # fmt: skip
 # Each takes several milliseconds of the 250 that an import may take.
 NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.contrib.otel", "trypact.testing"}
-# All exported names together load 101 modules of trypact; a few more are acceptable.
-MODULES_MAX = 106
+# All exported names together load 116 modules of trypact; a few more are acceptable.
+MODULES_MAX = 121
 
 
 def test_trypact_exports_exactly_the_listed_names() -> None:

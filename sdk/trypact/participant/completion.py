@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from trypact.client.async_client import Client
     from trypact.client.sync_client import SyncClient
 
-__all__ = ["AsyncPendingCompleter", "CompletionResult", "PendingCompleter"]
-
 logger = logging.getLogger("trypact.participant")
 
 # Writes the effect of a pending operation with the fence's open connection. Returns the result, or

@@ -52,8 +52,6 @@ from trypact.v1.participant_pb2 import (
     TryResponse,
 )
 
-__all__ = ["ParticipantServer"]
-
 logger = logging.getLogger("trypact.participant")
 
 # Adds a service's own gRPC services to the participant's server.

@@ -12,8 +12,6 @@ from trypact.participant.handlers.actions import Actions
 from trypact.participant.http.call_key import RegisteredKey
 from trypact.participant.registration import Registration, registration_request
 
-__all__ = ["HttpInstance"]
-
 # Web servers run their start-up hooks shortly before they listen. The registration waits so long
 # for the port, because the coordinator calls the URL at once.
 LISTEN_WAIT_S = 5.0
