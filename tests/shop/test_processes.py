@@ -2,23 +2,19 @@
 
 import signal
 import socket
+import sqlite3
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
-from trypact import Kind, Operation
-from trypact.call import IncomingCall
-from trypact.fence import SqlAlchemyFence
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.demo.processes import Child, ChildFailed
-from trypact_shop.participants.inventory.tables import metadata
-from trypact_shop.runtime.persistence.database import open_database
 from trypact_shop.runtime.process.failpoint import Failpoint
 from trypact_shop.runtime.serve import serve
 
-from tests.support.calls import run_call
 from tests.support.shop.harnesses import COUPON
 from tests.support.shop.keys import credentials
 from tests.support.shop.participant_harness import ParticipantHarness
@@ -101,30 +97,38 @@ def test_shared_process_rejects_the_options_of_a_single_participant(
 
 
 @pytest.mark.parametrize("armed", ["", ":", "a", "a:b", "a:try:soon", ":try"])
-def test_failpoint_rejects_incomplete_values(tmp_path: Path, armed: str) -> None:
-    fence = SqlAlchemyFence(open_database(f"sqlite:///{tmp_path / 'x.db'}", metadata))
+def test_failpoint_rejects_incomplete_values(armed: str) -> None:
     with pytest.raises(Invalid):
-        Failpoint(fence, armed)
+        Failpoint(armed)
 
 
-def test_failpoint_affects_only_its_operation(tmp_path: Path) -> None:
-    fence = SqlAlchemyFence(open_database(f"sqlite:///{tmp_path / 'x.db'}", metadata))
-    fence.create_tables()
-    armed = Failpoint(fence, "inventory.reserve:confirm")
-    call = IncomingCall("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
-    assert run_call(armed, call, lambda *_: b"1") == run_call(fence, call, lambda *_: b"2")
+@pytest.mark.parametrize(
+    ("armed", "states_at_kill"),
+    [
+        ("coupon.use:cancel", []),
+        ("coupon.other:try", []),
+        ("coupon.use:try", ["free"]),
+        ("coupon.use:confirm:committed", ["used"]),
+    ],
+)
+def test_failpoint_kills_only_at_its_operation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, armed: str, states_at_kill: list[str]
+) -> None:
+    path, states = tmp_path / "x.db", []
 
+    def read_state(pid: int, number: int) -> None:
+        with closing(sqlite3.connect(path)) as database:
+            states.extend(
+                database.execute("SELECT state FROM coupon WHERE coupon_id = 11").fetchone()
+            )
 
-def test_failpoint_passes_statements_on(tmp_path: Path) -> None:
-    harness = ParticipantHarness(
-        f"sqlite:///{tmp_path / 'x.db'}",
-        COUPON.tables,
-        lambda fence: COUPON.participant(Failpoint(fence, "coupon.use:cancel")),
-    )
+    monkeypatch.setenv("TRYPACT_SHOP_FAILPOINT", armed)
+    monkeypatch.setattr("os.kill", read_state)
+    harness = ParticipantHarness(f"sqlite:///{path}", COUPON.tables, COUPON.participant)
     COUPON.fill(harness)
     harness.confirm("use", {"order_id": 7, "user_id": 1, "coupon_id": 11, "price_cents": 800}, "x")
-    assert [row["state"] for row in harness.rows()["coupon"]] == ["used", "free"]
     harness.close()
+    assert states[:1] == states_at_kill
 
 
 @pytest.mark.processes

@@ -10,12 +10,11 @@ from typing import Any
 import click
 import grpc
 from google.protobuf import json_format, message_factory
-from trypact.ids import new_xid
-from trypact.protocol.tables import print_table
+from trypact import new_xid
 
 from trypact_shop.access import OPERATOR, methods_of, server_of
 from trypact_shop.cli.errors import USAGE, USE_KEYS, Failure, from_refusal, from_rpc_error
-from trypact_shop.cli.output import show_json
+from trypact_shop.cli.output import print_table, show_json
 from trypact_shop.contracts import validation
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.credentials.keys import load_keys, with_key

@@ -3,7 +3,7 @@
 import re
 
 import click
-from trypact.ids import new_xid
+from trypact import new_xid
 
 from trypact_shop.contracts import validation
 from trypact_shop.contracts.errors import Invalid

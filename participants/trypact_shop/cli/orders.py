@@ -1,12 +1,11 @@
 """The command `place`, and the text of an order."""
 
 import click
-from trypact.protocol.tables import print_line, print_table
 
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal
 from trypact_shop.cli.options import NUMBER, amount, output, repeatable
-from trypact_shop.cli.output import show_json, word
+from trypact_shop.cli.output import print_table, print_wrapped, show_json, word
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import full_address
 from trypact_shop.v1 import order_pb2
@@ -144,7 +143,7 @@ def _show_levels(order: order_pb2.Order) -> None:
         order_pb2.ORDER_STATUS_CREATED,
         order_pb2.ORDER_STATUS_CANCELLED,
     )
-    print_line(
+    print_wrapped(
         f"price {yuan(order.price_cents)} + shipping {yuan(order.ship_expense_cents)}"
         f" - coins {yuan(order.coins_paid)} - balance {yuan(order.money_paid_cents)}"
         f" = to pay {yuan(order.pay_amount_cents)}{' (paid)' if is_paid else ''}"

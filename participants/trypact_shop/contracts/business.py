@@ -10,8 +10,7 @@ from dataclasses import asdict, dataclass, fields
 from enum import IntEnum
 from typing import Any
 
-from trypact import Branch, saga, tcc
-from trypact.enums import Kind
+from trypact import Branch, Kind, saga, tcc
 
 from trypact_shop.contracts import inventory
 from trypact_shop.contracts import validation as checks

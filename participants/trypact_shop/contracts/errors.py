@@ -17,12 +17,12 @@ pages is in a google.rpc.LocalizedMessage.
 from typing import ClassVar, Self
 
 import grpc
-from trypact.protocol.text import shorten
 
 # The wording for users of each failure that is not caused by their request.
 TRY_AGAIN = "A part of the shop is not available at the moment. Try again in a minute"
 # The wording shares the 8 KiB of gRPC's metadata with the message and the other details.
 _FOR_USER_BYTES_MAX = 512
+_WHY_BYTES_MAX = 1024
 # The fields that have another name on the web pages.
 _LABELS = {"express_company": "carrier", "mobile": "phone number"}
 
@@ -30,6 +30,14 @@ _LABELS = {"express_company": "carrier", "mobile": "phone number"}
 def label(field: str) -> str:
     """Return the name of a request's field for users."""
     return _LABELS.get(field) or field.removesuffix("_cents").replace("_", " ").replace(".", " ")
+
+
+def _shorten(text: str, bytes_max: int) -> str:
+    """Return at most `bytes_max` bytes of a text, with "?" for surrogates and NUL."""
+    encoded = text.replace("\0", "?").encode(errors="replace")
+    if len(encoded) <= bytes_max:
+        return encoded.decode()
+    return encoded[: bytes_max - len("…".encode())].decode(errors="ignore") + "…"
 
 
 class ShopError(Exception):
@@ -40,7 +48,7 @@ class ShopError(Exception):
 
     def __init__(self, message: str, *, for_user: str = "") -> None:
         super().__init__(message)
-        self.for_user = shorten(for_user or message, _FOR_USER_BYTES_MAX)
+        self.for_user = _shorten(for_user or message, _FOR_USER_BYTES_MAX)
 
     @classmethod
     def in_status(cls, subject: str, number: int, status: str, allowed: str) -> Self:
@@ -61,7 +69,7 @@ class Invalid(ShopError, ValueError):
     def __init__(self, field: str, why: str, allowed: str, *, for_user: str = "") -> None:
         self.field = field
         # It can quote the value, and has to fit into gRPC's metadata.
-        self.why = shorten(why)
+        self.why = _shorten(why, _WHY_BYTES_MAX)
         self.allowed = allowed
         problem = f"{self.why}; allowed: {allowed}"
         super().__init__(f"{field}: {problem}", for_user=for_user or f"{label(field)}: {problem}")

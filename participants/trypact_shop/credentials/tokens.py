@@ -4,9 +4,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from trypact.protocol.admin_socket import local_socket
-from trypact.protocol.channels import Channel, Connector
-from trypact.protocol.metadata import AUTHORIZATION, BEARER, Metadata, token_metadata
+from trypact.contrib.services import admin_channel
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from trypact_shop.access import RIGHTS
@@ -39,15 +37,8 @@ class TokenIssuer:
         report: Callable[[str], None] = lambda line: None,
     ) -> None:
         self._report = report
-        first = coordinator.split(",")[0].strip()
-        address = local_socket(first)
-        # The socket would reject a token of another coordinator.
-        self._metadata: Metadata = ()
-        if address == first:
-            own = ((AUTHORIZATION, BEARER + admin_token),)
-            self._metadata = own if admin_token else token_metadata()
-        self._channel = Channel(Connector(None), address)
-        self._stub: Any = access_pb2_grpc.AccessServiceStub(self._channel)  # type: ignore[call-overload]
+        self._channel = admin_channel(coordinator.split(",")[0].strip(), admin_token)
+        self._stub = access_pb2_grpc.AccessServiceStub(self._channel)
 
     def close(self) -> None:
         """Disconnect."""
@@ -100,7 +91,7 @@ class TokenIssuer:
 
     def _call(self, method: str, **fields: Any) -> Any:
         request = getattr(access_pb2, f"{method}Request")(**fields)
-        return getattr(self._stub, method)(request, timeout=_TIMEOUT_S, metadata=self._metadata)
+        return getattr(self._stub, method)(request, timeout=_TIMEOUT_S)
 
 
 def _is_valid(token: access_pb2.Token, now_us: int) -> bool:

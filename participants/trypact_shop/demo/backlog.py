@@ -3,13 +3,12 @@
 from typing import Any
 
 from redis import Redis
-from trypact.outbox.brokers.redis_streams import stream_of
 
 from trypact_shop.contracts.events import GROUPS
 from trypact_shop.runtime.persistence.redis_storage import server_url
 
 _GROUP = "member"
-_STREAMS = [stream_of(topic) for topic in GROUPS[_GROUP]]
+_STREAMS = [f"trypact:{{{topic}}}" for topic in GROUPS[_GROUP]]
 
 
 def waiting(url: str) -> int:

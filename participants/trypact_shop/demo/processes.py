@@ -17,9 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from queue import SimpleQueue
 
-from trypact.protocol.extras import install_hint
-from trypact.protocol.private_files import create_private
-from trypact.protocol.urls import hide_secrets
+from trypact.contrib.services import hide_secrets
 
 from trypact_shop.runtime.process.exit_with_parent import exit_with_parent
 
@@ -184,7 +182,7 @@ class Child:
     def _read(self, process: "subprocess.Popen[str]") -> None:
         if process.stderr is None:
             return
-        create_private(self.log)
+        self.log.touch(0o600)
         with process.stderr as lines, self.log.open("a") as log:
             for line in lines:
                 log.write(line)
@@ -268,5 +266,6 @@ def find_trypact() -> str:
     beside = Path(sys.executable).with_name("trypact")
     found = str(beside) if beside.exists() else shutil.which("trypact")
     if found is None:
-        raise ChildFailed(f"the command `trypact` is not installed; {install_hint('server')}")
+        remedy = 'in a clone of trypact, run: pip install ".[server]"'
+        raise ChildFailed(f"the command `trypact` is not installed; {remedy}")
     return found

@@ -5,9 +5,8 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from datetime import datetime
 
-from trypact.clock import now_us
-
 from trypact_shop import seed
+from trypact_shop.clock import now_us
 from trypact_shop.credentials import token_path
 from trypact_shop.demo import backlog, first_order, invariants, money_back, orders, payments
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for

@@ -18,8 +18,7 @@ from typing import Any
 import click
 import trypact
 from sqlalchemy.exc import SQLAlchemyError
-from trypact.participant.grpc.server import ParticipantServer
-from trypact.protocol.metadata import using_token_file
+from trypact.contrib.services import using_token_file
 
 from trypact_shop.credentials import configured_folder, token_path
 from trypact_shop.credentials.keys import load_keys
@@ -30,7 +29,6 @@ from trypact_shop.runtime.process.endpoints import (
     database_variable,
     endpoint_of,
 )
-from trypact_shop.runtime.process.failpoint import armed_by_environment
 from trypact_shop.runtime.process.options import (
     coordinator_option,
     data_option,
@@ -121,13 +119,13 @@ async def _opened(
     data: Path,
     coordinator: str,
     instance: str | None,
-) -> AsyncIterator[ParticipantServer]:
+) -> AsyncIterator[trypact.ParticipantServer]:
     """Open a participant's database and resources, and serve it."""
     if database is None:
         database = os.environ.get(database_variable(service.name)) or _embedded(service, data)
     keys = load_keys(service.name)
     with service.storage.open(database) as (connected, fence):
-        participant = service.participant(armed_by_environment(fence))
+        participant = service.participant(fence)
         async with (
             service.services(connected, coordinator) as servicers,
             participant.serve(
@@ -148,7 +146,7 @@ def _embedded(service: Service, folder: Path) -> str:
     return service.storage.embedded(folder, service.name)
 
 
-async def _announce(servers: Sequence[ParticipantServer]) -> None:
+async def _announce(servers: Sequence[trypact.ParticipantServer]) -> None:
     """Print the endpoints once all participants are registered."""
     for server in servers:
         await server.wait_registered()

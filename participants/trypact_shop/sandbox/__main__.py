@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 import httpx
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.runtime.process.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
 from trypact_shop.runtime.process.options import data_option, listen_option, run_program
 from trypact_shop.runtime.web.gateway_keys import load_gateway_keys

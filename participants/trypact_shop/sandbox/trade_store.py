@@ -6,7 +6,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from trypact import payload
-from trypact.protocol.private_files import create_private
 
 from trypact_shop.sandbox.trades import Trade, Trades
 
@@ -17,7 +16,7 @@ _CREATE = "CREATE TABLE IF NOT EXISTS trade (trade_no INTEGER PRIMARY KEY, conte
 def open_trades(path: Path, first: int) -> Iterator[Trades]:
     """Provide the trades in a file, which is created if it is missing. See `Trades` for `first`."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
-    create_private(path)
+    path.touch(0o600)
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode = WAL")
         database.execute(_CREATE)

@@ -2,7 +2,7 @@
 
 from starlette.responses import Response
 from starlette.routing import Route
-from trypact.ids import new_xid
+from trypact import new_xid
 
 from trypact_shop.contracts.amounts import cents
 from trypact_shop.contracts.errors import Invalid

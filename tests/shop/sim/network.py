@@ -41,7 +41,7 @@ class Network:
         """Make services open their connections in this network."""
         with ExitStack() as stack:
             for target, name, replacement in (
-                (rpc, "AsyncChannel", lambda _, address, *__: self._connect(self._names[address])),
+                (rpc, "service_channel", lambda address, **_: self._connect(self._names[address])),
                 (trypact, "Client", self.client),
             ):
                 stack.enter_context(mock.patch.object(target, name, replacement))

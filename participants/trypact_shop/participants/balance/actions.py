@@ -24,6 +24,7 @@ from trypact_shop.contracts.balance import (
 from trypact_shop.participants.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, listed, must_change
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "balance"
 
@@ -50,7 +51,7 @@ _END_REFUND = text(
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     balance.tcc(FREEZE, handler=Freeze(MONEY))
     balance.tcc(FREEZE_COINS, handler=Freeze(COINS))
     balance.tcc(REFUND, handler=Refund)

@@ -6,13 +6,14 @@ from trypact.fence import Fence
 
 from trypact_shop.contracts.checkout import CLEAR_CART, ClearCartRequest
 from trypact_shop.participants.checkout.cart import cart_key, read_cart, without
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "checkout"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with its action."""
-    checkout = Participant(NAME, fence=fence)
+    checkout = Participant(NAME, fence=fence, observer=failpoint())
     checkout.message(CLEAR_CART, handler=clear_cart)
     return checkout
 

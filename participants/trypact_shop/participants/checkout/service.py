@@ -8,7 +8,7 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError, Channel
 from redis.asyncio import Redis
 from redis.asyncio.client import Pipeline
-from trypact.ids import new_xid
+from trypact import new_xid
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import NotFound, PreconditionFailed

@@ -9,6 +9,7 @@ from trypact.fence import Fence
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.coupon import GIVE_BACK, USE, UseRequest, UseResult
 from trypact_shop.participants.coupon.tables import coupon, has_expired
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "coupon"
 
@@ -19,7 +20,7 @@ _LOST = "reservation_lost", "the coupon was changed after its Try"
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    coupons = Participant(NAME, fence=fence)
+    coupons = Participant(NAME, fence=fence, observer=failpoint())
     coupons.tcc(USE, handler=UseCoupon)
     coupons.tcc(GIVE_BACK, handler=GiveBack)
     return coupons

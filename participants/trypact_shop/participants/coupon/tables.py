@@ -3,8 +3,8 @@
 from typing import Any
 
 from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, MetaData, Row, String, Table
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.runtime.persistence.database import time_column
 
 metadata = MetaData()

@@ -6,22 +6,22 @@ The work needs other services, so the handlers only write a message for the rela
 from collections.abc import Sequence
 
 from sqlalchemy import Connection
-from trypact import Call, Participant, batch_handler
+from trypact import Call, Participant, batch_handler, derived_id
 from trypact.fence import Fence
 from trypact.outbox import Message
-from trypact.replays import derived_id
 
 from trypact_shop.contracts import topics
 from trypact_shop.contracts.dispatch import SHIP, DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.participants.dispatch.tables import outbox
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "dispatch"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    dispatch = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    dispatch = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     dispatch.subscribe(topics.ORDER_CREATED, request=DispatchRequest, handler=lock)
     dispatch.subscribe(topics.ORDER_PAID, request=DispatchRequest, handler=deduct)
     dispatch.subscribe(topics.ORDER_CANCELLED, request=DispatchRequest, handler=unlock)

@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 
 from grpc.aio import Channel
 from sqlalchemy import Engine, select
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.participants.inventory.tables import stock_work_detail
 from trypact_shop.runtime.persistence.database import in_thread
 from trypact_shop.runtime.process.jobs import logging_errors

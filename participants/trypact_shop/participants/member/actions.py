@@ -14,6 +14,7 @@ from trypact_shop.participants.member.membership import Extend, Shorten
 from trypact_shop.participants.member.tables import member, points_log
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, branch_of
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "member"
 # Delay in seconds before points are taken back that are not added yet.
@@ -32,7 +33,7 @@ _CREDIT = (
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    members = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    members = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     members.tcc(EXTEND, handler=Extend)
     members.tcc(SHORTEN, handler=Shorten)
     members.subscribe(topics.ORDER_PAID, request=AddPointsRequest, handler=add_points)

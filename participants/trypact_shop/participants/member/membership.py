@@ -6,8 +6,8 @@ exclude each other, so a concurrent change of the same order is retried.
 
 from sqlalchemy import Connection, Row, delete, insert, select, update
 from trypact import Call, Refuse, RetryLater
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts.business import GoodsRequest
 from trypact_shop.participants.member.tables import MembershipState, membership, membership_order
 from trypact_shop.runtime.persistence.database import BUSY_RETRY_S

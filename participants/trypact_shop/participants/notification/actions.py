@@ -13,6 +13,7 @@ from trypact_shop.contracts.notification import SEND, SEND_REFUND, SendRequest
 from trypact_shop.participants.notification.tables import outbox, sent_log
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, branch_of
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "notification"
 
@@ -34,7 +35,7 @@ _TEXTS = {
 
 def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
     """Return the participant with all its actions. Without `by_sms`, texts are only logged."""
-    notification = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    notification = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     for action in (SEND, SEND_REFUND):
         notification.notice(action, handler=send if by_sms else log)
     return notification

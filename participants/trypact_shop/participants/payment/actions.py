@@ -7,8 +7,7 @@ table calls the gateway and completes the Try; see `jobs.py`.
 from typing import Any
 
 from sqlalchemy import Connection, insert, select
-from trypact import PENDING, Call, Participant, Refuse
-from trypact.call import PendingType
+from trypact import PENDING, Call, Participant, PendingType, Refuse
 from trypact.fence import Fence
 from trypact.outbox import Message
 
@@ -31,13 +30,14 @@ from trypact_shop.participants.payment.tables import (
     pay_flow,
     refund,
 )
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "payment"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    payment = Participant(NAME, fence=fence)
+    payment = Participant(NAME, fence=fence, observer=failpoint())
     payment.saga(CLOSE, handler=Close)
     payment.saga(REFUND, handler=Refund)
     payment.saga(REFUND_ORDER, handler=RefundOrder)

@@ -5,8 +5,8 @@ from typing import Any
 import grpc
 from sqlalchemy import Engine, Row
 from sqlalchemy.exc import IntegrityError
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed
 from trypact_shop.participants.payment import payments

@@ -8,9 +8,9 @@ from typing import Any
 import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, select
+from trypact import AsyncPendingCompleter
 from trypact.errors import NotPending, ParticipantError
 from trypact.outbox import Delivered, PublishResult, Sent, Unknown
-from trypact.participant.completion import AsyncPendingCompleter
 
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.participants.payment import payments

@@ -9,6 +9,7 @@ from trypact.fence import Fence
 from trypact_shop.contracts.business import GoodsRequest
 from trypact_shop.contracts.supplier import RECHARGE
 from trypact_shop.participants.supplier.tables import recharge
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "supplier"
 _PHONE_NUMBER = re.compile(r"[0-9]{5,15}")
@@ -18,7 +19,7 @@ UNKNOWN_END = "0000"
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with its action."""
-    supplier = Participant(NAME, fence=fence)
+    supplier = Participant(NAME, fence=fence, observer=failpoint())
     supplier.saga(RECHARGE, handler=Recharge)
     return supplier
 

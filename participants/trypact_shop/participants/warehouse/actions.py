@@ -11,9 +11,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, select, tuple_
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
-from trypact.clock import now_us
 from trypact.fence import Fence
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts.warehouse import (
     DEDUCT,
     LOCK,
@@ -33,6 +33,7 @@ from trypact_shop.participants.warehouse import shipments
 from trypact_shop.participants.warehouse.tables import State, local_stock, shipment, shipment_item
 from trypact_shop.runtime.persistence.bulk_insert import insert_all
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S, BUSY_RETRY_S, branch_of
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "warehouse"
 # The columns of a parcel that the request has.
@@ -45,7 +46,7 @@ _ParcelCalls = Sequence[Call[ParcelsRequest] | Call[ShipParcelsRequest]]
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    warehouse = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    warehouse = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     warehouse.message(LOCK, handler=lock)
     warehouse.message(DEDUCT, handler=deduct)
     warehouse.message(UNLOCK, handler=unlock)

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import grpc.aio
 from sqlalchemy import Connection, Engine, select
-from trypact.clock import now_us
 from trypact.outbox import Delivered, PublishResult, Sent
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.contracts.warehouse import PARCELS_DIFFER
 from trypact_shop.participants.warehouse import shipments

@@ -7,9 +7,9 @@ from typing import Any
 
 from sqlalchemy import Column, ColumnElement, Connection, Row, bindparam, select, update
 from trypact import Call
-from trypact.clock import now_us
 from trypact.outbox import Message
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.contracts.inventory import Place, refund_rank
 from trypact_shop.contracts.validation import TEXT_CHARACTERS_MAX

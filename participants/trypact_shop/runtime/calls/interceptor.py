@@ -6,7 +6,7 @@ apply to the SDK's own methods.
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc
@@ -16,7 +16,6 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from trypact import TrypactError
-from trypact.participant.grpc.server import AddServices
 
 from trypact_shop.access import RIGHTS
 from trypact_shop.contracts.errors import Invalid, NotAnswering, ShopError
@@ -30,7 +29,9 @@ ERROR_DOMAIN = "shop.trypact"
 _PACKAGE = "trypact_shop.v1."
 
 
-def intercepted(servicers: Servicers, keys: Keys, database_error: type[Exception]) -> AddServices:
+def intercepted(
+    servicers: Servicers, keys: Keys, database_error: type[Exception]
+) -> Callable[[grpc.aio.Server], None]:
     """Return a function that adds servicers to a server, behind the interceptor.
 
     Args:

@@ -12,8 +12,7 @@ from typing import Any, TypeVar
 
 import grpc.aio
 from google.protobuf.message import Message
-from trypact.protocol.channels import AsyncChannel, Connector
-from trypact.protocol.connection_faults import Fault, Peer
+from trypact.contrib.services import service_channel
 
 from trypact_shop.credentials.keys import load_keys, with_key
 from trypact_shop.runtime.process.endpoints import endpoint_of, environment_variable
@@ -36,9 +35,13 @@ async def channel_to(
     """
     keys = load_keys(caller)
     remedy = f"check that it is running, and its address ({environment_variable(participant)})"
-    peer = Peer(participant, {Fault.UNREACHABLE: remedy})
-    connector = Connector(logger, peer=peer, tls=lambda address: None)
-    async with AsyncChannel(connector, endpoint_of(participant), interceptors) as channel:
+    async with service_channel(
+        endpoint_of(participant),
+        name=participant,
+        remedy=remedy,
+        logger=logger,
+        interceptors=interceptors,
+    ) as channel:
         yield with_key(channel, keys, participant, timeout_s)
 
 

@@ -14,13 +14,11 @@ from functools import partial
 from importlib.util import find_spec
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
+from trypact.contrib.services import hide_secrets, url_problem
 from trypact.errors import InvalidRequest
 from trypact.inbox import Consumer, Delivery, Inbox
-from trypact.inbox.consumer import Handler
-from trypact.outbox import Outbox, Publisher, Relay, RelayConfig
-from trypact.protocol.extras import install_hint
-from trypact.protocol.urls import hide_secrets, url_problem
+from trypact.outbox import Message, Outbox, Publisher, Relay, RelayConfig
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.events import GROUPS, TOPICS
@@ -63,7 +61,7 @@ def publishing(url: str, engine: Engine, outbox: Outbox) -> AbstractAsyncContext
 
 
 def consuming(
-    url: str, engine: Engine, inbox: Inbox, handler: Handler
+    url: str, engine: Engine, inbox: Inbox, handler: Callable[[Message, Connection], object]
 ) -> AbstractAsyncContextManager[None]:
     """Handle the topics of an inbox's group in the background; see `_using`."""
 
@@ -123,7 +121,8 @@ def open_broker(url: str) -> AbstractAsyncContextManager[Broker]:
         raise Invalid("events", problem, _ALLOWED)
     connect, library, extra = _BROKERS[scheme]
     if find_spec(library) is None:
-        raise Invalid("events", f"{scheme} needs {library}; {install_hint(extra)}", _ALLOWED)
+        remedy = f'in a clone of trypact, run: pip install ".[{extra}]"'
+        raise Invalid("events", f"{scheme} needs {library}; {remedy}", _ALLOWED)
     try:
         return connect(url)
     except (InvalidRequest, ValueError) as error:

@@ -36,8 +36,8 @@ from sqlalchemy.engine.mock import MockConnection
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, OperationalError
 from sqlalchemy.schema import CreateColumn
 from trypact import Call, Refuse
+from trypact.contrib.services import hide_secrets, url_problem
 from trypact.fence import postgresql_engine, sqlite_engine
-from trypact.protocol.urls import hide_secrets, url_problem
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.persistence.bulk_insert import insert_all

@@ -16,8 +16,8 @@ from redis import Redis
 from redis.backoff import ConstantBackoff
 from redis.exceptions import RedisError
 from redis.retry import Retry
+from trypact.contrib.services import url_problem
 from trypact.fence import Fence, RedisFence
-from trypact.protocol.urls import url_problem
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.process.exit_with_parent import exit_with_parent

@@ -2,7 +2,7 @@
 
 import os
 
-from trypact.protocol.urls import has_secret, hide_secrets
+from trypact.contrib.services import hide_secrets
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid
@@ -96,7 +96,7 @@ def public_address(variable: str, default: str) -> str:
 
 def without_secret(name: str, address: str) -> str:
     """Return an address or a URL. Raises Invalid if it has a password or a token."""
-    if has_secret(address):
+    if hide_secrets(address) != address:
         allowed = "an address without a password or a token, because pages and logs show it"
         raise Invalid(name, repr(hide_secrets(address)), allowed)
     return address

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from trypact.protocol.urls import hide_secrets
+from trypact.contrib.services import hide_secrets
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.process.endpoints import COORDINATOR, COORDINATOR_VARIABLE, ENDPOINTS

@@ -15,7 +15,7 @@ from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from trypact.protocol.http_host import HostCheck
+from trypact.contrib.services import HostCheck
 
 from trypact_shop.contracts.errors import (
     Conflict,

@@ -10,7 +10,7 @@ from typing import Annotated, TypeVar
 
 import httpx
 import msgspec
-from trypact.protocol.urls import url_problem
+from trypact.contrib.services import url_problem
 
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.contracts.validation import PARCEL_NUMBER_CHARACTERS_MAX

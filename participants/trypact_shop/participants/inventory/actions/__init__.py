@@ -14,13 +14,14 @@ from trypact_shop.participants.inventory.actions.reserve import Reserve
 from trypact_shop.participants.inventory.actions.return_goods import Return
 from trypact_shop.participants.inventory.actions.write_off import WriteOff
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "inventory"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    inventory = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    inventory = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     inventory.tcc(RESERVE, handler=Reserve)
     inventory.tcc(DEDUCT, handler=Deduct)
     inventory.tcc(RELEASE, handler=Release)

@@ -38,13 +38,14 @@ from trypact_shop.participants.order.actions.timers import (
     settle_due,
 )
 from trypact_shop.runtime.persistence.database import BATCH_DELAY_S
+from trypact_shop.runtime.process.failpoint import failpoint
 
 NAME = "order"
 
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    order = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    order = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S, observer=failpoint())
     order.tcc(CREATE, handler=Create)
     order.tcc(PAY, handler=Pay)
     order.tcc(CANCEL, handler=CancelOrder)

@@ -9,8 +9,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from sqlalchemy import Boolean, Connection, bindparam, case, func, select, update
-from trypact import Call, Refuse, batch_handler
-from trypact.replays import forbid_replay
+from trypact import Call, Refuse, batch_handler, forbid_replay
 
 from trypact_shop.contracts import actors
 from trypact_shop.contracts.order import CreateRequest

@@ -8,8 +8,7 @@ from typing import Any, TypeVar
 
 import trypact
 from sqlalchemy import Engine
-from trypact import Refuse, RetryLater
-from trypact.ids import new_xid
+from trypact import Refuse, RetryLater, new_xid
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import Delivery, Sale, business_of

@@ -8,9 +8,9 @@ from typing import Any
 
 import trypact
 from sqlalchemy import Engine
-from trypact.clock import now_us
 
 from trypact_shop.access import WAREHOUSE
+from trypact_shop.clock import now_us
 from trypact_shop.contracts.business import Business
 from trypact_shop.contracts.errors import (
     Conflict,

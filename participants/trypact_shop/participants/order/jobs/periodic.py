@@ -8,8 +8,8 @@ from functools import partial
 
 import trypact
 from sqlalchemy import Connection, Engine, delete
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.participants.order.api import submit
 from trypact_shop.participants.order.storage import queries
 from trypact_shop.participants.order.storage.tables import order_operate_log

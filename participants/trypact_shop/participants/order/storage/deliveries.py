@@ -15,9 +15,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection, insert, select, update
-from trypact import Call
+from trypact import Call, forbid_replay
 from trypact.outbox import Message
-from trypact.replays import forbid_replay
 
 from trypact_shop.contracts.business import Delivery
 from trypact_shop.contracts.validation import ID_MAX

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import Connection
+from trypact import derived_id
 from trypact.outbox import Message
-from trypact.replays import derived_id
 
 from trypact_shop.contracts import events
 from trypact_shop.contracts.events import Event

@@ -16,8 +16,8 @@ from sqlalchemy import (
     update,
 )
 from trypact import Refuse, RetryLater
-from trypact.clock import now_us
 
+from trypact_shop.clock import now_us
 from trypact_shop.contracts import actors
 from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.participants.order.storage import events

@@ -1,0 +1,8 @@
+"""The clock of the shop's services."""
+
+import time
+
+
+def now_us() -> int:
+    """Return microseconds since 1970-01-01T00:00Z."""
+    return time.time_ns() // 1_000
