@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import aiohttp
 import trypact
 from aiohttp import web
-from trypact.ids import new_xid
+from trypact import new_xid
 
 from tests.bench.transfer.loads import MONEY
 

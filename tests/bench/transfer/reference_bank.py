@@ -12,6 +12,7 @@ import asyncio
 import json
 import re
 import sys
+import time
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -19,7 +20,6 @@ from typing import Any
 import grpc.aio
 import psycopg
 from sqlalchemy import create_engine, text
-from trypact.clock import now_us
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
 from tests.bench.transfer.loads import SQL
@@ -114,7 +114,8 @@ class OneRoundTrip(participant_pb2_grpc.ParticipantServiceServicer):
 def _fence_values(item: Item) -> dict[str, Any]:
     call = item.call
     key = {"xid": call.xid, "branch": call.branch_id}
-    return {**key, "action": call.action, "now": now_us(), "not_after": call.not_after_us}
+    now_us = time.time_ns() // 1_000  # noqa: TID251
+    return {**key, "action": call.action, "now": now_us, "not_after": call.not_after_us}
 
 
 def _all_ok(items: Sequence[Item]) -> participant_pb2.CallStreamResponse:

@@ -18,7 +18,7 @@ MIGRATIONS = (
     "sdk/trypact/django/migrations/[0-9]*.py",
 )
 FORMATS = "tests/**/upgrade/formats"
-ROUTINES = "sdk/trypact/fence/routines/*.sql"
+ROUTINES = "sdk/trypact/fence/*routines"
 # The changelog names this command if users must install the routines again.
 INSTALL_ROUTINES = "trypact fence sql"
 
@@ -63,8 +63,11 @@ def fence_routines(released: Path, current: Path) -> Iterator[str]:
     before, now = (
         (tree / "CHANGELOG.md").read_text().count(INSTALL_ROUTINES) for tree in (released, current)
     )
-    for path in _paths(released, ROUTINES):
-        old, new = _code(released / path), _code(current / path)
+    # A release may have the folder under another name.
+    folder = min(_paths(current, ROUTINES))
+    for file in _paths(released, f"{ROUTINES}/*.sql"):
+        path = folder / file.name
+        old, new = _code(released / file), _code(current / path)
         for part in set(_INTERFACE.findall(old)) - set(_INTERFACE.findall(new)):
             yield f"{path}: no longer has {part}"
         if old != new and now <= before:

@@ -7,8 +7,9 @@ import shutil
 import subprocess
 import tarfile
 import tomllib
+from configparser import ConfigParser
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from trypact_coordinator.core.transaction import Transaction
@@ -77,9 +78,20 @@ def extract_release(folder: Path, repository: Path = ROOT, release: Release | No
         # Python has filters since 3.11.4, and Debian 12 has 3.11.2.
         files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(folder)
-    found = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
-    if found != version:
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    if (found := project["version"]) != version:
         raise ValueError(f"{RECORD}: the commit has version {found}, not {version}")
+    _write_metadata(folder / f"sdk/trypact-{version}.dist-info", project)
+
+
+def _write_metadata(folder: Path, project: dict[str, Any]) -> None:
+    """Hide the installed entry points, which may name modules that the release does not have."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "METADATA").write_text(f"Name: trypact\nVersion: {project['version']}\n")
+    entry_points = ConfigParser()
+    entry_points.read_dict(project.get("entry-points", {}))
+    with (folder / "entry_points.txt").open("w") as file:
+        entry_points.write(file)
 
 
 def environment_of(tree: Path) -> dict[str, str]:
