@@ -52,7 +52,7 @@ def move(connection: Connection, source: str, target: str, n: int) -> bool:
 
 
 async def main(url: str, quantity: int) -> None:
-    # Services should use a pool: PsycopgFence(pool.connection).
+    # In a service, give the fence a pool that no request uses: PsycopgFence(fence_pool.connection).
     fence = PsycopgFence(lambda: psycopg.connect(url, connect_timeout=3))
     fence.create_tables()
     with psycopg.connect(url) as connection:

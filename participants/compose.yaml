@@ -64,8 +64,8 @@ services:
     image: postgres:15-bookworm
     restart: unless-stopped
     networks: [shop]
-    # Ten participants have up to 16 connections each, and three coordinators up to 8 each.
-    command: [postgres, -c, max_connections=200]
+    # Ten participants have two pools of 16 connections each, and three coordinators up to 8 each.
+    command: [postgres, -c, max_connections=400]
     environment:
       POSTGRES_USER: trypact
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?put POSTGRES_PASSWORD into participants/.env}

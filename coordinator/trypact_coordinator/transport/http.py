@@ -55,7 +55,11 @@ _CHECK_TIMEOUT_S = 1.0
 # A failure of a URL is logged again if it has not occurred for this time.
 _LOG_AGAIN_S = 120.0
 _HEADERS = {"user-agent": "trypact", "accept": http_wire.JSON, "accept-encoding": "identity"}
-_TIMED_OUT = Unknown("no answer within the call's timeout", Failure.TIMED_OUT)
+_TIMED_OUT = Unknown(
+    "no answer within the call's timeout; if its web workers all wait for transactions, serve the "
+    "participant in a process of its own",
+    Failure.TIMED_OUT,
+)
 _CLOSED = Unknown("the coordinator has closed the connection")
 # The results of X509_verify_cert in OpenSSL. Any other one stands for an unknown authority.
 _VERIFY_FAULTS = {

@@ -22,7 +22,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy.engine.interfaces import DBAPIConnection
 
 from trypact._database.dialects import Backend
-from trypact._database.errors import is_lock_wait
+from trypact._database.errors import driver_message, is_lock_wait
+from trypact._database.loaded_types import is_loaded_type
 from trypact._database.outage_log import OutageLog
 from trypact._database.queries import Result
 from trypact._database.time_limits import TimeLimits, note_failure
@@ -40,6 +41,10 @@ _CAUSES = "a connection is silent, a table is locked or a handler is slow"
 _OVERDUE = (
     "a local transaction has passed its deadline of {:g} s, because {}; a larger call_timeout "
     "gives a handler more time"
+)
+_POOL_TIMEOUT = (
+    "{}; if the database is up and requests hold all connections, give the participant a pool of "
+    "its own; see docs/how-to/frameworks.md#connections"
 )
 
 
@@ -84,7 +89,11 @@ class DeadlineMonitor:
 
     @contextmanager
     def watching(self, limits: TimeLimits) -> Iterator[Watch]:
-        """Watch a local transaction. Raises FenceUnavailable if it fails after its deadline."""
+        """Watch a local transaction.
+
+        Raises FenceUnavailable if it fails after its deadline, or gets no connection from a pool of
+        psycopg.
+        """
         seconds = limits.deadline_ms / 1_000
         watch = Watch(time.monotonic() + seconds, current_worker())
         with self._lock:
@@ -99,6 +108,8 @@ class DeadlineMonitor:
         try:
             yield watch
         except Exception as error:
+            if watch.taken_at == math.inf and _is_pool_timeout(error):
+                raise FenceUnavailable(_POOL_TIMEOUT.format(driver_message(error))) from error
             if time.monotonic() >= watch.deadline:
                 raise FenceUnavailable(_OVERDUE.format(seconds, _CAUSES)) from error
             if not is_lock_wait(error):
@@ -198,6 +209,12 @@ class DeadlineMonitor:
             driver = None if watch.session else waiting_connection(watch.worker)
             if driver and (session := self._sessions.get(driver)) and session.is_obsolete:
                 _shut_down(session)
+
+
+def _is_pool_timeout(error: Exception) -> bool:
+    # Django wraps the error.
+    errors = (error, error.__cause__)
+    return any(is_loaded_type(each, "psycopg_pool", "PoolTimeout") for each in errors)
 
 
 def _query(connection: _Connection, statement: str) -> Result:

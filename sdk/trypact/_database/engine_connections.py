@@ -24,6 +24,7 @@ from trypact._database.dialects.backend import send
 from trypact._database.dialects.postgresql import adapt_checkout, prepare_engine
 from trypact._database.dialects.sqlite import SqliteFile, file_of
 from trypact._database.errors import driver_message, is_read_only
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact._database.time_limits import TimeLimits
 from trypact._private_names import private_attribute
 from trypact.errors import FenceUnavailable, TrypactError
@@ -42,10 +43,16 @@ _WATCH = "trypact.watch"
 
 
 class EngineConnections:
-    """The connections of an engine. With an async driver, `connect` needs a greenlet."""
+    """The connections of an engine. With an async driver, `connect` needs a greenlet.
 
-    def __init__(self, engine: Engine) -> None:
+    Args:
+        engine: the user's engine.
+        uses_fence_pool: whether the connections come from the second pool, which fences share.
+    """
+
+    def __init__(self, engine: Engine, *, uses_fence_pool: bool = False) -> None:
         self._engine = engine
+        self._uses_fence_pool = uses_fence_pool
         self.backend = backend = backend_of(engine.dialect.name)
         if engine.dialect not in _monitors:
             _monitors[engine.dialect] = _monitor(engine) if backend.has_server else file_of(engine)
@@ -56,10 +63,10 @@ class EngineConnections:
         """Provide a connection. Raises FenceUnavailable if there is none."""
         monitor = self._monitor
         if isinstance(monitor, SqliteFile):
-            with monitor.unchanged(), self._engine.connect() as connection:
+            with monitor.unchanged(), self._take() as connection:
                 yield connection
             return
-        with monitor.watching(limits) as watch, _checkout(self._engine, watch) as connection:
+        with monitor.watching(limits) as watch, self._take_watched(watch) as connection:
             run, discard = partial(send, connection), partial(_discard, connection)
             try:
                 with self.backend.limited_session(limits, run, discard):
@@ -70,23 +77,26 @@ class EngineConnections:
                     monitor.replace_connections()
                 raise
 
+    def _take(self) -> Connection:
+        engine = self._engine
+        return connect_in_fence_pool(engine) if self._uses_fence_pool else engine.connect()
+
+    def _take_watched(self, watch: Watch) -> Connection:
+        token = _own_checkout.set((self._engine.dialect, watch))
+        try:
+            return self._take()
+        except TrypactError:
+            raise
+        except Exception as error:
+            # Not all errors of async drivers are wrapped.
+            raise FenceUnavailable(driver_message(error)) from error
+        finally:
+            _own_checkout.reset(token)
+
 
 def _discard(connection: Connection) -> None:
     if not connection.closed:
         connection.invalidate()
-
-
-def _checkout(engine: Engine, watch: Watch) -> Connection:
-    token = _own_checkout.set((engine.dialect, watch))
-    try:
-        return engine.connect()
-    except TrypactError:
-        raise
-    except Exception as error:
-        # Not all errors of async drivers are wrapped.
-        raise FenceUnavailable(driver_message(error)) from error
-    finally:
-        _own_checkout.reset(token)
 
 
 def _monitor(engine: Engine) -> DeadlineMonitor:

@@ -6,7 +6,6 @@ all runs with the same xid share one transaction.
 """
 
 import logging
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -18,7 +17,6 @@ from trypact import errors
 from trypact.action import Action
 from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
-from trypact.client._own_participants import admission
 from trypact.client._propagation import (
     DECLARATION_REMEDY,
     TransactionContext,
@@ -79,9 +77,6 @@ class BranchRegistrar:
         self._exit_stack = ExitStack()
         # None before the block, True inside, False after it.
         self._entered: bool | None = None
-        self._opening_thread = threading.get_ident()
-        # By action: a tcc branch, for whose Confirm the commit may wait.
-        self._to_confirm: dict[str, Branch] = {}
 
     def _enter(self) -> None:
         """Enter the block's context managers. Raises InvalidRequest if entered before."""
@@ -145,20 +140,14 @@ class BranchRegistrar:
         branch = self._with_id(branch)
         # Set here, because the steps below do not run if the caller never awaits them.
         self._context.unsettled[branch.id] = f"the Try of {branch.id} was never awaited"
-        if branch.kind is Kind.TCC:
-            self._to_confirm[branch.action] = branch
-        admit = admission(self._rpc_client, [branch], self._opening_thread)
         result_type = action.result if isinstance(action, Action) else returns
-        return self._try_steps(branch, result_type, admit)
+        return self._try_steps(branch, result_type)
 
-    def _try_steps(self, branch: Branch, returns: Any, admit: RpcSteps[None]) -> RpcSteps[Any]:
+    def _try_steps(self, branch: Branch, returns: Any) -> RpcSteps[Any]:
         # Again: a task may run this after the end of the block.
         self._require_open(branch.action)
         unsettled = self._context.unsettled
         try:
-            yield from admit
-            # These steps may have waited.
-            self._require_open(branch.action)
             outcome = yield from self._register(branch)
         except errors.AlreadyCancelled as error:
             raise _as_refusal((yield from self._cancellation_error(error))) from error
@@ -445,7 +434,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             f"another thread may have hidden its calls; {DECLARATION_REMEDY}"
         )
 
-    def _commit(self, admit: RpcSteps[None]) -> RpcSteps[None]:
+    def _commit(self) -> RpcSteps[None]:
         """Send Commit. Does nothing for an empty block that requires no participant."""
         if failure := self._unsettled_error() or self._empty_block_error():
             yield from self._rollback(str(failure))
@@ -460,7 +449,6 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             **self._context.report(),
         )
         try:
-            yield from admit
             yield from self._ensure_begun()
             outcome = yield from self._rpc_client.call_for_outcome(
                 _rpc.COMMIT, guarded(request), self.xid
@@ -506,10 +494,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         self._context.has_ended = True
         if error is not None:
             return self._rollback(describe_exit(error))
-        # The block may have taken a connection after its last Try.
-        awaits_confirms = self._wait_until in (parse_wait_until(None), WaitUntil.SETTLED.number)
-        awaited = self._to_confirm.values() if awaits_confirms else ()
-        return self._commit(admission(self._rpc_client, awaited))
+        return self._commit()
 
 
 class JoinedTransactionBase(BranchRegistrar):

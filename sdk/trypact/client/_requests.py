@@ -9,7 +9,6 @@ from trypact._validation import require_number, require_text
 from trypact.call import encode_value
 from trypact.client import _rpc
 from trypact.client._open_transaction import warn_of_open_transaction
-from trypact.client._own_participants import admission
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch
 from trypact.client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
@@ -92,8 +91,6 @@ def execute(
     listed = with_ids(branches)
     for branch in listed:
         write_branch(branch, request.branches.add())
-    if request.wait_until != WaitUntil.BEGUN.number:
-        yield from admission(rpc_client, listed)
     warn_of_open_transaction(begin.name)
     outcome = yield from rpc_client.call_for_outcome(_rpc.EXECUTE, request, begin.xid)
     return raise_if_cancelled(outcome)

@@ -180,14 +180,12 @@ class RpcClient:
         request_timeout: seconds for a call with all its retries, unless the call has its own.
         clock: returns monotonic seconds.
         random: returns a number between 0 and 1, for the jitter of retries and the first address.
-        is_simulated: whether the coordinator is that of `trypact.testing`, which calls no route.
     """
 
     endpoint: str
     request_timeout: float
     clock: Callable[[], float] = time.monotonic
     random: Callable[[], float] = random.random
-    is_simulated: bool = False
     routes: Routes = field(init=False)
 
     def __post_init__(self) -> None:

@@ -87,7 +87,6 @@ class ExternalFence(Fence[Effect]):
             )
         super().__init__(fence.store, now=fence.now)
         self.is_async = fence.is_async
-        self.pool = fence.pool
         self._fence = fence
 
     def run(self, calls: Sequence[IncomingCall], work: Work[Effect]) -> list[CallResult]:

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from trypact._database.after_transaction import running_callbacks
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_lock_wait
-from trypact._database.pools import ObservedPool
 from trypact.call import IncomingCall, Ok, Refused, encode_checked
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
@@ -86,8 +85,6 @@ class Fence(Generic[HandleT]):
     dialect = ""
     # The schemas that its connections rename.
     schemas: "Schemas" = ()
-    # The pool of its connections.
-    pool = ObservedPool()
 
     def __init__(self, store: RowStore[HandleT], *, now: Callable[[], int] = now_us) -> None:
         self.store = store

@@ -174,7 +174,6 @@ class Environment(Client):
             self._rpc_client.request_timeout,
             bridge.loop.time,
             lambda: 0.5,
-            is_simulated=True,
         )
         for name, participant in self._participants.items():
             self._endpoints[name] = InProcessParticipant(participant, threads=self._threads)

@@ -57,7 +57,6 @@ def opened_on_thread(
             opened.endpoint,
             clock=lambda: environment.elapsed,
             random=lambda: 0.5,
-            is_simulated=True,
         ),
         lambda step: opened.run(lambda _: run_steps(_only(step))),
     )

@@ -12,11 +12,12 @@ import pytest
 import redis
 from django.db import connections
 from psycopg_pool import ConnectionPool
-from sqlalchemy import URL, create_engine, make_url
+from sqlalchemy import URL, Connection, Engine, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
 from trypact import new_xid
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.call import IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import Refuse
@@ -46,6 +47,7 @@ SETTINGS = {
     "postgresql": "SELECT pg_backend_pid(), name, setting FROM pg_settings",
     "mysql": "SHOW VARIABLES WHERE Variable_name RLIKE 'timeout|isolation|autocommit|thread_id'",
 }
+NOT_DURABLE = "PRAGMA synchronous = NORMAL"
 OPTIONS = ("autocommit", "isolation_level", "prepare_threshold", "_read_timeout", "socket_timeout")
 
 
@@ -108,19 +110,23 @@ async def test_fence_outbox_and_inbox_leave_an_engine_unchanged(
     given = create(url, pool_size=1, max_overflow=0, pool_pre_ping=True)
     engine = given.sync_engine if is_async else given
 
-    def state() -> object:
-        with engine.connect() as connection:
+    def state(connect: Callable[[Engine], Connection] = Engine.connect) -> object:
+        with connect(engine) as connection:
             pooled = connection.connection
             found = settings(pooled, engine.dialect.name)
             return found, attributes(engine, engine.dialect, engine.pool, pooled.driver_connection)
 
     def check() -> None:
         if "sqlite" in name:
-            with engine.connect() as connection:
-                connection.exec_driver_sql("PRAGMA synchronous = NORMAL")
+            event.listen(engine, "connect", lambda new, _: new.cursor().execute(NOT_DURABLE))
+        # This wraps `dispose` of the engine's pool.
+        connect_in_fence_pool(engine).close()
         before, outbox, inbox = state(), Outbox(), Inbox("shop")
         fence = fences.AsyncSqlAlchemyFence if is_async else fences.SqlAlchemyFence
         check_fence(partial(fence, given), state)
+        # Behind a pooler, the fence's sessions are those of the application too.
+        connect_in_fence_pool(engine).invalidate()
+        check_fence(partial(fence, given), partial(state, connect_in_fence_pool))
 
         with engine.begin() as connection:
             outbox.create_tables(connection)

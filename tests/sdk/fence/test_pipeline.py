@@ -11,6 +11,7 @@ from psycopg import errors
 from sqlalchemy.orm import Session
 from trypact import Call, Refuse
 from trypact._database.adapters.psycopg_pipeline import run_directly, run_pipeline
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.call import Ok, Refused
 
 from tests.sdk.fence.inventory import Inventory, call
@@ -129,7 +130,7 @@ def test_handler_needs_few_round_trips_and_no_planning_after_a_refusal(
     inventory.participant.message("read")(read)
     assert [deliver(str(n)) for n in range(7)] == [Ok()] * 7
     assert deliver("refused", refuses=True) == Refused("no")
-    with inventory.store.engine.connect() as connection:
+    with connect_in_fence_pool(inventory.store.engine) as connection:
         wire = connection.connection.driver_connection.pgconn
 
     with (tmp_path / "trace").open("w") as trace:

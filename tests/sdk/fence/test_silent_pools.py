@@ -1,7 +1,7 @@
 """The idle connections of a pool go silent, while new connections work.
 
 Each pool has the settings that the guides advise, so it tests a connection before trypact gets it.
-The application has opened the connections, so trypact has never seen them.
+The test opens the connections, so no local transaction has used them.
 """
 
 import asyncio
@@ -27,6 +27,8 @@ from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
 from trypact._database import deadline, time_limits
+from trypact._database.engine_connections import EngineConnections
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.call import IncomingCall, Ok
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable
@@ -111,9 +113,13 @@ def run_try(fence: Any, handler: Callable[[], object] = bool) -> None:
 
 @contextmanager
 def filled(engine: Engine) -> Iterator[None]:
+    """Fill the pools of the application and of the fence."""
+    # A later listener would make the fence replace its connections.
+    EngineConnections(engine)
     with ExitStack() as stack:
         for _ in range(POOL_SIZE):
             stack.enter_context(engine.connect())
+            stack.enter_context(connect_in_fence_pool(engine))
     try:
         yield
     finally:
@@ -127,6 +133,8 @@ def test_pre_ping_ends_at_the_deadline(database: Database, source: str) -> None:
     with filled(engine):
         fence = fences.SqlAlchemyFence(engine if source == "engine" else sessionmaker(engine))
         database.check_recovery(partial(run_try, fence))
+        # The ping of a silent connection would never end here.
+        engine.connect().close()
 
 
 @pytest.mark.parametrize("source", ["engine", "sessionmaker", "relay"])
@@ -145,6 +153,8 @@ async def test_async_pre_ping_ends_at_the_deadline(
             else:
                 given = engine if source == "engine" else async_sessionmaker(engine)
                 database.check_recovery(partial(run_try, fences.AsyncSqlAlchemyFence(given)))
+            # In `dispose`, asyncpg would wait for the silent connections of the unused pool.
+            database.close_connections()
 
     await greenlet_spawn(check)
 
@@ -257,7 +267,7 @@ def test_deadline_leaves_the_callers_connection_open_while_the_pool_is_empty(
             run_try(fence)
         driver.execute("SELECT 1")
 
-    with engine.connect() as connection:
+    with connect_in_fence_pool(engine) as connection:
         view(connection.connection.driver_connection)
     engine.dispose()
 

@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Participant, Places, Refuse, statement
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.call import Ok, Refused
 from trypact.clock import now_us
 from trypact.enums import Operation
@@ -265,7 +266,7 @@ def test_statements_and_their_fence_rows_need_few_round_trips(
     # A group reads the key of its table once in a second.
     monkeypatch.setattr("trypact.participant.sql.columns.AGE_MAX_S", math.inf)
     assert inventory.together(call("try", "first"), call("try", "second")) == [Ok()] * 2
-    with inventory.store.engine.connect() as connection:
+    with connect_in_fence_pool(inventory.store.engine) as connection:
         wire = connection.connection.driver_connection.pgconn
 
     with (tmp_path / "trace").open("w") as trace:
@@ -276,7 +277,7 @@ def test_statements_and_their_fence_rows_need_few_round_trips(
     # F is a message of the client, and the server ends each exchange with ReadyForQuery.
     messages = re.findall(r"\t([FB])\t\d+\t(\w+)", (tmp_path / "trace").read_text())
     assert messages.count(("B", "ReadyForQuery")) == round_trips
-    with inventory.store.engine.connect() as connection:
+    with connect_in_fence_pool(inventory.store.engine) as connection:
         assert not connection.connection.driver_connection.autocommit
 
 

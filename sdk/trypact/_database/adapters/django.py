@@ -35,7 +35,6 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.pools import PsycopgPool
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
@@ -59,19 +58,6 @@ def in_users_thread() -> Iterator[None]:
         _in_users_thread.reset(token)
 
 
-class _DjangoPool(PsycopgPool):
-    """The pool of `OPTIONS["pool"]`. A request keeps its connection from its first query on."""
-
-    release = "call close() of Django's connection, outside of atomic() and ATOMIC_REQUESTS"
-
-    def __init__(self, using: str) -> None:
-        super().__init__(lambda: getattr(connections[using], "pool", None))
-        self._using = using
-
-    def is_held_by_caller(self) -> bool:
-        return connections[self._using].connection is not None and self._find() is not None
-
-
 class DjangoDatabase(SqlDatabase):
     """The database with an alias of `DATABASES`. Raises ValueError for Oracle."""
 
@@ -79,7 +65,6 @@ class DjangoDatabase(SqlDatabase):
         super().__init__(dialect_of(connections[using]))
         self._monitor = DeadlineMonitor(self.backend) if self.backend.has_server else None
         self._using = using
-        self.pool = _DjangoPool(using)
         # By name, because Django's tests change the name after the fence is created.
         self._file_of = cache(SqliteFile)
 

@@ -27,7 +27,6 @@ from trypact._database.adapters.sql_text import find_transaction_end, is_write, 
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_interruption
-from trypact._database.pools import ObservedPool
 from trypact._database.queries import Result, result_of
 from trypact._database.running_handler import others_allowed, running_handler
 from trypact._database.time_limits import TimeLimits
@@ -411,8 +410,6 @@ class SqlTransaction(SqlConnection):
 
 class SqlDatabase(ABC):
     """A SQL database, reached through one library."""
-
-    pool = ObservedPool()
 
     def __init__(self, dialect: Dialect, schemas: Schemas = ()) -> None:
         self.dialect = dialect

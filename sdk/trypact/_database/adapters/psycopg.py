@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import psycopg
 from psycopg import Connection, Cursor
@@ -24,8 +24,6 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.loaded_types import is_loaded_type
-from trypact._database.pools import PsycopgPool
 from trypact._database.running_handler import running_transaction
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
@@ -57,11 +55,6 @@ class PsycopgDatabase(SqlDatabase):
         super().__init__(dialect_named("postgresql", "psycopg"))
         self._monitor = DeadlineMonitor(self.backend)
         self._connect = connect
-        owner: Any = getattr(connect, "__self__", None)
-        is_pool = is_loaded_type(owner, "psycopg_pool", "ConnectionPool")
-        # Behind another function, the first connection reveals the pool.
-        self._known_pool: ConnectionPool | None = owner if is_pool else None
-        self.pool = PsycopgPool(lambda: self._known_pool)
 
     @contextmanager
     def begin(
@@ -98,7 +91,6 @@ class PsycopgDatabase(SqlDatabase):
         """Provide an idle connection, and skip those that a failover has made obsolete."""
         while True:
             with self._connect() as connection:
-                self._known_pool = getattr(connection, "_pool", None)
                 if connection.info.transaction_status is not TransactionStatus.IDLE:
                     raise ParticipantError("the fence got a connection with an open transaction")
                 if connection.info.encoding == "ascii":

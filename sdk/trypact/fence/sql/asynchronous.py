@@ -21,10 +21,11 @@ from trypact.fence.sql.sqlalchemy import database_and_table
 class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
     """A fence in the database of an engine of SQLAlchemy's asyncio extension.
 
+    It uses a second pool and the application's sessions as `SqlAlchemyFence` does.
+
     Args:
         engine: an async engine of SQLite (a file; see `async_sqlite_engine`), PostgreSQL, MySQL or
-            MariaDB. Each call uses one of its connections while the handler runs. Or the
-            application's `async_sessionmaker` or `async_scoped_session`; see `SqlAlchemyFence`.
+            MariaDB. Or the application's `async_sessionmaker` or `async_scoped_session`.
         table: the result of `fence_table`, if the service's migrations create it.
         now: returns microseconds since 1970-01-01T00:00Z.
 

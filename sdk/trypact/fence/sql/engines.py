@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # A PostgreSQL connection that was idle for longer is tested before its next use.
 TESTED_AFTER_S = 1.0
-# One connection for each of a participant's workers, and as many for spare workers and the service.
+# One connection for each of a participant's workers, and as many for spare workers and cleanup.
 _POOL = {"pool_size": 8, "max_overflow": 8}
 # With these options of libpq, the kernel closes a connection whose peer has been gone for 20 s.
 _KEEPALIVES = {
@@ -81,9 +81,15 @@ def _file(database: str | Path | URL) -> URL:
     return url
 
 
+def is_in_memory(url: URL) -> bool:
+    """Whether a URL names a SQLite database in memory."""
+    has_no_file = url.database in (None, "", ":memory:") or "mode" in url.query
+    return has_no_file and url.get_backend_name() == "sqlite"
+
+
 def require_file(url: URL) -> None:
     """Raise ValueError for a SQLite database in memory."""
-    if url.database in (None, "", ":memory:") or "mode" in url.query:
+    if is_in_memory(url):
         raise ValueError("a participant's SQLite database must be a file, not in memory")
 
 

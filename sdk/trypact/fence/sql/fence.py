@@ -36,7 +36,6 @@ class SqlFence(Fence[HandleT]):
         self.database = database
         self.dialect = database.dialect.name
         self.schemas = database.schemas
-        self.pool = database.pool
         self.has_short_lock_waits = backend_of(self.dialect).has_short_lock_waits
         self.is_async = database.dialect.is_async
         self.groups_calls = backend_of(self.dialect).has_server

@@ -20,7 +20,7 @@ class PsycopgFence(SqlFence[Connection[Any]]):
 
     Args:
         connect: returns a context manager that provides a connection for one call, for example the
-            `connection` method of a `psycopg_pool.ConnectionPool`, or
+            `connection` method of a `psycopg_pool.ConnectionPool` that only the fence uses, or
             `lambda: psycopg.connect(url)`. Concurrent calls need separate connections.
         table: the name of the fence's table, optionally with its schema.
         now: returns microseconds since 1970-01-01T00:00Z.

@@ -25,7 +25,6 @@ from trypact.errors import (
 from trypact.participant.calls.answers import error_answer, to_wire
 from trypact.participant.calls.coordinator_clock import CoordinatorClock
 from trypact.participant.calls.inspection import FenceInspector
-from trypact.participant.calls.own_callers import OwnCallers
 from trypact.participant.calls.runner import Runner
 from trypact.participant.calls.scheduler import CALLS_MAX, Scheduler
 from trypact.participant.grpc.call_key import CallKey, RpcContext
@@ -160,7 +159,6 @@ class ParticipantServer:
         self._certificate = _certificate(self._name)
         self._scheduler: Scheduler | None = None
         self._inspector = FenceInspector(runner)
-        self._callers = OwnCallers(runner, is_served=lambda: True)
         self._health = _HealthServicer(self._on_ping, self._inspector)
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
@@ -214,7 +212,6 @@ class ParticipantServer:
         self._endpoint = self._advertise or bound
         await server.start()
         self._server = server
-        self._callers.start()
         if self._coordinator is not None:
             request = registration_request(
                 self._name,
@@ -280,7 +277,6 @@ class ParticipantServer:
     async def _stop(self) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._grace
-        self._callers.stop()
         self._health.stop()
         if self._registration is not None:
             await self._registration.stop()

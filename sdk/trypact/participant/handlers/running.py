@@ -71,11 +71,6 @@ class RunningHandlers:
         # For each operation: when its lock waits were last logged, and how many there were since.
         self._lock_waits: dict[str, tuple[float, int]] = {}
 
-    @property
-    def count(self) -> int:
-        """The number of handlers that run now."""
-        return len(self._runs)
-
     def context(self, calls: Sequence[Call[object]], timeout_ms: int) -> _Run:
         """Return the context manager that surrounds a handler, for one call or those of a batch."""
         return _Run(self._runs, calls[0], timeout_ms / 1000, handler_context(calls, self._observer))

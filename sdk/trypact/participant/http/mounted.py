@@ -29,7 +29,6 @@ from trypact.clock import now_us
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
 from trypact.participant.calls.answers import to_wire
 from trypact.participant.calls.inspection import FenceInspector
-from trypact.participant.calls.own_callers import OwnCallers
 from trypact.participant.calls.runner import Runner
 from trypact.participant.calls.scheduler import CALLS_MAX, ContextFactory, Overloaded, Scheduler
 from trypact.participant.handlers.actions import HandlerNotFound
@@ -66,8 +65,6 @@ class MountedParticipant:
         secret: str | Sequence[str] | None,
         registered: RegisteredKey,
         context: ContextFactory = nullcontext,
-        *,
-        needs_web_worker: bool = False,
     ) -> None:
         self._context = context
         self.runner = runner
@@ -82,11 +79,6 @@ class MountedParticipant:
         self._schedulers: dict[AbstractEventLoop, tuple[Scheduler, asyncio.Task[None]]] = {}
         self._inspectors: dict[AbstractEventLoop, FenceInspector] = {}
         self._unanswered: set[Future[Response]] = set()
-        self._callers = OwnCallers(runner, self._is_served, needs_web_worker=needs_web_worker)
-        self._callers.start()
-
-    def _is_served(self) -> bool:
-        return self._registered.is_expected or bool(self._schedulers)
 
     def submit(
         self, loop: AbstractEventLoop, headers: Mapping[str, str], body: bytes

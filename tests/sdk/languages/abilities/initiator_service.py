@@ -19,7 +19,6 @@ import grpc
 import httpx
 import trypact
 from sqlalchemy import text
-from trypact.client._own_participants import own_participants
 from trypact.contrib.httpx import propagate
 from trypact.contrib.interceptors import SyncClientInterceptor, SyncServerInterceptor
 from trypact.fence import SqlAlchemyFence, postgresql_engine
@@ -270,7 +269,6 @@ if __name__ == "__main__":
         routes.mounts[f"/{further.name}"] = further.wsgi()
     # The participants stand for other services, and share this process only to save its start. The
     # server has no limit for its threads, so the scripts can wait for them.
-    own_participants.clear()
     web = make_server("127.0.0.1", int(os.environ["PORT"]), routes, threaded=True)
     print("listening on", web.port)
     web.serve_forever()

@@ -1,15 +1,14 @@
-"""Order services that are also participants, each with the defaults of its framework.
+"""Order services that are also participants, each set up as the guide advises.
 
-`POST /VIEW/XID/HOLDS` reads from the database, keeps the connection if HOLDS is 1, and then runs a
-transaction with an action of its own process. The response has the error's class and message, or
-"confirmed". The variables are NAME, URL, COORDINATOR and DATABASE_URL.
+`POST /VIEW/XID` reads from the database, and keeps the connection while it runs a transaction with
+an action of its own process. The response has the error's class and message, or "confirmed". The
+variables are NAME, URL, COORDINATOR and DATABASE_URL.
 """
 
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 from typing import Annotated, Any
 
@@ -21,6 +20,7 @@ NAME = os.environ["NAME"]
 COORDINATOR = os.environ["COORDINATOR"]
 DATABASE = make_url(os.environ["DATABASE_URL"]).set(drivername="postgresql+psycopg")
 READ = "SELECT 1"
+REPORTS = {"slow": "SELECT pg_sleep(4)", "locked": "TABLE reports"}
 # A busy machine must not cancel an order.
 TIMEOUT_S = 120
 
@@ -42,7 +42,7 @@ def participant(name: str, fence: Any, execute: Callable[[Any, str], Any]) -> tr
     handler: Any = write_async if fence.is_async else write
     fees = trypact.Participant(name, fence=fence)
     fees.tcc("charge")(SimpleNamespace(try_=handler, confirm=handler, cancel=handler))
-    fees.saga("book")(SimpleNamespace(try_=handler, cancel=handler))
+    fees.saga("book", call_timeout=0.2)(SimpleNamespace(try_=handler, cancel=handler))
     fees.message("note")(handler)
     return fees
 
@@ -76,9 +76,9 @@ async def charge_async(xid: str, name: str = NAME) -> None:
         await asyncio.gather(tx.try_(f"{name}.charge"))
 
 
-def book_on_thread(xid: str) -> None:
-    with sync_client.transaction("order", xid=xid) as tx, ThreadPoolExecutor() as threads:
-        threads.submit(lambda: tx.try_(f"{NAME}.book", kind="saga")).result()
+def book_briefly(xid: str) -> None:
+    branches = [trypact.saga(f"{NAME}.book")]
+    sync_client.execute("order", branches, xid=xid, timeout=3, wait_until="decided")
 
 
 def note(xid: str) -> None:
@@ -88,7 +88,7 @@ def note(xid: str) -> None:
 
 SYNC_VIEWS: dict[str, Callable[[str], None]] = {
     "sync": charge,
-    "thread": book_on_thread,
+    "brief": book_briefly,
     "message": note,
     "begun": lambda xid: charge(xid, wait_until="begun"),
 }
@@ -107,14 +107,13 @@ def flask_shop() -> tuple[Any, trypact.Participant]:
         fees = participant(NAME, SqlAlchemyFence(db.session), execute_text)
     app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/trypact": fees.wsgi()})  # type: ignore[method-assign]
 
-    @app.post("/async/<xid>/<int:holds>")
-    async def async_view(xid: str, holds: int) -> str:
+    @app.post("/async/<xid>")
+    async def async_view(xid: str) -> str:
         return await answer_async(charge_async(xid))
 
-    @app.post("/<view>/<xid>/<int:holds>")
-    def sync_view(view: str, xid: str, holds: int) -> str:
-        if holds:
-            db.session.execute(text(READ))
+    @app.post("/<view>/<xid>")
+    def sync_view(view: str, xid: str) -> str:
+        db.session.execute(text(READ))
         return answer(lambda: SYNC_VIEWS[view](xid))
 
     @app.cli.command("order")
@@ -126,7 +125,7 @@ def flask_shop() -> tuple[Any, trypact.Participant]:
 
 
 def django_shop() -> trypact.Participant:
-    """Configure a project with the route and a pool, and return its participant."""
+    """Configure a project with the route and two pools, and return its participant."""
     import django
     from asgiref.sync import sync_to_async
     from django.conf import settings
@@ -140,27 +139,27 @@ def django_shop() -> trypact.Participant:
         "USER": DATABASE.username,
         "HOST": DATABASE.host,
         "PORT": DATABASE.port,
-        "OPTIONS": {"pool": True},
+        "OPTIONS": {"pool": {"timeout": TIMEOUT_S}},
     }
-    settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, DATABASES={"default": database})
+    databases = {"default": database, "fees": {**database}}
+    settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, DATABASES=databases)
     django.setup()
     from trypact.fence import DjangoFence
 
-    def sync_view(request: Any, view: str, xid: str, holds: int) -> Any:
+    def sync_view(request: Any, view: str, xid: str) -> Any:
         connection.cursor().execute(READ)
-        if not holds:
-            connection.close()
         return HttpResponse(answer(lambda: SYNC_VIEWS[view](xid)))
 
-    async def async_view(request: Any, xid: str, holds: int) -> Any:
-        if holds:
-            await sync_to_async(lambda: connection.cursor().execute(READ))()
+    async def async_view(request: Any, xid: str) -> Any:
+        await sync_to_async(lambda: connection.cursor().execute(READ))()
         return HttpResponse(await answer_async(charge_async(xid)))
 
-    fees = participant(NAME, DjangoFence(), lambda handle, sql: handle.cursor().execute(sql))
+    fees = participant(
+        NAME, DjangoFence(using="fees"), lambda handle, sql: handle.cursor().execute(sql)
+    )
     urlpatterns.append(path("trypact", fees.django_view()))
-    urlpatterns.append(path("async/<xid>/<int:holds>", async_view))
-    urlpatterns.append(path("<view>/<xid>/<int:holds>", sync_view))
+    urlpatterns.append(path("async/<xid>", async_view))
+    urlpatterns.append(path("<view>/<xid>", sync_view))
     return fees
 
 
@@ -173,15 +172,18 @@ class FastApiShop:
         from sqlalchemy.orm import sessionmaker
         from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence
 
-        self._sessions = sessionmaker(create_engine(DATABASE))
-        self._async_sessions = async_sessionmaker(create_async_engine(DATABASE))
-        self._pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
+        self._sessions = sessionmaker(create_engine(DATABASE, pool_timeout=TIMEOUT_S))
+        self._async_sessions = async_sessionmaker(
+            create_async_engine(DATABASE, pool_timeout=TIMEOUT_S)
+        )
+        self._pool = ConnectionPool(os.environ["DATABASE_URL"], timeout=TIMEOUT_S, open=True)
+        fence_pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
         fence = SqlAlchemyFence(self._sessions)
         self.fees = participant(NAME, fence, execute_text)
         self._over_grpc = participant("grpc", fence, execute_text)
         self._others = [
             participant("async", AsyncSqlAlchemyFence(self._async_sessions), execute_text),
-            participant("psycopg", PsycopgFence(self._pool.connection), lambda c, s: c.execute(s)),
+            participant("psycopg", PsycopgFence(fence_pool.connection), lambda c, s: c.execute(s)),
         ]
 
     def application(self, lifespan_of_fees: Any) -> Any:
@@ -221,53 +223,57 @@ class FastApiShop:
             with self._sessions() as session:
                 yield session
 
-        def sign_in(holds: int, session: Annotated[Any, Depends(get_session)]) -> None:
+        def sign_in(session: Annotated[Any, Depends(get_session)]) -> None:
             session.execute(text(READ))
-            if not holds:
-                session.commit()
 
         signed_in = [Depends(sign_in)]
 
-        @app.post("/sync/{xid}/{holds}", dependencies=signed_in)
+        @app.post("/sync/{xid}", dependencies=signed_in)
         def sync_endpoint(xid: str) -> str:
             return answer(lambda: charge(xid))
 
-        @app.post("/async/{xid}/{holds}", dependencies=signed_in)
+        @app.post("/async/{xid}", dependencies=signed_in)
         async def async_endpoint(xid: str) -> str:
             return await answer_async(charge_async(xid))
 
-        @app.post("/grpc/{xid}/{holds}", dependencies=signed_in)
+        @app.post("/grpc/{xid}", dependencies=signed_in)
         def grpc_endpoint(xid: str) -> str:
             return answer(lambda: charge(xid, "grpc"))
 
-        @app.post("/commit/{xid}/{holds}")
-        def read_after_the_try(xid: str, session: Annotated[Any, Depends(get_session)]) -> str:
-            def order() -> None:
-                with sync_client.transaction("order", xid=xid) as tx:
-                    tx.try_(f"{NAME}.charge")
-                    session.execute(text(READ))
-
-            return answer(order)
+        # With a dependency, a burst would block FastAPI's threads even without a transaction.
+        @app.post("/session/{xid}")
+        def session_endpoint(xid: str) -> str:
+            with self._sessions() as session:
+                session.execute(text(READ))
+                return answer(lambda: charge(xid))
 
     def _add_other_endpoints(self, app: Any) -> None:
-        @app.post("/async_session/{xid}/{holds}")
-        async def async_session_endpoint(xid: str, holds: int) -> str:
+        @app.post("/async_session/{xid}")
+        async def async_session_endpoint(xid: str) -> str:
             async with self._async_sessions() as session:
                 await session.execute(text(READ))
-                if not holds:
-                    await session.commit()
                 return await answer_async(charge_async(xid, "async"))
 
-        @app.post("/psycopg/{xid}/{holds}")
-        def psycopg_endpoint(xid: str, holds: int) -> str:
+        @app.post("/psycopg/{xid}")
+        def psycopg_endpoint(xid: str) -> str:
             with self._pool.connection() as connection:
                 connection.execute(READ)
-                if holds:
-                    return answer(lambda: charge(xid, "psycopg"))
-            return answer(lambda: charge(xid, "psycopg"))
+                return answer(lambda: charge(xid, "psycopg"))
 
-        @app.post("/hidden/{xid}/{holds}")
-        async def read_on_a_thread_of_asyncio(xid: str) -> str:
-            with closing(self._sessions()) as session:
-                await asyncio.to_thread(session.execute, text(READ))
-                return await answer_async(charge_async(xid))
+        @app.post("/report/{kind}/{xid}")
+        async def report_on_each_pool(kind: str) -> str:
+            def read_in_session() -> None:
+                with self._sessions() as session:
+                    session.execute(text(REPORTS[kind]))
+
+            def read_in_pool() -> None:
+                with self._pool.connection() as connection:
+                    connection.execute(REPORTS[kind])
+
+            async with self._async_sessions() as session:
+                await asyncio.gather(
+                    session.execute(text(REPORTS[kind])),
+                    asyncio.to_thread(read_in_session),
+                    asyncio.to_thread(read_in_pool),
+                )
+            return "read"

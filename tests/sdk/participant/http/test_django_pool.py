@@ -2,10 +2,12 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from django.db import connections
 from sqlalchemy import make_url
 from trypact.call import IncomingCall
 from trypact.enums import Kind, Operation
+from trypact.errors import FenceUnavailable
 from trypact.fence import DjangoFence
 
 from tests.support.calls import run_call
@@ -13,7 +15,9 @@ from tests.support.django_stock import add_database
 from tests.support.waiting import SECONDS_MAX
 
 
-def test_idle_handler_thread_keeps_no_connection_of_the_pool(postgres_url: str) -> None:
+def test_handler_returns_its_connection_and_names_the_remedy_when_views_hold_the_pool(
+    postgres_url: str,
+) -> None:
     alias = add_database(make_url(postgres_url))
     connections.databases[alias]["OPTIONS"]["pool"] = {
         "min_size": 1,
@@ -29,6 +33,10 @@ def test_idle_handler_thread_keeps_no_connection_of_the_pool(postgres_url: str) 
             handlers.submit(run_call, fence, call, lambda *_: b"").result()
 
             view_connection.ensure_connection()
+
+            view_connection.pool.timeout = 0.01
+            with pytest.raises(FenceUnavailable, match="give the participant a pool of its own"):
+                handlers.submit(run_call, fence, call, lambda *_: b"").result()
     finally:
         view_connection.close()
         view_connection.close_pool()

@@ -41,11 +41,7 @@ FLASK = "app, fees = flask_shop()"
 DJANGO = "from django.core.{0} import get_{0}_application as get\nfees = django_shop()\napp = get()"
 FASTAPI = f"shop = FastApiShop()\nfees = shop.fees\n{LIFESPAN}\napp = shop.application(lifespan)"
 # More than the 15 connections of SQLAlchemy and the 40 threads of FastAPI.
-BURSTS = [50, pytest.param(500, marks=pytest.mark.soak)]
-
-NEEDS_WORKER = "InvalidRequest: {}: a route of this application serves it"
-HOLDS_CONNECTION = "InvalidRequest: {}.charge: this process serves it, and this request would hold"
-STANDSTILL = "ParticipantUnavailable: {}.charge: this process serves it, and the fence's pool has"
+BURST = 50
 CONFIRMED = ["confirm", "try"]
 
 
@@ -78,7 +74,7 @@ class Site:
 
     async def until_live(self, name: str, instances: int = 1) -> None:
         async def is_live() -> bool:
-            return await self.states(name) == ["LIVE"] * instances
+            return (await self.states(name)).count("LIVE") == instances
 
         await until(is_live, period_s=0.1)
 
@@ -120,11 +116,11 @@ class Shop:
         port = self.address.partition(":")[2]
         return self.run("uvicorn", "--port", port, "--no-access-log", "shop:app")
 
-    async def order(self, view: str, orders: int = 1, *, holds: bool = False) -> dict[str, str]:
+    async def order(self, view: str, orders: int = 1) -> dict[str, str]:
         """Send concurrent orders, and return the response for each xid."""
 
         async def send(xid: str) -> str:
-            async with http.post(f"http://{self.address}/{view}/{xid}/{holds:d}") as response:
+            async with http.post(f"http://{self.address}/{view}/{xid}") as response:
                 return await response.text()
 
         xids = [new_xid() for _ in range(orders)]
@@ -135,11 +131,6 @@ class Shop:
         answers = await self.order(view, orders)
         assert Counter(answers.values()) == {"confirmed": orders}, view
         await self._site.until_effects(list(answers), effects)
-
-    async def expect_rejected(self, view: str, start: str, *, holds: bool = False) -> None:
-        ((xid, answer),) = (await self.order(view, holds=holds)).items()
-        assert answer.startswith(start), (view, answer)
-        assert self._site.effects([xid]) == [[]]
 
 
 def _kill_with_workers(process: ServerProcess) -> None:
@@ -162,15 +153,14 @@ async def shop(site: Site, tmp_path: Path) -> AsyncIterator[Shop]:
         yield Shop(site, f"fees_{new_xid()}", tmp_path, stack)
 
 
-async def start_django_under_uvicorn(site: Site, shop: Shop) -> None:
-    start = f"fees.http_instance('http://{shop.address}/trypact', coordinator=COORDINATOR).start()"
-    shop.uvicorn(f"{DJANGO.format('asgi')}\n{start}")
-    await site.until_live(shop.name)
+async def start_fastapi(site: Site, shop: Shop) -> ServerProcess:
+    server = shop.uvicorn(FASTAPI)
+    for name in (shop.name, "grpc", "async", "psycopg"):
+        await site.until_live(name)
+    return server
 
 
-async def expect_only_waiting_views_rejected(shop: Shop) -> None:
-    for view, verb in {"sync": "charge", "async": "charge", "thread": "book"}.items():
-        await shop.expect_rejected(view, NEEDS_WORKER.format(f"{shop.name}.{verb}"))
+async def expect_bursts_without_waits_confirmed(shop: Shop) -> None:
     await shop.expect_confirmed("message", 10, ["deliver"])
     await shop.expect_confirmed("begun", 10, CONFIRMED)
 
@@ -183,80 +173,80 @@ async def expect_clean_stop(site: Site, shop: Shop, server: ServerProcess) -> No
         assert problem not in server.output
 
 
-async def test_flask_under_gunicorn_registers_each_worker_and_rejects_a_waiting_view(
+async def test_flask_under_gunicorn_registers_each_worker_and_serves_a_waiting_view(
     site: Site, shop: Shop
 ) -> None:
     server = shop.gunicorn(FLASK, "--workers", "2", "--preload")
     await site.until_live(shop.name, instances=2)
     command = shop.run("flask", "--app", "shop", "order")
 
-    await expect_only_waiting_views_rejected(shop)
+    for view in ("sync", "async"):
+        await shop.expect_confirmed(view, 1, CONFIRMED)
+    await expect_bursts_without_waits_confirmed(shop)
 
-    server.wait_for("a request was rejected: .* over gRPC in a process of its own")
     assert (await asyncio.to_thread(command.wait), command.output) == (0, "confirmed\n")
     await expect_clean_stop(site, shop, server)
 
 
-@pytest.mark.soak
-async def test_django_async_views_get_the_remedy_when_they_hold_the_pool(
+@pytest.mark.real_time
+async def test_django_view_gets_the_remedy_when_it_waits_on_the_last_worker(
     site: Site, shop: Shop
 ) -> None:
-    await start_django_under_uvicorn(site, shop)
-
-    await expect_standstill_ended(site, shop, "async", shop.name, 100)
-
-
-async def test_django_under_gunicorn_rejects_a_waiting_view(site: Site, shop: Shop) -> None:
-    server = shop.gunicorn(DJANGO.format("wsgi"), "--threads", "4")
+    server = shop.gunicorn(DJANGO.format("wsgi"))
     await site.until_live(shop.name)
+    await expect_bursts_without_waits_confirmed(shop)
 
-    await expect_only_waiting_views_rejected(shop)
+    (answer,) = (await shop.order("brief")).values()
 
+    assert "serve the participant in a process of its own" in answer
     await expect_clean_stop(site, shop, server)
 
 
-@pytest.mark.parametrize("orders", BURSTS)
-async def test_django_under_uvicorn_serves_a_burst_unless_a_view_holds_a_connection(
+@pytest.mark.parametrize("orders", [BURST, pytest.param(500, marks=pytest.mark.soak)])
+async def test_django_under_uvicorn_serves_a_burst_of_views_that_hold_connections(
     site: Site, shop: Shop, orders: int
 ) -> None:
-    await start_django_under_uvicorn(site, shop)
+    start = f"fees.http_instance('http://{shop.address}/trypact', coordinator=COORDINATOR).start()"
+    shop.uvicorn(f"{DJANGO.format('asgi')}\n{start}")
+    await site.until_live(shop.name)
 
-    await shop.expect_rejected("sync", HOLDS_CONNECTION.format(shop.name), holds=True)
     for view in ("sync", "async"):
         await shop.expect_confirmed(view, orders, CONFIRMED)
 
 
-@pytest.mark.parametrize("orders", BURSTS)
-async def test_fastapi_registers_and_serves_a_burst_unless_a_request_holds_a_connection(
-    site: Site, shop: Shop, orders: int
+async def test_fastapi_registers_and_serves_a_burst_of_requests_that_hold_connections(
+    site: Site, shop: Shop
 ) -> None:
-    server = shop.uvicorn(FASTAPI)
-    for name in (shop.name, "grpc", "async", "psycopg"):
-        await site.until_live(name)
-    views = {"sync": shop.name, "async": shop.name, "grpc": "grpc", "async_session": "async"}
+    server = await start_fastapi(site, shop)
 
-    for view, name in views.items():
-        await shop.expect_rejected(view, HOLDS_CONNECTION.format(name), holds=True)
-    ((xid, answer),) = (await shop.order("commit")).items()
-    assert answer.startswith(HOLDS_CONNECTION.format(shop.name))
-    await site.until_effects([xid], ["cancel", "try"])
+    for view in ("sync", "async", "grpc", "async_session", "psycopg"):
+        await shop.expect_confirmed(view, BURST, CONFIRMED)
 
-    for view in (*views, "psycopg"):
-        await shop.expect_confirmed(view, orders, CONFIRMED)
-    await asyncio.gather(
-        expect_standstill_ended(site, shop, "psycopg", "psycopg", orders),
-        expect_standstill_ended(site, shop, "hidden", shop.name, orders),
-    )
     await expect_clean_stop(site, shop, server)
 
 
-async def expect_standstill_ended(
-    site: Site, shop: Shop, view: str, name: str, orders: int
+@pytest.mark.soak
+async def test_fastapi_confirms_500_orders_beside_slow_queries_and_a_long_lock(
+    site: Site, shop: Shop
 ) -> None:
-    """The holders cannot be seen, so the orders that find the pool exhausted get the remedy."""
-    answers = await shop.order(view, orders, holds=True)
-    confirmed = [xid for xid, answer in answers.items() if answer == "confirmed"]
-    others = {answer for answer in answers.values() if answer != "confirmed"}
-    assert [answer.startswith(STANDSTILL.format(name)) for answer in others] == [True], others
-    await site.until_effects(confirmed, CONFIRMED)
-    assert not any("confirm" in each for each in site.effects(list(answers.keys() - confirmed)))
+    server = await start_fastapi(site, shop)
+    has_ended = False
+
+    async def run_slow_queries() -> None:
+        while not has_ended:
+            assert [*(await shop.order("report/slow")).values()] == ["read"]
+
+    with psycopg.connect(site.database_url) as locking:
+        locking.execute("CREATE TABLE reports ()")
+        locking.commit()
+        locking.execute("LOCK TABLE reports")
+        reports = asyncio.gather(shop.order("report/locked"), run_slow_queries())
+        waiters = "SELECT 1 FROM pg_locks WHERE relation = 'reports'::regclass AND NOT granted"
+        await until(lambda: locking.execute(waiters).rowcount == 3, period_s=0.05)
+
+        for view in ("session", "async_session", "psycopg"):
+            await shop.expect_confirmed(view, 500, CONFIRMED)
+
+    has_ended = True
+    await reports
+    await expect_clean_stop(site, shop, server)

@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 from trypact import fence as fences
 from trypact._database import time_limits
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
@@ -73,11 +74,11 @@ def engine_of(driver: str, servers: Failover) -> Any:
     return create_async_engine(url, pool_size=WORKERS, pool_pre_ping=True)
 
 
-async def fill_pool(engine: Any) -> None:
+async def fill_pool(engine: Any, connect: Callable[[Engine], Any] = Engine.connect) -> None:
     def fill(engine: Engine) -> None:
         with ExitStack() as stack:
             for _ in range(WORKERS):
-                stack.enter_context(engine.connect())
+                stack.enter_context(connect(engine))
 
     if isinstance(engine, Engine):
         await asyncio.to_thread(fill, engine)
@@ -92,14 +93,16 @@ def write(connection: Any, key: str) -> Any:
 
 async def sqlalchemy_fence(driver: str, servers: Failover) -> tuple[Any, Any]:
     engine = engine_of(driver, servers)
-    await fill_pool(engine)
-    if isinstance(engine, Engine):
-        return fences.SqlAlchemyFence(engine), lambda call, handle: write(handle, call.xid).close()
+    is_sync = isinstance(engine, Engine)
+    fence = fences.SqlAlchemyFence(engine) if is_sync else fences.AsyncSqlAlchemyFence(engine)
+    await fill_pool(engine, connect_in_fence_pool)
+    if is_sync:
+        return fence, lambda call, handle: write(handle, call.xid).close()
 
     async def handler(call: Any, connection: Any) -> None:
         await write(connection, call.xid)
 
-    return fences.AsyncSqlAlchemyFence(engine), handler
+    return fence, handler
 
 
 def write_with_cursor(call: Any, connection: Any) -> None:
