@@ -70,7 +70,7 @@ class _FencePool:
     def _add_copy(self) -> Pool:
         copy = self._original.recreate()
         # `recreate` has copied the listeners, and would miss those that are added or removed later.
-        copy.dispatch = self._original.dispatch  # type: ignore[assignment]
+        copy.dispatch = self._original.dispatch
         return self._copies.setdefault(os.getpid(), copy)
 
 
