@@ -7,7 +7,8 @@ No coordinator is needed:
     a crash after the decision: confirmed, 8 free, 0 held
     refused elsewhere: cancelled, 8 free, 0 held
     half an hour later: 1 reminder
-    warehouse.reserve: 25 passed, 2 skipped
+    warehouse.reserve: 22 passed, 2 not applicable, 3 not checked (lost-updates)
+    Lost updates can be found only on production's kind of database, not on SQLite.
 """
 
 import asyncio
@@ -102,6 +103,8 @@ async def main() -> None:
         {"pieces": 1},
         refused_payload={"pieces": 99},
         probe=shelf,
+        # SQLite runs one writer at a time. Use production's kind of database to find lost updates.
+        waive=["lost-updates"],
     )
     print(report.summary)
 

@@ -788,7 +788,10 @@ components:
           type: boolean
           description: >-
             Sent only by `trypact conformance`, never by a coordinator. After a successful handler,
-            the fence waits 150 ms before it commits.
+            the fence waits before it commits.
+        slow_commit_ms:
+          type: integer
+          description: The length of that wait. The fence waits at least 150 ms, and at most 2,000.
         metadata: {$ref: "#/components/schemas/Texts"}
         payload: {$ref: "#/components/schemas/Value"}
     Inspect:
@@ -828,7 +831,7 @@ components:
                 items: {type: string}
         shared_commits_of:
           type: object
-          description: Set only by `trypact conformance`. Requests `shared_operations`.
+          description: Set only by `trypact conformance`. Requests a description of this action.
           required: [name, kind]
           properties:
             name: {$ref: "#/components/schemas/Action"}
@@ -863,6 +866,13 @@ components:
           type: array
           description: Only for `shared_commits_of`; the operations whose functions share commits.
           items: {enum: [try, confirm, cancel, deliver]}
+        counter_operations:
+          type: array
+          description: Only for `shared_commits_of`; the operations that change a counter's row.
+          items: {enum: [try, confirm, cancel, deliver]}
+        is_on_sqlite:
+          type: boolean
+          description: Only for `shared_commits_of`; whether the handlers write to SQLite.
     Database:
       type: string
       pattern: "^[A-Za-z0-9_.-]{1,64}$"

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import math
 import os
 import random
 import shutil
@@ -267,13 +266,6 @@ def _tables_without_width() -> None:
 def _seeded_jitter(request: pytest.FixtureRequest) -> None:
     """Give the product's back-offs and shuffles the same random numbers in each run of a test."""
     random.seed(request.node.nodeid)
-
-
-@pytest.fixture(autouse=True)
-def _conformance_at_any_speed() -> None:
-    """Keep a busy machine from making the conformance suite demand the waiver `lost-updates`."""
-    if module := sys.modules.get("trypact.testing.conformance_suite.lost_updates"):
-        vars(module)["CALL_MAX_S"] = math.inf
 
 
 @pytest.fixture

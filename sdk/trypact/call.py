@@ -144,6 +144,7 @@ class IncomingCall(NamedTuple):
     shared_results: Mapping[str, bytes] = MappingProxyType({})
     # Whether the fence must wait between the handler and the commit, for a test of lost updates.
     slow_commit: bool = False
+    slow_commit_ms: int = 0
 
 
 class PendingType(Enum):

@@ -135,7 +135,7 @@ BEGIN
     answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
     -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
     IF fields -> 'slow_commit' = 'true' THEN
-      PERFORM pg_sleep(0.15);
+      PERFORM pg_sleep(least(greatest((fields ->> 'slow_commit_ms')::int, 150), 2000) / 1000.0);
     END IF;
   END IF;
   -- Last, because a rollback to a savepoint does not open the cursor again.

@@ -56,13 +56,19 @@ logger = logging.getLogger("trypact.fence")
 # Attempts at a local transaction that the database aborts because of a concurrent one.
 ATTEMPTS_MAX = 5
 RETRY_SPREAD_S = 0.02
-# The wait of a test call with `slow_commit`, which is the same in the SQL routines.
-SLOW_COMMIT_S = 0.15
+# The bounds for the wait of a test call with `slow_commit`, which are the same in the SQL routines.
+SLOW_COMMIT_MS_MIN = 150
+SLOW_COMMIT_MS_MAX = 2_000
 # The name of a completer's effect in error messages.
 COMPLETER = "the effect of a completer"
 _ID_PATTERNS = (f"[!-~]{{1,{XID_BYTES_MAX}}}", f"[!-~]{{1,{BRANCH_ID_BYTES_MAX}}}")
 
 ResultT = TypeVar("ResultT")
+
+
+def bounded_slow_commit_ms(requested_ms: float) -> int:
+    """Return how long a fence waits for a call with `slow_commit`."""
+    return min(max(round(requested_ms), SLOW_COMMIT_MS_MIN), SLOW_COMMIT_MS_MAX)
 
 
 class Fence(Generic[HandleT]):
@@ -151,7 +157,7 @@ class Fence(Generic[HandleT]):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
                 if calls[0].slow_commit:
-                    self._sleep(SLOW_COMMIT_S)
+                    self._sleep(bounded_slow_commit_ms(calls[0].slow_commit_ms) / 1_000)
             transaction.commit()
         return [answered[key] for key in keys]
 

@@ -105,7 +105,7 @@ def _pair(text: str) -> tuple[str, str]:
     metavar="CHECK",
     help="A check that may be omitted: probe, refused-payload, decline or restart without that "
     "option; try, confirm or cancel if that handler writes nothing; external-effects; "
-    "lost-updates. Can be repeated.",
+    "lost-updates; decimal-places; shared-commit. Can be repeated.",
 )
 @click.option(
     "--request-timeout",
@@ -133,10 +133,10 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries about 120 branches and confirms up to 30, or a few dozen more if the action has
+    The test tries about 120 branches and confirms up to 40, or a few dozen more if the action has
     `shares_commit`, so use a test database. The calls to a URL are signed with the secret in
-    TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if a check could not run and is
-    not waived.
+    TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not checked and has no
+    waiver.
     """
     if _is_url(address):
         payloads = (payload, refused_payload or "", pending_payload or "")
@@ -166,9 +166,10 @@ def conformance(
             "See the failed calls above; docs/explanation/failure-modes.md explains the faults.",
         )
     if report.unwaived:
+        missing = [each.message for each in report.results if set(each.unchecked) - report.waived]
         raise CommandError(
             f"{action} at {address} was checked only in part",
-            "; ".join(WAIVERS[name] for name in report.unwaived),
+            "; ".join(dict.fromkeys(missing)),
             f"Supply what is missing, or add --waive {' --waive '.join(report.unwaived)}",
         )
 
@@ -245,9 +246,10 @@ def _print(report: Report, output: Format) -> None:
             click.echo(f"\n{result.name}: {result.description}")
             for line in (*result.trace, f"=> {result.message}"):
                 click.echo(f"    {line}")
-    for line in (*report.skipped, report.summary):
+    for paragraph in (*report.omissions, report.summary):
         click.echo()
-        print_line(line)
+        for line in paragraph.splitlines():
+            print_line(line)
 
 
 def _view(result: CaseResult) -> dict[str, Any]:
@@ -257,6 +259,7 @@ def _view(result: CaseResult) -> dict[str, Any]:
         "description": result.description,
         "status": str(result.status),
         "message": result.message,
+        "unchecked": list(result.unchecked),
         "trace": list(result.trace),
     }
 

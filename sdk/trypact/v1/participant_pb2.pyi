@@ -144,6 +144,7 @@ class BranchCall(_message.Message):
     SHARED_RESULTS_FIELD_NUMBER: _builtins.int
     NO_CANCEL_FIELD_NUMBER: _builtins.int
     SLOW_COMMIT_FIELD_NUMBER: _builtins.int
+    SLOW_COMMIT_MS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -181,9 +182,11 @@ class BranchCall(_message.Message):
     and is refused later, that refusal must undo its writes. Any other such Try gets a Cancel.
     """
     slow_commit: _builtins.bool
-    """Set only by `trypact conformance`: after a successful handler, the fence waits 150 ms before
-    it commits.
+    """Set only by `trypact conformance`: after a successful handler, the fence waits before it
+    commits.
     """
+    slow_commit_ms: _builtins.int
+    """The length of that wait. The fence waits at least 150 ms, and at most 2,000 ms."""
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The metadata of the transaction."""
@@ -219,10 +222,11 @@ class BranchCall(_message.Message):
         shared_results: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         no_cancel: _builtins.bool = ...,
         slow_commit: _builtins.bool = ...,
+        slow_commit_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "slow_commit", b"slow_commit", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "no_cancel", b"no_cancel", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "shared_results", b"shared_results", "slow_commit", b"slow_commit", "slow_commit_ms", b"slow_commit_ms", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -602,8 +606,8 @@ class InspectRequest(_message.Message):
 
     @_builtins.property
     def shared_commits_of(self) -> Global___InspectRequest.Action:
-        """Set only by `trypact conformance`: requests the `shared_operations` of this action instead of
-        rows. A participant whose functions never share a commit ignores it.
+        """Set only by `trypact conformance`: requests `shared_operations` and the fields after it for
+        this action, instead of rows. A participant to which none of them applies ignores it.
         """
 
     def __init__(
@@ -691,6 +695,8 @@ class InspectResponse(_message.Message):
     DATABASES_FIELD_NUMBER: _builtins.int
     EXPIRED_UNTIL_US_FIELD_NUMBER: _builtins.int
     SHARED_OPERATIONS_FIELD_NUMBER: _builtins.int
+    COUNTER_OPERATIONS_FIELD_NUMBER: _builtins.int
+    IS_ON_SQLITE_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -704,6 +710,8 @@ class InspectResponse(_message.Message):
     """For a request with `cleanup`: `now_us` minus the retention. If it is 0, the participant
     declines cleanup or ignores that field, and the coordinator ignores the rows.
     """
+    is_on_sqlite: _builtins.bool
+    """Whether the handlers of that action write to SQLite, which runs one writer at a time."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
         """At most 2,000, in any order. A page of changed rows may be empty although another page follows,
@@ -724,6 +732,10 @@ class InspectResponse(_message.Message):
     def shared_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
         """The operations of the action in `shared_commits_of` whose handlers have `shares_commit`."""
 
+    @_builtins.property
+    def counter_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
+        """If that action is a counter of the SDK: the operations that change its row."""
+
     def __init__(
         self,
         *,
@@ -735,10 +747,12 @@ class InspectResponse(_message.Message):
         databases: Global___InspectResponse.Databases | None = ...,
         expired_until_us: _builtins.int = ...,
         shared_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
+        counter_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
+        is_on_sqlite: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -296,10 +296,7 @@ def test_counters_pass_conformance(inventory: Inventory) -> None:
 
     for verb in ("take", "sell", "hold", "add"):
         options = {"refused_payload": Move(2, 1), "probe": lambda: balances(inventory)}
-        # On a busy machine, calls may be too slow for the check of lost updates.
-        asyncio.run(
-            conformance(new_bank, f"bank.{verb}", Move(1, 1), waive=["lost-updates"], **options)
-        )
+        asyncio.run(conformance(new_bank, f"bank.{verb}", Move(1, 1), **options))
 
 
 KEY = "id INT PRIMARY KEY"

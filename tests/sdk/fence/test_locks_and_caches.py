@@ -94,5 +94,6 @@ async def test_early_unlock_fails_conformance_and_both_repairs_book_every_debit(
         for pay in repairs:
             async with wallet_with(pay, server, url) as repaired:
                 await repaired.check_books_every_debit()
+                await repaired.check_passes_conformance()
         async with wallet_with(early_unlock, server, url) as mistaken:
             await mistaken.check_fails_conformance()

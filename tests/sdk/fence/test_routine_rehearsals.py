@@ -1,6 +1,7 @@
 """A rehearsal fails in the SQL routines, so that conformance finds writes outside of the fence."""
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -20,6 +21,7 @@ from trypact_coordinator.transport import http_wire
 
 from tests.sdk.fence.stock import server_of
 from tests.support.routines import OK, SERVERS, DatabaseError, Session, body, installed
+from tests.support.waiting import SECONDS_MAX
 
 EFFECT = "INSERT INTO effects VALUES ('x', %s)"
 
@@ -126,6 +128,20 @@ def test_routines_store_no_outcome_of_a_rehearsal(
         session.answer(body("try").replace("{", '{"rehearsal": true, ', 1), lambda: outcome)
 
     assert session.status() is None
+
+
+@pytest.mark.parametrize(
+    ("length", "wait_s"),
+    [("", 0.15), ('"slow_commit_ms": 400, ', 0.4), ('"slow_commit_ms": 60000, ', 2)],
+)
+def test_routines_delay_a_slow_commit_within_their_bounds(
+    session: Session, length: str, wait_s: float
+) -> None:
+    call = body("try", f"slow-{wait_s}").replace("{", '{"slow_commit": true, ' + length, 1)
+    began_at = time.monotonic()
+
+    assert session.answer(call) == OK
+    assert wait_s <= time.monotonic() - began_at < SECONDS_MAX
 
 
 def test_transaction_cannot_forge_a_rehearsal(session: Session) -> None:

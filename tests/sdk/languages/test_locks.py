@@ -65,5 +65,7 @@ async def test_early_unlock_fails_conformance_and_both_repairs_book_every_debit(
         for route in ("row-lock", "late-unlock", *VARIANTS[library]):
             async with wallet_at(service, route) as repaired:
                 await repaired.check_books_every_debit()
+        async with wallet_at(service, "late-unlock") as repaired:
+            await repaired.check_passes_conformance()
         async with wallet_at(service, "early-unlock") as mistaken:
             await mistaken.check_fails_conformance()

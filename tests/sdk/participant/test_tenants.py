@@ -261,7 +261,7 @@ async def test_testing_tools_reach_the_chosen_database(tmp_path: Path) -> None:
     ) as env:
         await env.execute("pay", [DEBIT], metadata=metadata)
         await assert_atomic(env)
-    waived = ["confirm", "refused-payload", "restart"]
+    waived = ["confirm", "refused-payload", "restart", "lost-updates"]
     await conformance(
         bank.participant, metadata=metadata, probe=lambda: bank.free("b"), waive=waived
     )

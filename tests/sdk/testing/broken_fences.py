@@ -503,6 +503,19 @@ class RacesDeliveryWithDelivery(ReadsWithoutLock):
     racing = (DELIVER,)
 
 
+class RacesDeliveriesWithoutResult(CorrectFence):
+    """Runs each call that overlaps with its duplicate, which only the effects show."""
+
+    failing_case = "concurrent-deliveries"
+
+    def answer(self, call: IncomingCall, handler: Handler) -> Answer:
+        if call.slow_commit:
+            with self.lock:
+                return runs(self, self.key(call), handler)
+        super().answer(call, handler)
+        return Ok()
+
+
 def all_subclasses(kind: type[CorrectFence]) -> list[type[CorrectFence]]:
     return [each for child in kind.__subclasses__() for each in (child, *all_subclasses(child))]
 

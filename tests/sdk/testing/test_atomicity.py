@@ -75,7 +75,7 @@ def ledger(tmp_path: Path) -> Iterator[Ledger]:
         engine.dispose()
 
 
-WAIVED = ("refused-payload", "restart")
+WAIVED = ("refused-payload", "restart", "lost-updates")
 ACTIONS = ("ledger.book", "ledger.note")
 BRANCHES = (trypact.tcc("ledger.book"), trypact.message("ledger.note"))
 
@@ -203,7 +203,7 @@ async def test_conformance_rehearses_the_attempt_that_succeeds(warehouse: Wareho
 @pytest.mark.parametrize(
     ("bug", "reported"),
     [
-        ("", "skipped; not checked: external-effects"),
+        ("", "1 not checked (external-effects)"),
         ("ignores the key", "The handler repeated its external effect"),
         ("ignores an unknown Try", "Cancel did not undo an interrupted Try"),
     ],

@@ -67,12 +67,13 @@ async def test_correct_fence_passes_every_conformance_case(action: str) -> None:
         refused_payload=TOO_MANY,
         pending_payload=WAITING,
         probe=lambda: dict(+fence.ledger),
+        waive=["lost-updates"],
     )
 
     others = {one.status for one in report.results if not one.name.startswith(OF_HANDLERS)}
     assert others == {CaseStatus.PASSED}
     # This fence does not wait, so the suite does not claim that it loses no update.
-    assert "requires a fence that waits for `slow_commit`" in str(report)
+    assert "supply a fence that waits for `slow_commit_ms`" in str(report)
 
 
 @pytest.mark.parametrize("verb", ["reserve", "move", "notify", "hint"])
@@ -87,7 +88,7 @@ async def test_sqlalchemy_fence_passes_conformance_for_every_kind(
         PIECE,
         refused_payload=refused,
         probe=lambda: (warehouse.shelf, len(warehouse.mail)),
-        waive=["refused-payload", "restart"],
+        waive=["lost-updates", "refused-payload", "restart"],
     )
 
     assert report.passed
@@ -104,7 +105,7 @@ async def test_sqlalchemy_fence_passes_conformance_with_crashes(
         f"warehouse.{verb}",
         PIECE if verb == "reserve" else None,
         probe=lambda: (warehouse.shelf, len(warehouse.mail)),
-        waive=["refused-payload"],
+        waive=["lost-updates", "refused-payload"],
     )
 
     passed = {result.name for result in report.results if result.status is CaseStatus.PASSED}
@@ -152,15 +153,19 @@ async def test_conformance_does_not_retry_an_unserved_action(warehouse: Warehous
     assert actions in str(raised.value)
 
 
-async def test_conformance_report_names_what_skipped_cases_require(warehouse: Warehouse) -> None:
+async def test_conformance_report_names_what_unchecked_cases_require(warehouse: Warehouse) -> None:
     report = await conformance(warehouse.participant, "warehouse.reserve", PIECE, waive=INPUTS)
 
     text = str(report)
-    assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
-    assert "skipped, requires a way to restart the participant: crash-between-calls" in text
-    assert text.splitlines()[-1] == (
-        "warehouse.reserve: 18 passed, 9 skipped; not checked: probe, refused-payload, restart"
-    )
+    assert "not checked (refused-payload): supply a payload that the action refuses." in text
+    assert "supply a way to restart the participant. Cases: crash-between-calls" in text
+    assert text.splitlines()[-2:] == [
+        (
+            "warehouse.reserve: 10 passed, 2 not applicable, 15 not checked "
+            "(probe, refused-payload, restart)"
+        ),
+        "Lost updates can be found only on production's kind of database, not on SQLite.",
+    ]
 
 
 @pytest.mark.parametrize("missing", INPUTS)
@@ -185,9 +190,9 @@ async def test_conformance_logs_a_repeated_traceback_once(
     with pytest.raises(NotConformant) as raised:
         await conformance(warehouse.participant, "warehouse.break", request_timeout=2.0)
 
-    failed, *_, last, _ = str(raised.value).splitlines()
+    failed, *_, last, _, _ = str(raised.value).splitlines()
     assert failed.startswith("failed  duplicate-delivery")
-    assert last.startswith("skipped, duplicate-delivery failed: concurrent-deliveries, inspect")
+    assert last.startswith("not checked: repair the fault of duplicate-delivery first. Cases: conc")
     assert len(caplog.records) > 1
     assert [bool(record.exc_info) for record in caplog.records].count(True) == 1
 

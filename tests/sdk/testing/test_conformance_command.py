@@ -111,18 +111,22 @@ async def test_conformance_command_exits_0_when_omitted_checks_are_waived(addres
     assert ran.code == 0, ran.err
     header, *rows = ran.out.splitlines()
     assert header.split() == ["STATUS", "CASE", "DESCRIPTION"]
-    assert rows[1].split()[:2] == ["passed", "try-and-cancel"]
-    assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
-    assert rows[-1] == (
-        "warehouse.reserve: 18 passed, 9 skipped; not checked: probe, refused-payload, restart"
-    )
+    assert rows[2].split()[:2] == ["passed", "try-and-confirm"]
+    assert "not checked (refused-payload): supply a payload that the action refuses." in ran.out
+    assert rows[-2:] == [
+        (
+            "warehouse.reserve: 10 passed, 2 not applicable, 15 not checked "
+            "(probe, refused-payload, restart)"
+        ),
+        "Lost updates can be found only on production's kind of database, not on SQLite.",
+    ]
 
 
 async def test_conformance_command_shows_failed_calls_and_exits_1(address: str) -> None:
     ran = await run_conformance(address, "warehouse.reserve", "--payload", '{"pieces": 99}')
 
     assert ran.code == 1
-    assert "failed   try-and-cancel" in ran.out
+    assert ["failed", "try-and-cancel"] in [row.split()[:2] for row in ran.out.splitlines()]
     assert "    Try #1 of branch b returned REFUSED: sold_out: 10 left" in ran.out
     assert "    => Try was refused. Pass a payload that this action accepts." in ran.out
     assert "is not conformant" in ran.error
@@ -134,14 +138,14 @@ async def test_conformance_command_prints_json(address: str) -> None:
 
     assert ran.code == 0, ran.err
     assert [(row["case"], row["status"]) for row in json.loads(ran.out)] == [
-        ("atomicity", "skipped"),
-        ("duplicate-delivery", "passed"),
-        ("concurrent-deliveries", "passed"),
+        ("atomicity", "not checked"),
+        ("duplicate-delivery", "not checked"),
+        ("concurrent-deliveries", "not checked"),
         ("inspect-branches", "passed"),
         ("inspect-changes", "passed"),
-        ("crash-after-delivery", "skipped"),
-        ("decimal-places", "skipped"),
-        ("lost-update-in-delivery", "skipped"),
+        ("crash-after-delivery", "not checked"),
+        ("decimal-places", "not applicable"),
+        ("lost-update-in-delivery", "not checked"),
     ]
 
 
@@ -216,6 +220,8 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
             f"{sys.executable} state.py",
             "--restart",
             f"{sys.executable} restart.py {where}",
+            "--waive",
+            "lost-updates",
             cwd=tmp_path,
         )
     finally:
@@ -223,7 +229,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         kill((tmp_path / "pid").read_text())
 
     assert ran.code == 0, ran.out + ran.err
-    assert ran.out.endswith("kiosk.sell: 26 passed, 1 skipped\n"), ran.out
+    assert "kiosk.sell: 23 passed, 1 not applicable, 3 not checked (lost-updates)" in ran.out
 
 
 async def test_conformance_command_names_remedy_for_a_registered_participant(

@@ -44,11 +44,15 @@ async def proxied(
         yield target, proxy
 
 
-async def run_crash_case(target: Target, restart: Restart) -> CaseResult:
+async def run_crash_case(warehouse: Warehouse, target: Target, restart: Restart) -> CaseResult:
+    async def probe() -> object:
+        return warehouse.mail
+
     subject = ActionUnderTest(
         "warehouse.notify",
         Kind.MESSAGE,
         lambda _: b"",
+        probe=probe,
         restart=restart,
         request_timeout=SECONDS_MAX,
     )
@@ -58,7 +62,7 @@ async def run_crash_case(target: Target, restart: Restart) -> CaseResult:
 
 
 async def test_conformance_fails_crash_cases_when_the_restart_fails(
-    proxied: tuple[Target, Proxy], monkeypatch: pytest.MonkeyPatch
+    warehouse: Warehouse, proxied: tuple[Target, Proxy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target, proxy = proxied
     wait_ready = target.wait_ready
@@ -69,13 +73,14 @@ async def test_conformance_fails_crash_cases_when_the_restart_fails(
         # Only the wait that must fail is short.
         monkeypatch.setattr(target, "wait_ready", lambda seconds: wait_ready(0.1))
 
-    result = await run_crash_case(target, kill)
+    result = await run_crash_case(warehouse, target, kill)
 
     assert result.status is CaseStatus.FAILED
     assert "The participant is unreachable after its restart" in result.message
 
 
 async def test_conformance_passes_crash_cases_when_the_first_new_connection_fails(
+    warehouse: Warehouse,
     proxied: tuple[Target, Proxy],
 ) -> None:
     target, proxy = proxied
@@ -84,7 +89,7 @@ async def test_conformance_passes_crash_cases_when_the_first_new_connection_fail
         proxy.abandon_connections()
         proxy.next_cut = Cut.REQUEST
 
-    result = await run_crash_case(target, restart)
+    result = await run_crash_case(warehouse, target, restart)
 
     assert result.status is CaseStatus.PASSED, result
     assert proxy.cuts == 1

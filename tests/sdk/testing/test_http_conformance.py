@@ -74,7 +74,9 @@ async def test_conformance_finds_a_faulty_signature_check(check: Check, failing:
     rows = json.loads(result.out)
     assert [row["case"] for row in rows if row["status"] == "failed"] == failing
     assert result.code == bool(failing)
-    assert {row["status"] for row in rows if row["case"].startswith("inspect")} == {"skipped"}
+    assert {row["status"] for row in rows if row["case"].startswith("inspect")} == {
+        "not applicable"
+    }
 
 
 async def test_conformance_table_fits_80_columns() -> None:

@@ -1,26 +1,33 @@
 """The conformance suite finds lost updates and rounded amounts, and passes correct handlers."""
 
-import itertools
+import json
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from decimal import Decimal
-from types import SimpleNamespace
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Any
 
 import pytest
 import trypact
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, create_engine, text
+from trypact import counter
 from trypact.enums import Kind
-from trypact.fence import SqlAlchemyFence, postgresql_engine
-from trypact.fence.fence import SLOW_COMMIT_S
+from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
+from trypact.fence.fence import SLOW_COMMIT_MS_MIN
+from trypact.protocol.signatures import key_of
 from trypact.testing import NotConformant, conformance
-from trypact.testing.conformance_suite import lost_updates, run_cases
+from trypact.testing.conformance_suite import run_cases
 from trypact.testing.conformance_suite.case_run import ActionUnderTest
 from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.lost_updates import CALLS
-from trypact.testing.conformance_suite.target import LocalTarget
+from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.conformance_suite.lost_updates import LOST_UPDATE
+from trypact.testing.conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing.conformance_suite.target import LocalTarget, RemoteTarget, Target
+
+from tests.support.http_participant import SECRET, served
 
 
 @dataclass
@@ -68,7 +75,7 @@ async def failed_cases(engine: Engine, verb: str, request: type, unlocked: str) 
     try:
         await conformance(wallet, f"wallet.{verb}", {"amount": 1}, probe=probe, waive=waived)
     except NotConformant as error:
-        return error.report.failed
+        return (*error.report.failed, *error.report.unwaived)
     return ()
 
 
@@ -89,37 +96,154 @@ async def test_conformance_fails_only_the_case_of_the_faulty_handler(
     assert await failed_cases(engine, verb, request_type, unlocked) == failing
 
 
-@pytest.mark.parametrize("slow_calls", [CALLS, 2 * CALLS], ids=["at first", "always"])
-async def test_conformance_does_not_pass_a_handler_that_reads_after_the_slow_commit(
-    engine: Engine, slow_calls: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lost_updates, "CALL_MAX_S", SLOW_COMMIT_S)
-    lock = threading.Lock()
-    numbers = itertools.count()
+# ---------------------------------------------------------------- inputs that cannot show the fault
 
-    def take(call: trypact.Call[None], connection: Connection) -> None:
-        connection.execute(text("UPDATE account SET free = free - 1"))
+SUM = "SELECT sum(cents) FROM purse"
+CHECKSUM = "SELECT 'x' || md5(sum(cents)::text) FROM purse"
+SUM_AND_COUNT = "SELECT sum(cents), (SELECT count(*) FROM trypact_fence) FROM purse"
 
-    def give_back(call: trypact.Call[None], connection: Connection) -> None:
-        with lock:
-            # Even the short pause outlasts an ordinary commit.
-            pause_s = SLOW_COMMIT_S + 0.02 if next(numbers) < slow_calls else 0.03
-            time.sleep(pause_s)  # noqa: TID251 (the slow handler is the fault under test)
-            old = connection.execute(text("SELECT free FROM account")).scalar_one()
-            connection.execute(text("UPDATE account SET free = :new"), {"new": old + 1})
+
+@dataclass
+class Credit:
+    id: int = 1
+    cents: int = 5
+    order: int = 0
+
+
+def bank_on(engine: Engine) -> trypact.Participant:
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE purse (id INT PRIMARY KEY, cents INT NOT NULL)"))
+        connection.execute(
+            text("INSERT INTO purse VALUES (:n, 999)"), [{"n": n} for n in range(50)]
+        )
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    return trypact.Participant("bank", fence=fence)
+
+
+def credit_unlocked(call: trypact.Call[Credit], connection: Connection, lock: str = "") -> None:
+    row = f"id = {call.request.id}"
+    old = connection.scalar(text(f"SELECT cents FROM purse WHERE {row} {lock}"))
+    connection.execute(text(f"UPDATE purse SET cents = {old + call.request.cents} WHERE {row}"))
+
+
+def credit_locked(call: trypact.Call[Credit], connection: Connection) -> None:
+    credit_unlocked(call, connection, "FOR UPDATE")
+
+
+def credit_action(
+    engine: Engine, kind: Kind, varied: str = "", query: str = SUM
+) -> ActionUnderTest:
+    """Return the action, with a payload whose field `varied` is different for each branch."""
+
+    def payload(number: int) -> bytes:
+        return json.dumps(vars(Credit()) | ({varied: number} if varied else {})).encode()
 
     async def probe() -> object:
         with engine.connect() as connection:
-            return connection.execute(text("SELECT * FROM account")).all()
+            return connection.execute(text(query)).all()
 
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    wallet = trypact.Participant("wallet", fence=fence)
-    wallet.saga("debit")(SimpleNamespace(try_=take, cancel=give_back))
-    target = LocalTarget(lambda: wallet)
-    subject = ActionUnderTest("wallet.debit", Kind.SAGA, lambda number: b"null", probe=probe)
-    cases = [case for case in CASES if case.name == "lost-update-in-cancel"]
-    (result,) = (await run_cases(target, subject, cases)).results
-    await target.close()
+    return ActionUnderTest("bank.credit", kind, payload, probe=probe)
 
-    assert "an update was lost" in result.message or result.unchecked == ("lost-updates",)
+
+async def delivery_case(
+    engine: Engine, handler: Callable[..., None], varied: str = "", query: str = SUM
+) -> CaseResult:
+    bank = bank_on(engine)
+    bank.message("credit")(handler)
+    target = LocalTarget(lambda: bank)
+    cases = [case for case in CASES if case.name == "lost-update-in-delivery"]
+    try:
+        report = await run_cases(target, credit_action(engine, Kind.MESSAGE, varied, query), cases)
+    finally:
+        await target.close()
+    return report.results[0]
+
+
+def assert_not_checked(result: CaseResult, advice: str) -> None:
+    assert (result.status, result.unchecked) == (CaseStatus.NOT_CHECKED, ("lost-updates",))
+    assert advice in result.message
+
+
+@pytest.mark.parametrize(
+    ("varied", "query", "advice"),
+    [
+        ("id", SUM, "the same row"),
+        ("cents", SUM, "one amount"),
+        ("cents", SUM_AND_COUNT, "one amount"),
+        ("", CHECKSUM, "without checksums"),
+    ],
+    ids=["accounts", "amounts", "amounts beside a count", "checksum"],
+)
+async def test_case_is_not_checked_when_the_inputs_hide_a_lost_update(
+    engine: Engine, varied: str, query: str, advice: str
+) -> None:
+    assert_not_checked(await delivery_case(engine, credit_unlocked, varied, query), advice)
+
+
+async def test_case_is_not_checked_on_sqlite(tmp_path: Path) -> None:
+    engine = sqlite_engine(tmp_path / "bank.db")
+    result = await delivery_case(engine, credit_unlocked)
+    engine.dispose()
+
+    assert_not_checked(result, "production's kind of database")
+
+
+@pytest.mark.soak
+async def test_case_is_not_checked_when_the_participant_has_one_connection(engine: Engine) -> None:
+    narrow = create_engine(engine.url, pool_size=1, max_overflow=0)
+    result = await delivery_case(narrow, credit_unlocked)
+    narrow.dispose()
+
+    assert_not_checked(result, "two calls at the same time")
+
+
+async def test_case_passes_different_orders_for_one_locked_row(engine: Engine) -> None:
+    assert (await delivery_case(engine, credit_locked, "order")).status is CaseStatus.PASSED
+
+
+@pytest.mark.parametrize(
+    ("credit", "message"),
+    [(credit_unlocked, LOST_UPDATE), pytest.param(credit_locked, "", marks=pytest.mark.soak)],
+    ids=["early unlock", "row lock"],
+)
+async def test_case_judges_a_handler_that_outlasts_the_shortest_slow_commit(
+    engine: Engine, credit: Callable[..., None], message: str
+) -> None:
+    lock = threading.Lock()
+    pause_s = (SLOW_COMMIT_MS_MIN + 20) / 1_000
+
+    def slowly(call: trypact.Call[Credit], connection: Connection) -> None:
+        with lock:
+            time.sleep(pause_s)  # noqa: TID251 (the slow handler is the subject of the test)
+            credit(call, connection)
+
+    assert (await delivery_case(engine, slowly)).message == message
+
+
+@pytest.mark.parametrize(
+    ("front", "declare", "empty"),
+    [("grpc", counter.take, "duplicate-confirm"), ("http", counter.add, "duplicate-cancel")],
+)
+@pytest.mark.long
+async def test_served_counter_needs_no_waiver_for_empty_operations_or_sqlite(
+    tmp_path: Path, front: str, declare: Callable[..., Any], empty: str
+) -> None:
+    engine = sqlite_engine(tmp_path / "bank.db")
+    bank = bank_on(engine)
+    handler = declare("purse", key="id", column="cents", amount="cents")
+    bank.tcc("credit", request=Credit, handler=handler)
+    async with AsyncExitStack() as stack:
+        stack.callback(engine.dispose)
+        target: Target
+        if front == "grpc":
+            target = RemoteTarget((await stack.enter_async_context(bank.serve())).endpoint)
+        else:
+            target = HttpTarget(await stack.enter_async_context(served(bank)), key_of(SECRET))
+        stack.push_async_callback(target.close)
+        report = await run_cases(target, credit_action(engine, Kind.TCC))
+
+    statuses = {result.name: result.status for result in report.results}
+    assert (report.failed, report.unwaived) == ((), ("refused-payload", "restart"))
+    assert statuses["atomicity"] is CaseStatus.PASSED
+    assert statuses[empty] is CaseStatus.NOT_APPLICABLE

@@ -195,7 +195,7 @@ async def test_case_passes_a_handler_that_skips_ids_when_it_runs_again_alone(sho
 
 
 @on("postgres")
-async def test_case_is_skipped_and_leaves_no_branch_open_when_the_stock_runs_out(
+async def test_case_is_not_checked_and_leaves_no_branch_open_when_the_stock_runs_out(
     shop: Shop,
 ) -> None:
     shop.execute("UPDATE stock SET free = 5")
@@ -203,13 +203,15 @@ async def test_case_is_skipped_and_leaves_no_branch_open_when_the_stock_runs_out
 
     result = await shop.check()
 
-    assert (result.status, result.unchecked) == (CaseStatus.SKIPPED, ())
-    assert "more open branches" in result.message
+    assert (result.status, result.unchecked) == (CaseStatus.NOT_CHECKED, ("shared-commit",))
+    assert "open branches" in result.message
     assert await shop.probe() == [[(5, 0)], []]
 
 
 @on("sqlite")
-async def test_case_is_skipped_when_no_batch_forms_and_omitted_without_a_mark(shop: Shop) -> None:
+async def test_case_is_not_checked_when_no_batch_forms_and_omitted_without_a_mark(
+    shop: Shop,
+) -> None:
     shop.declare()
     shop.participant.message("plain", handler=sell)
     shop.queries = ["SELECT * FROM stock"]
@@ -218,8 +220,8 @@ async def test_case_is_skipped_when_no_batch_forms_and_omitted_without_a_mark(sh
     result = await shop.check()
 
     assert "shared-commit" not in str(report)
-    assert (result.status, result.unchecked) == (CaseStatus.SKIPPED, ())
-    assert "requires calls that share a commit" in result.message
+    assert (result.status, result.unchecked) == (CaseStatus.NOT_CHECKED, ("shared-commit",))
+    assert "supply calls that share a commit" in result.message
 
 
 # ---------------------------------------------------------------- handlers that depend on a batch

@@ -165,7 +165,7 @@ BEGIN
   ELSE
     -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
     IF JSON_CONTAINS(head, 'true', '$.slow_commit') THEN
-      DO SLEEP(0.15);
+      DO SLEEP(LEAST(GREATEST(COALESCE(JSON_VALUE(head, '$.slow_commit_ms') / 1000, 0), 0.15), 2));
     END IF;
     CALL _trypact_store_result(head, result, expires_at);
   END IF;

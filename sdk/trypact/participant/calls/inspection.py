@@ -75,8 +75,7 @@ class FenceInspector:
         if len(request.branches) > INSPECTED_BRANCHES_MAX:
             return _error(f"Inspect names more than {INSPECTED_BRANCHES_MAX} branches")
         if kind := from_wire(Kind, request.shared_commits_of.kind):
-            marked = self._runner.forms.marked_operations(request.shared_commits_of.name, kind)
-            return InspectResponse(shared_operations=[operation.wire for operation in marked])
+            return describe_action(self._runner, request.shared_commits_of.name, kind)
         databases = self._runner.databases
         if databases.are_named and not request.database:
             return InspectResponse(databases=InspectResponse.Databases(names=[*databases.fences]))
@@ -165,6 +164,20 @@ def _end_turn(turn: asyncio.Lock, query: asyncio.Future[ResultT]) -> None:
     turn.release()
     if not query.cancelled():
         query.exception()  # asyncio would log the error of a query whose request has ended
+
+
+def describe_action(runner: Runner, action: str, kind: Kind) -> InspectResponse:
+    """Return the facts about an action that the conformance suite cannot observe."""
+    handlers = runner.actions.handlers.get((action.partition(".")[2], kind), {})
+    return InspectResponse(
+        shared_operations=[each.wire for each in runner.forms.marked_operations(action, kind)],
+        counter_operations=[
+            operation.wire
+            for operation, handler in handlers.items()
+            if handler.sql and handler.sql.is_counter and handler.sql.writes(operation)
+        ],
+        is_on_sqlite=runner.databases.first.dialect == "sqlite",
+    )
 
 
 def _is_ping(request: InspectRequest) -> bool:

@@ -487,6 +487,7 @@ def _from_wire(
         initiator=call.initiator,
         rehearsal=call.rehearsal,
         slow_commit=call.slow_commit,
+        slow_commit_ms=call.slow_commit_ms,
         fence_id=call.fence_id,
         database=call.database,
         shared_results=dict(results) if (results := call.shared_results) else {},

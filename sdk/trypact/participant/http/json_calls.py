@@ -185,6 +185,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
         slow_commit=field("slow_commit", bool, default=False),
+        slow_commit_ms=field("slow_commit_ms", int, default=0),
         first_result=None if first_result is None else str(first_result).encode(),
         shared_results=dict(map(_shared_result, field("shared_results", list, []))),
     )
@@ -248,8 +249,9 @@ def response_of_inspection(request: InspectRequest, answer: InspectResponse) -> 
     fields: dict[str, _Json] = {"rows": [row_of(row)._asdict() for row in answer.rows]}
     fields.update((name, getattr(answer, name)) for name in names)
     if request.HasField("shared_commits_of"):
-        shared = answer.shared_operations
-        fields["shared_operations"] = [each for each in Operation if each.number in shared]
+        for name in ("shared_operations", "counter_operations"):
+            fields[name] = [each for each in Operation if each.number in getattr(answer, name)]
+        fields["is_on_sqlite"] = answer.is_on_sqlite
     return _response(200, fields)
 
 

@@ -29,6 +29,11 @@ class SqlAction(Protocol):
         """The operations that have an `execution`."""
         ...
 
+    @property
+    def is_counter(self) -> bool:
+        """Whether the SDK has generated the SQL, which then cannot lose an update."""
+        ...
+
     def writes(self, operation: Operation) -> bool:
         """Whether an operation is meant to change rows."""
         ...

@@ -118,6 +118,10 @@ class CounterAction:
     def operations(self) -> Collection[Operation]:
         return self.sql.changes.keys()
 
+    @property
+    def is_counter(self) -> bool:
+        return True
+
     def writes(self, operation: Operation) -> bool:
         return self.sql.changes[operation].writes
 

@@ -142,6 +142,10 @@ class StatementAction:
     def operations(self) -> Collection[Operation]:
         return self._statements.keys()
 
+    @property
+    def is_counter(self) -> bool:
+        return False
+
     def writes(self, operation: Operation) -> bool:
         return True
 

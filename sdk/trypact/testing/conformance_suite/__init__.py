@@ -20,16 +20,18 @@ from trypact.testing.conformance_suite.case_run import (
     ActionUnderTest,
     CaseRun,
     Failed,
+    Findings,
+    NotApplicable,
+    NotChecked,
     NotServed,
-    Skipped,
 )
-from trypact.testing.conformance_suite.cases import CASES, WAIVERS, Case
+from trypact.testing.conformance_suite.cases import CASES, Case
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
 from trypact.testing.conformance_suite.target import LocalTarget, Target
 from trypact.testing.log_folding import folded_log
 from trypact.testing.probes import read
 
-# If one of these cases fails, the later cases are skipped.
+# If one of these cases fails, the later cases do not run.
 _PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
 
 
@@ -61,12 +63,12 @@ async def conformance(
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
         waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
-            "external-effects", "lost-updates", and "try", "confirm" or "cancel" if that handler
-            writes nothing, which a counter declares itself.
+            "external-effects", "lost-updates", "decimal-places", "shared-commit", and "try",
+            "confirm" or "cancel" if that handler writes nothing, which a counter declares itself.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
-    Raises NotConformant, whose message is the report, if a case fails or if a check could not run
-    and is not waived. Raises InvalidRequest for an unknown action.
+    Raises NotConformant, whose message is the report, if a case fails or if it is not checked
+    and has no waiver. Raises InvalidRequest for an unknown action.
 
     >>> waive = ["probe", "refused-payload", "restart"]
     >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
@@ -85,7 +87,7 @@ async def conformance(
         decline=None if pending_payload is None else target.decline,
         probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
-        waived={*waive, *_without_writes(target.participant, action)},
+        waived=waive,
         request_timeout=request_timeout,
         metadata=metadata or {},
         shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
@@ -106,7 +108,11 @@ async def _run_all_kinds(
                 reports.append(await run_cases(target, of_kind))
     finally:
         await target.close()
-    whole = replace(reports[0], results=tuple(each for one in reports for each in one.results))
+    whole = replace(
+        reports[0],
+        results=tuple(each for one in reports for each in one.results),
+        needs_production_database=any(one.needs_production_database for one in reports),
+    )
     if not whole.passed:
         raise NotConformant(whole)
     return whole
@@ -123,17 +129,6 @@ def _served(participant: Participant, action: str | None) -> tuple[str, Sequence
     return action, served[action]
 
 
-def _without_writes(participant: Participant, action: str) -> set[str]:
-    """Return the operations for which a counter has no write, in any kind of an action."""
-    writes: dict[str, bool] = {}
-    for (verb, _), handlers in participant.runner.actions.handlers.items():
-        if action == f"{participant.name}.{verb}":
-            for operation, one in handlers.items():
-                only_reads = one.sql is not None and not one.sql.writes(operation)
-                writes[operation.value] = writes.get(operation.value, False) or not only_reads
-    return {operation for operation in writes if not writes[operation]}
-
-
 async def run_cases(
     target: Target, subject: ActionUnderTest, cases: Sequence[Case] = CASES
 ) -> Report:
@@ -142,36 +137,41 @@ async def run_cases(
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
     await target.wait_ready(subject.request_timeout)
-    marked = await target.marked_operations(subject.action, subject.kind)
-    subject = replace(subject, marked_operations=marked)
+    description = await target.describe(subject.action, subject.kind)
+    findings = Findings(description)
     results: list[CaseResult] = []
     obstacle = ""
     for case in cases:
-        if subject.kind in case.kinds and case.applies_to(subject):
-            results.append(await _run(case, CaseRun(target, subject), obstacle))
+        if subject.kind in case.kinds and case.applies_to(description):
+            results.append(await _run(case, CaseRun(target, subject, findings), obstacle))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
-                obstacle = f"{case.name} failed"
-    return Report(subject.action, tuple(results), frozenset(subject.waived))
+                obstacle = f"repair the fault of {case.name} first"
+    return Report(
+        subject.action,
+        tuple(results),
+        frozenset(subject.waived),
+        needs_production_database=description.is_on_sqlite and not description.counter_operations,
+    )
 
 
 async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
     result = partial(CaseResult, case.name, run.subject.kind, case.description)
     if obstacle:
-        return result(CaseStatus.SKIPPED, obstacle)
-    if not case.is_available(run.subject):
-        return result(CaseStatus.SKIPPED, WAIVERS[case.requires], unchecked=(case.requires,))
+        return result(CaseStatus.NOT_CHECKED, obstacle)
     try:
+        case.require(run.subject)
         await case.run(run)
-    except Skipped as reason:
-        return result(CaseStatus.SKIPPED, str(reason))
+        if case.observes:
+            run.require_visible(case.observes)
+    except NotApplicable as reason:
+        return result(CaseStatus.NOT_APPLICABLE, str(reason))
+    except NotChecked as missing:
+        return result(CaseStatus.NOT_CHECKED, str(missing), unchecked=missing.waivers)
     except Failed as failure:
         # A plain Try or delivery was not served, so no case can run.
         if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
             raise
         return result(CaseStatus.FAILED, str(failure), tuple(map(str, run.trace)))
-    if unchecked := tuple(dict.fromkeys(run.unchecked)):
-        reasons = "; ".join(WAIVERS[name] for name in unchecked)
-        return result(CaseStatus.SKIPPED, reasons, unchecked=unchecked)
     return result(CaseStatus.PASSED)
 
 

@@ -25,7 +25,8 @@ from trypact.testing.conformance_suite.case_run import (
     Branch,
     CaseRun,
     Failed,
-    Skipped,
+    NotApplicable,
+    NotChecked,
 )
 from trypact.testing.conformance_suite.state_numbers import Position, changes
 
@@ -40,8 +41,8 @@ ROUNDED = (
     "`Places` in Python, and refuse further places in the Try in other languages. The probe must "
     "read all places."
 )
-_NO_AMOUNT = "requires a payload with a decimal amount, such as 1.00"
-_NOT_SEEN = "requires an action that accepts other amounts, and a probe that shows them"
+_NO_AMOUNT = "the payload has no decimal amount; if the action accepts any, write it as in 1.00"
+_NOT_SEEN = "supply a payload whose amount may vary, and a probe that shows the amount"
 
 # A string or a number of JSON. A key is followed by a colon.
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"(?:\s*:)?|-?\d[\d.eE+-]*')
@@ -79,10 +80,12 @@ async def decimal_places(case: CaseRun) -> None:
     """The database keeps each decimal place of an accepted amount."""
     fields = dict(_amounts(case.branch().payload, case.subject.fits_request))
     if not fields:
-        raise Skipped(_NO_AMOUNT)
+        raise NotApplicable(_NO_AMOUNT)
+    has_cancel = case.subject.kind in (Kind.TCC, Kind.SAGA)
+    case.require_visible(Operation.TRY if has_cancel else Operation.DELIVER)
     checked = [await _check(case, field, places) for field, places in fields.items()]
     if not any(checked):
-        raise Skipped(_NOT_SEEN)
+        raise NotChecked(_NOT_SEEN, "decimal-places")
 
 
 def _numbers(payload: bytes) -> list[re.Match[str]]:
@@ -111,6 +114,8 @@ async def _check(case: CaseRun, field: _Field, places_max: int) -> bool:
     # The numbers of the business state that each accepted call has changed by its amount.
     balances: set[Position] | None = None
     amounts: set[Decimal] = set()
+    # A probe that is the same after each Try does not read the amount.
+    tried_states: set[str] = set()
     state = await case.business_state()
     for places in range(places_max + 1):
         branch = case.branch(payload=partial(_payload, case, field, places))
@@ -130,7 +135,8 @@ async def _check(case: CaseRun, field: _Field, places_max: int) -> bool:
             raise Failed(ROUNDED)
         balances = exact if balances is None else balances & exact
         amounts.add(amount)
-    return len(amounts) > 1 and (has_cancel or bool(balances))
+        tried_states.add(repr(after))
+    return len(amounts) > 1 and (len(tried_states) > 1 if has_cancel else bool(balances))
 
 
 def _payload(case: CaseRun, field: _Field, places: int, number: int) -> bytes:

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import statistics
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,10 +22,10 @@ from trypact_coordinator.ports import FencePage, FenceQuery
 
 from trypact import clock
 from trypact.enums import Kind, Operation
-from trypact.fence.fence import SLOW_COMMIT_S
+from trypact.fence.fence import bounded_slow_commit_ms
 from trypact.ids import new_xid
 from trypact.protocol.signatures import SECRET_VARIABLE
-from trypact.testing.conformance_suite.target import Restart, Target, Unreachable
+from trypact.testing.conformance_suite.target import Description, Restart, Target, Unreachable
 from trypact.testing.history import EQUAL_FAILURES_MAX, describe_answer
 from trypact.testing.probes import OUTSIDE_THE_FENCE
 from trypact.v1 import participant_pb2
@@ -36,9 +37,13 @@ RETRY_DELAY_S = 0.05
 RETRY_DELAY_S_MAX = 1.0
 # Attempts of a call that must not succeed.
 REFUSAL_ATTEMPTS = 3
+# A slow commit lasts as long as this many measured calls.
+CALLS_PER_SLOW_COMMIT = 4
 # The failures with which a participant can report an error of its fence after the handler.
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
 _NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
+
+NO_PROBE = "supply a probe that reads the data of the handlers"
 
 # Why an operation must succeed; shown when it is refused.
 TRY_MUST = "Pass a payload that this action accepts."
@@ -67,8 +72,6 @@ class ActionUnderTest:
     restart: Restart | None = None
     # Whether a payload fits the request type, which is known only in the participant's process.
     fits_request: Callable[[bytes], bool] = lambda payload: True
-    # The operations whose handlers have `shares_commit`, as the participant reports them.
-    marked_operations: Collection[Operation] = ()
     # Seconds within which a call must succeed or be refused, retries included.
     request_timeout: float = 10.0
     # The metadata of each call, and its results of earlier steps.
@@ -79,6 +82,17 @@ class ActionUnderTest:
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
 
+@dataclass
+class Findings:
+    """The facts about an action that decide which cases can fail. All its cases share them."""
+
+    description: Description = field(default_factory=Description)
+    # The operations that have not changed the probe in the case `atomicity`.
+    invisible: set[Operation] = field(default_factory=set)
+    # Whether a rehearsal has found a fence for effects that no rollback can undo.
+    has_external_effects: bool = False
+
+
 class Failed(Exception):
     """The participant broke the rule of the case. The message has the rule and its reason."""
 
@@ -87,8 +101,22 @@ class NotServed(Failed):
     """The participant has no handler for the call. The message lists its actions."""
 
 
-class Skipped(Exception):
-    """The case does not apply to the participant, so it needs no waiver. The message says why."""
+class NotApplicable(Exception):
+    """The action cannot have the fault of the case, so it needs no waiver. The message says why."""
+
+
+class NotChecked(Exception):
+    """The case could not have found its fault. The message says what to supply."""
+
+    def __init__(self, message: str, *waivers: str) -> None:
+        super().__init__(message)
+        self.waivers = waivers
+
+
+def is_unanswered(answer: Answer) -> bool:
+    """Whether a call has got no reply, and therefore shows nothing about the participant."""
+    failures = (Failure.TIMED_OUT, Failure.UNREACHABLE)
+    return isinstance(answer, Unknown) and answer.failure in failures
 
 
 class TraceLine(NamedTuple):
@@ -117,20 +145,15 @@ class Branch(NamedTuple):
 class CaseRun:
     """Calls the participant for one case, and records the calls."""
 
-    def __init__(self, target: Target, subject: ActionUnderTest) -> None:
+    def __init__(
+        self, target: Target, subject: ActionUnderTest, findings: Findings | None = None
+    ) -> None:
         self.subject = subject
         self.trace: list[TraceLine | str] = []
         self.target = target
-        # Whether a rehearsal has found a fence for effects that no rollback can undo.
-        self.has_external_effects = False
-        # Whether a call with `slow_commit` has succeeded without the wait.
-        self.ignores_slow_commit = False
-        # Whether the other calls of a round may all have missed its slow commit.
-        self.has_missed_slow_commit = False
-        # The seconds of each operation's fastest successful call, without a wait for `slow_commit`.
-        self.fastest_s: dict[Operation, float] = {}
-        # The checks that apply to the action but could not run, as keys of `WAIVERS`.
-        self.unchecked: list[str] = []
+        self.findings = findings or Findings()
+        # The seconds that the successful calls without a slow commit have taken.
+        self._durations: dict[Operation, list[float]] = {each: [] for each in Operation}
         # All branches of a case use the database that the participant has chosen for the first.
         self.database = ""
 
@@ -143,6 +166,11 @@ class CaseRun:
 
     # ------------------------------------------------------------ calls
 
+    def slow_commit_ms(self, operation: Operation) -> int:
+        """Return a wait that outlasts the calls of an operation, as this case has measured them."""
+        typical_s = statistics.median_low(self._durations[operation] or [0.0])
+        return bounded_slow_commit_ms(CALLS_PER_SLOW_COMMIT * typical_s * 1_000)
+
     async def call(
         self,
         operation: Operation,
@@ -151,21 +179,20 @@ class CaseRun:
         attempt: int = 1,
         not_after_us: int | None = None,
         rehearsal: bool = False,
-        slow_commit: bool = False,
+        slow_commit_ms: int = 0,
     ) -> Answer:
         """Send one call and return its answer."""
         body = self._body(operation, branch, attempt, not_after_us)
         body.rehearsal = rehearsal
-        body.slow_commit = slow_commit
+        body.slow_commit = slow_commit_ms > 0
+        body.slow_commit_ms = slow_commit_ms
         sent_at = asyncio.get_running_loop().time()
         answer = await self.target.call(operation, body)
         if isinstance(answer, DatabaseChosen):
             body.database = self.database = self.database or answer.name
             answer = await self.target.call(operation, body)
-        if isinstance(answer, Ok):
-            wait_s = SLOW_COMMIT_S if slow_commit else 0
-            seconds = asyncio.get_running_loop().time() - sent_at - wait_s
-            self.fastest_s[operation] = min(seconds, self.fastest_s.get(operation, seconds))
+        if isinstance(answer, Ok) and not slow_commit_ms:
+            self._durations[operation].append(asyncio.get_running_loop().time() - sent_at)
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer
@@ -204,6 +231,7 @@ class CaseRun:
         *,
         rehearse: bool = False,
         or_pending: bool = False,
+        slow_commit_ms: int = 0,
     ) -> Ok | Refused | Pending:
         """Repeat a call until it succeeds or is refused, or with `or_pending` until it is accepted.
 
@@ -219,7 +247,9 @@ class CaseRun:
             answer = await self.rehearse(operation, branch, attempt) if is_rehearsed else None
             # A postponed, refused or rejected rehearsal shows nothing, so it counts as the attempt.
             if answer is None or (isinstance(answer, Unknown) and answer.failure in _ROLLED_BACK):
-                answer = await self.call(operation, branch, attempt=attempt)
+                answer = await self.call(
+                    operation, branch, attempt=attempt, slow_commit_ms=slow_commit_ms
+                )
             answers.append(answer)
             repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
             match answer:
@@ -266,8 +296,9 @@ class CaseRun:
                     "of such a call, and answer with an error."
                 )
             if is_first and await self._has_intent(operation, branch):
-                self.has_external_effects, before = True, await self.business_state()
-            message = _NOT_IDEMPOTENT if self.has_external_effects else OUTSIDE_THE_FENCE
+                self.findings.has_external_effects = True
+                before = await self.business_state()
+            message = _NOT_IDEMPOTENT if self.findings.has_external_effects else OUTSIDE_THE_FENCE
             await self.expect_state(before, message)
         return answer
 
@@ -278,10 +309,10 @@ class CaseRun:
         return isinstance(page, FencePage) and any(row.status is pending for row in page.rows)
 
     async def inspect(self, *branches: Branch, since_us: int = 0, cursor: str = "") -> FencePage:
-        """Return the rows of branches, or else a page of the changed rows. Raises Skipped."""
+        """Return the rows of branches, or else a page of changed rows. Raises NotApplicable."""
         match await self._inspect(branches, since_us, cursor):
             case Unknown(failure=Failure.NO_HANDLER):
-                raise Skipped("requires a participant that serves Inspect")
+                raise NotApplicable("the participant does not serve Inspect, which is optional")
             case Unknown(error):
                 self.trace.append(f"Inspect failed: {error}")
                 raise Failed(
@@ -305,10 +336,10 @@ class CaseRun:
     # ------------------------------------------------------------ checks
 
     async def expect_ok(
-        self, operation: Operation, branch: Branch, reason: str, *, rehearse: bool = False
+        self, operation: Operation, branch: Branch, reason: str, **options: Any
     ) -> bytes:
         """Require that a call succeeds, and return its result. `reason` is the rule's."""
-        answer = await self.call_until_final(operation, branch, rehearse=rehearse)
+        answer = await self.call_until_final(operation, branch, **options)
         if not isinstance(answer, Ok):
             raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
         return answer.result
@@ -317,6 +348,7 @@ class CaseRun:
         self, operation: Operation, branch: Branch, reason: str, **options: Any
     ) -> None:
         """Require that neither a call nor its repetitions succeed. `reason` is the rule's."""
+        is_answered = False
         for attempt in range(1, REFUSAL_ATTEMPTS + 1):
             answer = await self.call(operation, branch, attempt=attempt, **options)
             if isinstance(answer, Ok | Pending):
@@ -324,6 +356,27 @@ class CaseRun:
                 raise Failed(f"{operation.value.capitalize()} returned {name}. {reason}")
             if isinstance(answer, Refused):
                 return
+            is_answered = is_answered or not is_unanswered(answer)
+        if not is_answered:
+            raise Failed(f"{operation.value.capitalize()} got no answer, so it may have succeeded.")
+
+    def require_visible(self, *operations: Operation) -> None:
+        """Raise NotChecked unless the probe shows the effects of these operations.
+
+        Raises NotApplicable if all of them are empty operations of a counter.
+        """
+        writing = [each for each in operations if not self.findings.description.is_empty(each)]
+        if not writing:
+            raise NotApplicable(f"the counter writes nothing in its {_names(operations)}")
+        if self.subject.probe is None:
+            raise NotChecked(NO_PROBE, "probe")
+        # A handler whose writes are lost looks like an empty handler, which is permitted.
+        if invisible := [each for each in writing if each in self.findings.invisible]:
+            raise NotChecked(
+                f"{_names(invisible)} did not change the probe; supply a probe that reads these "
+                "writes, and check that they are committed",
+                *("probe" if each is Operation.DELIVER else each.value for each in invisible),
+            )
 
     async def expect_state(self, before: Any, message: str) -> None:
         """Require that the business state is `before`; otherwise fail with the message."""
@@ -354,3 +407,7 @@ class CaseRun:
         except Unreachable as error:
             raise Failed(f"The participant is unreachable after its restart: {error}") from error
         self.trace.append("the participant was killed and restarted")
+
+
+def _names(operations: Sequence[Operation]) -> str:
+    return " and ".join(each.value.capitalize() for each in operations)

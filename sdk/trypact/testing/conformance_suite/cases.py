@@ -1,7 +1,8 @@
 """The conformance cases: what a participant must do with any sequence of calls.
 
-A case is a function of a `CaseRun` that raises Failed if the participant breaks the rule. The
-function's name is the name of the case, and the first line of its docstring its description.
+A case is a function of a `CaseRun` that raises Failed if the participant breaks the rule, and
+NotChecked if it could not have noticed that. The function's name is the name of the case, and the
+first line of its docstring its description.
 """
 
 # ruff: noqa: D401 - the docstrings are descriptions for the report
@@ -15,19 +16,22 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
 from trypact.enums import Kind, Operation
-from trypact.fence.fence import SLOW_COMMIT_S
 from trypact.testing.conformance_suite import amounts, lost_updates, shared_commits
 from trypact.testing.conformance_suite.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
     DELIVER_MUST,
+    NO_PROBE,
     TRY_MUST,
     ActionUnderTest,
     Branch,
     CaseRun,
     Failed,
-    Skipped,
+    NotApplicable,
+    NotChecked,
 )
+from trypact.testing.conformance_suite.state_numbers import common_steps, rounded_changes
+from trypact.testing.conformance_suite.target import Description
 from trypact.testing.probes import NEVER_CHANGED
 
 TRY, CONFIRM, CANCEL, DELIVER = (
@@ -38,6 +42,8 @@ TRY, CONFIRM, CANCEL, DELIVER = (
 )
 # Repetitions of each concurrent case: a race does not show every time.
 ROUNDS = 10
+# Deliveries have fewer rounds, because nothing undoes them.
+_DELIVERY_ROUNDS = 2
 _EXPIRED_FOR_US = 60_000_000
 # Bounds for the instants of Inspect: against this machine's clock, and between two instances.
 _RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
@@ -52,21 +58,20 @@ EMPTY_CANCEL_MUST = "Cancel must succeed without a Try: the call of the Try may 
 # Why an operation must not succeed.
 LATE_TRY_MUST_NOT = "A Try after its Cancel must not succeed: its effects are never undone."
 
-# The checks that a user can waive, each with the reason why it could not run.
-WAIVERS = {
-    "probe": "requires a probe",
-    "refused-payload": "requires a payload that the action refuses",
-    "decline": "requires a pending Try that changes the probe, and a way to decline it",
-    "restart": "requires a way to restart the participant",
-    "external-effects": "external effects cannot be rolled back, but retries did not repeat them",
-    "lost-updates": f"requires calls that take less than the {SLOW_COMMIT_S * 1_000:g} ms of a "
-    "slow commit",
-    **{
-        each.value: f"{each.value.capitalize()} did not change the probe, so it writes nothing, "
-        "or its writes are lost or not read"
-        for each in (TRY, CONFIRM, CANCEL)
-    },
-}
+# The checks that a user can waive.
+WAIVERS = (
+    "probe",
+    "refused-payload",
+    "decline",
+    "restart",
+    "try",
+    "confirm",
+    "cancel",
+    "external-effects",
+    "lost-updates",
+    "decimal-places",
+    "shared-commit",
+)
 
 ResultT = TypeVar("ResultT")
 
@@ -77,11 +82,13 @@ class Case(NamedTuple):
     run: Callable[[CaseRun], Awaitable[None]]
     # The kinds of branches that it applies to.
     kinds: frozenset[Kind]
-    # The key in `WAIVERS` of an optional input that the case needs, and whether it was given.
-    requires: str = ""
-    is_available: Callable[[ActionUnderTest], bool] = lambda subject: True
+    # Raises NotChecked if the case cannot run, because an optional input is missing.
+    require: Callable[[ActionUnderTest], None] = lambda subject: None
     # Whether the case concerns an action at all. Otherwise the report does not list it.
-    applies_to: Callable[[ActionUnderTest], bool] = lambda subject: True
+    applies_to: Callable[[Description], bool] = lambda description: True
+    # The operation whose effects the probe must show, if even a participant without a fence would
+    # give the right answers.
+    observes: Operation | None = None
 
     @property
     def name(self) -> str:
@@ -111,18 +118,22 @@ async def atomicity(case: CaseRun) -> None:
         previous, state = state, await case.business_state()
         if state != previous:
             effective.add(operation)
+    operations = list(dict.fromkeys(operation for operation, _, _ in steps))
+    case.findings.invisible = set(operations) - effective
     if not effective:
         case.trace.append(f"the business state was always {before!r}")
         raise Failed(NEVER_CHANGED)
-    if case.has_external_effects:
+    if case.findings.has_external_effects:
         if case.subject.kind in _WITH_TRY:
             interrupted = case.branch()
             await case.rehearse(TRY, interrupted)
             await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
             await case.expect_state(state, "Cancel did not undo an interrupted Try.")
-        case.unchecked.append("external-effects")
-    # A handler whose writes are lost looks like an empty one, which is permitted.
-    case.unchecked += [each.value for each, _, _ in steps if each not in effective]
+        raise NotChecked(
+            "external effects cannot be rolled back, but retries did not repeat them",
+            "external-effects",
+        )
+    case.require_visible(*operations)
 
 
 # ---------------------------------------------------------------- the usual order
@@ -260,10 +271,9 @@ async def expired_try(case: CaseRun) -> None:
 
 async def concurrent_tries(case: CaseRun) -> None:
     """Two concurrent calls of a Try have one effect and one result."""
-    for _ in range(ROUNDS):
+    for number in range(1, ROUNDS + 1):
         branch, before = case.branch(), await case.business_state()
-        tries = [case.expect_ok(TRY, branch, CONCURRENT_TRY_MUST) for _ in range(2)]
-        results = await _gather(tries)
+        results = await _twice(case, TRY, branch, CONCURRENT_TRY_MUST, is_slow=number == ROUNDS)
         case.expect_equal(results, "Two concurrent calls of a Try returned different results.")
         await case.expect_ok(CANCEL, branch, CANCEL_MUST)
         await case.expect_state(
@@ -274,29 +284,65 @@ async def concurrent_tries(case: CaseRun) -> None:
 
 async def concurrent_cancels(case: CaseRun) -> None:
     """Two concurrent calls of a Cancel undo the Try once."""
-    for _ in range(ROUNDS):
+    for number in range(1, ROUNDS + 1):
         before = await case.business_state()
         branch = await _tried(case)
-        await _gather([case.expect_ok(CANCEL, branch, RETRY_MUST) for _ in range(2)])
+        await _twice(case, CANCEL, branch, RETRY_MUST, is_slow=number == ROUNDS)
         await case.expect_state(before, "Two concurrent Cancels undid more than the Try had done.")
         case.trace.clear()
 
 
 async def concurrent_try_and_cancel(case: CaseRun) -> None:
     """A Try concurrent with its Cancel leaves no effect."""
-    for _ in range(ROUNDS):
+    for number in range(1, ROUNDS + 1):
         branch, before = case.branch(), await case.business_state()
-        await _gather([case.call(TRY, branch), case.expect_ok(CANCEL, branch, EMPTY_CANCEL_MUST)])
+        wait_ms = _overlap_ms(case, TRY) if number == ROUNDS else 0
+        tried = case.call(TRY, branch, slow_commit_ms=wait_ms)
+        await _gather([tried, case.expect_ok(CANCEL, branch, EMPTY_CANCEL_MUST)])
         await case.expect_not_ok(TRY, branch, LATE_TRY_MUST_NOT)
         await case.expect_state(before, "Effects of the Try remain, although Cancel succeeded.")
         case.trace.clear()
 
 
 async def concurrent_deliveries(case: CaseRun) -> None:
-    """Two concurrent calls of a delivery have one result."""
-    branch = case.branch()
-    results = await _gather([case.expect_ok(DELIVER, branch, DELIVER_MUST) for _ in range(2)])
-    case.expect_equal(results, "Two concurrent calls of a delivery returned different results.")
+    """Two concurrent calls of a delivery have one effect and one result."""
+    states = [await case.business_state()]
+    # Lone deliveries before and after each round show the size of one effect.
+    for is_round in (False, *(True, False) * _DELIVERY_ROUNDS):
+        if is_round:
+            results = await _twice(case, DELIVER, case.branch(), DELIVER_MUST, is_slow=True)
+            case.expect_equal(
+                results, "Two concurrent calls of a delivery returned different results."
+            )
+        else:
+            await case.expect_ok(DELIVER, case.branch(), DELIVER_MUST)
+        states.append(await case.business_state())
+    case.require_visible(DELIVER)
+    changes = list(map(rounded_changes, states, states[1:]))
+    steps = common_steps(changes[::2])
+    effects = {
+        round(change.get(at, 0) / step, 2) for change in changes[1::2] for at, step in steps.items()
+    }
+    if effects == {2}:
+        case.trace.append(f"the business state was {states[1]!r} and is {states[2]!r}")
+        raise Failed("Two concurrent calls of a delivery had twice the effect of one call.")
+    if not common_steps(changes):
+        raise NotChecked(lost_updates.NO_COUNTER, "probe")
+
+
+async def _twice(
+    case: CaseRun, operation: Operation, branch: Branch, reason: str, *, is_slow: bool
+) -> list[bytes]:
+    """Send a call twice at the same time, and return both results."""
+    wait_ms = _overlap_ms(case, operation) if is_slow else 0
+    return await _gather(
+        [case.expect_ok(operation, branch, reason, slow_commit_ms=wait_ms) for _ in range(2)]
+    )
+
+
+def _overlap_ms(case: CaseRun, operation: Operation) -> int:
+    """Return a slow commit that makes two local transactions overlap, which SQLite prevents."""
+    return 0 if case.findings.description.is_on_sqlite else case.slow_commit_ms(operation)
 
 
 # ---------------------------------------------------------------- ids, refusals, crashes
@@ -347,8 +393,7 @@ async def declined_try(case: CaseRun) -> None:
     subject, before = case.subject, await case.business_state()
     branch = case.branch(payload=subject.pending_payload)
     is_pending = await case.call_until_final(TRY, branch, or_pending=True) == Pending()
-    if is_pending and (not subject.decline or await case.business_state() == before):
-        case.unchecked = ["decline"]
+    is_visible = await case.business_state() != before
     if is_pending and subject.decline:
         await subject.decline(branch.xid, case.database)
         case.trace.append("the Try was declined")
@@ -360,7 +405,12 @@ async def declined_try(case: CaseRun) -> None:
     elif subject.decline or subject.pending_payload:
         raise Failed("Try did not return PENDING. Pass a pending payload for which it does.")
     else:
-        raise Skipped("requires a payload whose Try returns PENDING")
+        raise NotApplicable("the Try did not return PENDING; if it can, supply a pending payload")
+    if not (subject.decline and is_visible):
+        raise NotChecked(
+            "supply a pending payload whose Try changes the probe, and a way to decline that Try",
+            "decline",
+        )
 
 
 async def crash_between_calls(case: CaseRun) -> None:
@@ -494,59 +544,59 @@ async def _gather(calls: Sequence[Awaitable[ResultT]]) -> list[ResultT]:
 _TCC = frozenset({Kind.TCC})
 _WITH_TRY = frozenset({Kind.TCC, Kind.SAGA})
 _DELIVERIES = frozenset({Kind.MESSAGE, Kind.NOTICE})
-_PROBE = "probe"
-_RESTART = "restart"
 
 
-def _has_probe(subject: ActionUnderTest) -> bool:
-    return subject.probe is not None
+def _require_probe(subject: ActionUnderTest) -> None:
+    if subject.probe is None:
+        raise NotChecked(NO_PROBE, "probe")
 
 
-def _can_restart(subject: ActionUnderTest) -> bool:
-    return subject.restart is not None
+def _require_restart(subject: ActionUnderTest) -> None:
+    if subject.restart is None:
+        raise NotChecked("supply a way to restart the participant", "restart")
 
 
-def _is_marked(subject: ActionUnderTest) -> bool:
-    return bool(subject.marked_operations)
+def _require_refused_payload(subject: ActionUnderTest) -> None:
+    if subject.refused_payload is None:
+        raise NotChecked("supply a payload that the action refuses", "refused-payload")
+
+
+def _is_marked(description: Description) -> bool:
+    return bool(description.shared_operations)
 
 
 CASES: tuple[Case, ...] = (
-    Case(atomicity, frozenset(Kind), _PROBE, _has_probe),
-    Case(try_and_cancel, _WITH_TRY),
+    Case(atomicity, frozenset(Kind), _require_probe),
+    Case(try_and_cancel, _WITH_TRY, observes=TRY),
     Case(try_and_confirm, _TCC),
-    Case(duplicate_try, _WITH_TRY),
-    Case(duplicate_confirm, _TCC),
-    Case(duplicate_cancel, _WITH_TRY),
-    Case(try_after_confirm, _TCC),
-    Case(cancel_without_try, _WITH_TRY),
+    Case(duplicate_try, _WITH_TRY, observes=TRY),
+    Case(duplicate_confirm, _TCC, observes=CONFIRM),
+    Case(duplicate_cancel, _WITH_TRY, observes=CANCEL),
+    Case(try_after_confirm, _TCC, observes=TRY),
+    Case(cancel_without_try, _WITH_TRY, observes=CANCEL),
     Case(try_after_cancel, _WITH_TRY),
     Case(confirm_without_try, _TCC),
     Case(confirm_after_cancel, _TCC),
     Case(cancel_after_confirm, _TCC),
     Case(expired_try, _WITH_TRY),
-    Case(concurrent_tries, _WITH_TRY),
-    Case(concurrent_cancels, _WITH_TRY),
+    Case(concurrent_tries, _WITH_TRY, observes=TRY),
+    Case(concurrent_cancels, _WITH_TRY, observes=CANCEL),
     Case(concurrent_try_and_cancel, _WITH_TRY),
     Case(similar_ids, _WITH_TRY),
-    Case(
-        repeated_refusal,
-        _WITH_TRY,
-        "refused-payload",
-        lambda subject: subject.refused_payload is not None,
-    ),
+    Case(repeated_refusal, _WITH_TRY, _require_refused_payload),
     Case(declined_try, _WITH_TRY),
-    Case(duplicate_delivery, _DELIVERIES),
+    Case(duplicate_delivery, _DELIVERIES, observes=DELIVER),
     Case(concurrent_deliveries, _DELIVERIES),
     Case(inspect_branches, frozenset(Kind)),
     Case(inspect_changes, frozenset(Kind)),
-    Case(crash_between_calls, _WITH_TRY, _RESTART, _can_restart),
-    Case(crash_after_confirm, _TCC, _RESTART, _can_restart),
-    Case(crash_after_delivery, _DELIVERIES, _RESTART, _can_restart),
-    Case(amounts.decimal_places, frozenset(Kind), _PROBE, _has_probe),
-    Case(lost_updates.lost_update_in_try, _WITH_TRY, _PROBE, _has_probe),
-    Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _PROBE, _has_probe),
+    Case(crash_between_calls, _WITH_TRY, _require_restart),
+    Case(crash_after_confirm, _TCC, _require_restart),
+    Case(crash_after_delivery, _DELIVERIES, _require_restart, observes=DELIVER),
+    Case(amounts.decimal_places, frozenset(Kind)),
+    Case(lost_updates.lost_update_in_try, _WITH_TRY, _require_probe),
+    Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _require_probe),
     # These come last, because they may use up most of a limited stock.
-    Case(lost_updates.lost_update_in_confirm, _TCC, _PROBE, _has_probe),
-    Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _PROBE, _has_probe),
-    Case(shared_commits.shared_commit, frozenset(Kind), _PROBE, _has_probe, _is_marked),
+    Case(lost_updates.lost_update_in_confirm, _TCC, _require_probe),
+    Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _require_probe),
+    Case(shared_commits.shared_commit, frozenset(Kind), _require_probe, _is_marked),
 )

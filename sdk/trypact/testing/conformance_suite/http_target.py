@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import aiohttp
@@ -18,7 +18,12 @@ from yarl import URL
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.protocol.limits import INSPECT_ANSWER_BYTES_MAX
-from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, Unreachable, empty_query
+from trypact.testing.conformance_suite.target import (
+    CALL_TIMEOUT_S,
+    Description,
+    Unreachable,
+    empty_query,
+)
 from trypact.v1 import participant_pb2
 
 _PING_INTERVAL_S = 0.05
@@ -79,7 +84,8 @@ class HttpTarget:
             # The coordinator's encoder lacks this field, so that no transaction can set it.
             data = b'{"rehearsal":true,' + data.removeprefix(b"{")
         if body.slow_commit:
-            data = b'{"slow_commit":true,' + data.removeprefix(b"{")
+            fields = b'{"slow_commit":true,"slow_commit_ms":%d,' % body.slow_commit_ms
+            data = fields + data.removeprefix(b"{")
         keys, suffix, age_s = self._signing
         headers = http_wire.headers_of(call, data + suffix, keys, now_us() / 1e6 - age_s)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
@@ -96,18 +102,23 @@ class HttpTarget:
             return response
         return inspection.page_of_response(query, response, now_us() / 1e6)
 
-    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
-        """Return the operations whose handlers have `shares_commit`; none after an error."""
+    async def describe(self, action: str, kind: Kind) -> Description:
+        """Return the participant's description of an action, which is empty after an error."""
         fields = json.loads(inspection.body_of(empty_query(action), round(CALL_TIMEOUT_S * 1000)))
         data = json.dumps({**fields, "shared_commits_of": {"name": action, "kind": kind}}).encode()
         headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
-            return ()
+            return Description()
         try:
-            return list(map(Operation, json.loads(response.body)["shared_operations"]))
+            described = json.loads(response.body)
+            return Description(
+                list(map(Operation, described["shared_operations"])),
+                list(map(Operation, described.get("counter_operations", ()))),
+                described.get("is_on_sqlite", False),
+            )
         except (ValueError, TypeError, KeyError):
-            return ()
+            return Description()
 
     async def _post(
         self, data: bytes, headers: dict[str, str], body_bytes_max: int

@@ -4,20 +4,19 @@ The fence orders the calls of one branch. Calls of different branches that chang
 depend on the handler's own locks, and a lock protects the row only if it lasts until the commit.
 
 Each case makes one operation concurrent and keeps the others sequential, because a lost Try and a
-lost Cancel would hide each other. A lock may end only a millisecond before the commit, so in the
-first round the fence delays the commit of one call, and the other calls arrive during that wait.
-If they may have missed it, as on a busy machine, each call of the second round has a slow commit.
+lost Cancel would hide each other. It first sends pairs of calls that are made to overlap, and then
+a burst of ordinary calls, which may form a batch.
 """
 
 import asyncio
-from collections.abc import Sequence
-from decimal import Decimal
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 
 from trypact.enums import Operation
-from trypact.fence.fence import SLOW_COMMIT_S
 from trypact.testing.conformance_suite.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
@@ -25,19 +24,18 @@ from trypact.testing.conformance_suite.case_run import (
     Branch,
     CaseRun,
     Failed,
-    Skipped,
+    NotChecked,
+    is_unanswered,
 )
-from trypact.testing.conformance_suite.state_numbers import Position, changes
+from trypact.testing.conformance_suite.overlap import PAIRS_MAX, WAIVER, Overlap, known_obstacle
+from trypact.testing.conformance_suite.state_numbers import common_steps, rounded_changes
 
-# The concurrent calls of a round, and the rounds of a case.
+# The calls of a burst and of a pair, and the lone calls that are measured before them.
 CALLS = 6
-ROUNDS = 2
-# A slower call that receives a lock may read its row only after its predecessor's slow commit.
-CALL_MAX_S = SLOW_COMMIT_S
-# The decimal places to which changes are compared, because a probe may read floats.
-_PLACES = 6
-# A call that has waited for the row of a slow commit is answered within this time after it.
-_PROMPT_S = 0.05
+_PAIR = 2
+_MEASURED_CALLS = 2
+# The most branches that `_count` needs.
+_COUNTED_MAX = _MEASURED_CALLS + PAIRS_MAX * _PAIR + 2 * CALLS
 
 LOST_UPDATE = (
     "Calls of different branches ran at the same time, and an update was lost. The fence commits "
@@ -47,27 +45,44 @@ LOST_UPDATE = (
     "lock before the first read, and release it and evict the cache after the fence's commit or "
     "rollback; see docs/how-to/fences.md#locks-and-caches."
 )
-TOO_FEW = "requires an action that accepts more open branches"
-NO_COUNTER = "requires a number in the probe that each call changes by the same amount"
-_NO_WAIT = "requires a fence that waits for `slow_commit`, as the current SDK and SQL routines do"
+TOO_FEW = (
+    f"supply a payload and data with which the action accepts {_COUNTED_MAX + 1} open branches"
+)
+NO_COUNTER = (
+    "supply payloads with one amount, and a probe with a number that each call changes by the same "
+    "step, without checksums, ids or timestamps"
+)
 _MUST_SUCCEED = {
     Operation.CONFIRM: CONFIRM_MUST,
     Operation.CANCEL: CANCEL_MUST,
     Operation.DELIVER: DELIVER_MUST,
 }
 
+_Send = Callable[[Sequence[Branch]], Awaitable[list[Answer]]]
+
+
+class _Change(NamedTuple):
+    """The business state around a lone call, or around several concurrent calls."""
+
+    calls: int
+    before: Any
+    after: Any
+
 
 async def lost_update_in_try(case: CaseRun) -> None:
     """Concurrent Tries of different branches all take effect."""
+    case.require_visible(Operation.TRY)
     before, control = await case.business_state(), new_branches(case, CALLS)
     in_turn = [await case.call(Operation.TRY, branch) for branch in control]
+    limit = sum(not isinstance(answer, Refused) for answer in in_turn)
     await succeed_in_turn(case, Operation.CANCEL, control)
     await case.expect_state(before, "The Cancels of several open branches did not undo them all.")
-    for number in range(ROUNDS):
-        case.trace.clear()
-        branches = new_branches(case, CALLS)
+    payloads = {branch.payload for branch in control}
+    overlap = Overlap(case, Operation.TRY, control[0])
+    for calls, send in _rounds(case, Operation.TRY, overlap):
+        branches = new_branches(case, calls)
         # The Tries are not repeated, because an action may postpone or fail all but the first.
-        at_once = await _at_once(case, Operation.TRY, branches, is_slow=number == 0)
+        accepted = sum(map(_is_accepted, await send(branches)))
         try:
             await succeed_in_turn(case, Operation.CANCEL, branches)
         except Failed as failure:
@@ -76,99 +91,110 @@ async def lost_update_in_try(case: CaseRun) -> None:
             ) from None
         await case.expect_state(before, LOST_UPDATE)
         # Two claims of one seat are both undone, so only their answers show the lost update.
-        is_alike = len({branch.payload for branch in (*control, *branches)}) == 1
-        limit = sum(not isinstance(answer, Refused) for answer in in_turn)
-        if is_alike and (accepted := sum(map(_is_accepted, at_once))) > limit:
+        payloads.update(branch.payload for branch in branches)
+        if len(payloads) == 1 and accepted > limit:
             case.trace.append(f"{accepted} concurrent Tries succeeded, but {limit} sequential")
             raise Failed(LOST_UPDATE)
-    _require_slow_commit(case, Operation.TRY)
+    overlap.require()
+    is_one_seat = len(payloads) == 1 and limit == 1
+    if sum(map(_is_accepted, in_turn)) < _PAIR and not is_one_seat:
+        raise NotChecked(TOO_FEW, WAIVER)
 
 
 async def lost_update_in_cancel(case: CaseRun) -> None:
     """Concurrent Cancels of different branches all take effect."""
+    case.require_visible(Operation.CANCEL)
     before = await case.business_state()
-    for number in range(ROUNDS):
-        branches = await open_branches(case, CALLS)
-        case.trace.clear()
-        await _finish_at_once(case, Operation.CANCEL, branches, is_slow=number == 0)
+    measured = await _open_at_least(case, _PAIR, _MEASURED_CALLS)
+    await succeed_in_turn(case, Operation.CANCEL, measured)
+    overlap = Overlap(case, Operation.CANCEL, measured[0])
+    for calls, send in _rounds(case, Operation.CANCEL, overlap):
+        branches = await _open_at_least(case, _PAIR, calls)
+        await _finish(case, Operation.CANCEL, branches, send)
         await case.expect_state(before, LOST_UPDATE)
-        if len(branches) <= 1:
-            raise Skipped(TOO_FEW)
-    _require_slow_commit(case, Operation.CANCEL)
+    overlap.require()
 
 
 async def lost_update_in_confirm(case: CaseRun) -> None:
     """Concurrent Confirms of different branches all take effect."""
-    branches = await open_branches(case, _needed(CALLS) + 1)
+    case.require_visible(Operation.CONFIRM)
     # At least one branch is cancelled, so that the case does not use up a limited stock.
-    calls = next((n for n in range(CALLS, 1, -1) if _needed(n) < len(branches)), 0)
-    confirmed = _needed(calls) if calls else 0
-    await succeed_in_turn(case, Operation.CANCEL, branches[confirmed:])
-    if not confirmed:
-        raise Skipped(TOO_FEW)
-    await _count(case, Operation.CONFIRM, branches[:confirmed], calls)
+    unused = iter(await _open_at_least(case, _COUNTED_MAX + 1, _COUNTED_MAX + 1))
+    overlap, changes = await _count(case, Operation.CONFIRM, unused)
+    await succeed_in_turn(case, Operation.CANCEL, list(unused))
+    _judge_counts(case, overlap, changes)
 
 
 async def lost_update_in_delivery(case: CaseRun) -> None:
     """Concurrent deliveries of different branches all take effect."""
-    await _count(case, Operation.DELIVER, new_branches(case, _needed(CALLS)), CALLS)
+    case.require_visible(Operation.DELIVER)
+    overlap, changes = await _count(case, Operation.DELIVER, iter(new_branches(case, _COUNTED_MAX)))
+    _judge_counts(case, overlap, changes)
 
 
-def _needed(calls: int) -> int:
-    """Return the number of branches that `_count` needs for rounds of so many calls."""
-    return 1 + ROUNDS * calls + calls
+def _rounds(case: CaseRun, operation: Operation, overlap: Overlap) -> Iterator[tuple[int, _Send]]:
+    """Yield the number of calls of each round, and the function that sends them."""
+    while overlap.needs_pair:
+        case.trace.clear()
+        yield _PAIR, overlap.send
+    case.trace.clear()
+    yield CALLS, partial(_at_once, case, operation)
 
 
 async def _count(
-    case: CaseRun, operation: Operation, branches: Sequence[Branch], calls: int
-) -> None:
-    """Check an operation that no other undoes, by the counters in the business state.
+    case: CaseRun, operation: Operation, unused: Iterator[Branch]
+) -> tuple[Overlap, list[_Change]]:
+    """Observe an operation that no other undoes: in lone calls, in rounds, and alone again."""
+    initial = await case.business_state()
+    changes: list[_Change] = []
 
-    A counter is a number that each sequential call changes by the same step, before and after the
-    concurrent rounds. That excludes a number which has a cap, wraps around or is a timestamp.
+    async def observe(branches: Sequence[Branch], send: _Send) -> None:
+        before = changes[-1].after if changes else initial
+        await _finish(case, operation, branches, send)
+        changes.append(_Change(len(branches), before, await case.business_state()))
+
+    send_plainly = partial(_at_once, case, operation)
+    measured = list(islice(unused, _MEASURED_CALLS))
+    for branch in measured:
+        await observe([branch], send_plainly)
+    overlap = Overlap(case, operation, measured[0])
+    for calls, send in _rounds(case, operation, overlap):
+        await observe(list(islice(unused, calls)), send)
+    for branch in islice(unused, CALLS):
+        await observe([branch], send_plainly)
+    return overlap, changes
+
+
+def _judge_counts(case: CaseRun, overlap: Overlap, changes: Sequence[_Change]) -> None:
+    """Compare the rounds with the lone calls, by the numbers that count the calls.
+
+    Each lone call changes such a number by the same step, before and after the rounds. That
+    excludes a number which has a cap, wraps around or is a timestamp.
     """
-    groups = [branches[1 + n * calls : 1 + (n + 1) * calls] for n in range(ROUNDS + 1)]
-    case.trace.clear()
-    states = [await case.business_state()]
-    for group in (branches[:1], *groups[:ROUNDS], *([branch] for branch in groups[ROUNDS])):
-        await _finish_at_once(case, operation, group, is_slow=group is groups[0])
-        states.append(await case.business_state())
-    first, *others = map(rounded_changes, states, states[1:])
-    concurrent, sequential = others[:ROUNDS], others[ROUNDS:]
-    counters = {
-        at: step
-        for at, step in first.items()
-        if step and all(change.get(at) == step for change in sequential)
-    }
-    if not counters:
-        raise Skipped(NO_COUNTER)
-    for at, step in counters.items():
-        counted = [change.get(at, 0) / step for change in concurrent]
+    lone = [rounded_changes(each.before, each.after) for each in changes if each.calls == 1]
+    rounds = [each for each in changes if each.calls > 1]
+    concurrent = [rounded_changes(each.before, each.after) for each in rounds]
+    steps = common_steps(lone)
+    has_counted_all = False
+    for at, step in steps.items():
+        counts = [round(change.get(at, 0) / step, 2) for change in concurrent]
         # The id of the last writer may fall short in one round, but catches up in a later one.
-        if sum(counted) >= ROUNDS * calls:
+        if sum(counts) >= sum(each.calls for each in rounds):
+            has_counted_all = True
             continue
-        for n, count in enumerate(counted, 1):
+        for (calls, before, after), count in zip(rounds, counts, strict=True):
             if count in range(1, calls):
                 case.trace[:] = [
                     f"{calls} concurrent calls changed a number as much as {int(count)} in turn",
-                    f"the business state was {states[n]!r} and is {states[n + 1]!r}",
+                    f"the business state was {before!r} and is {after!r}",
                 ]
                 raise Failed(LOST_UPDATE)
-    _require_slow_commit(case, operation)
-
-
-def _require_slow_commit(case: CaseRun, operation: Operation) -> None:
-    """Keep a case from passing if its calls could have shown a lost update only by chance."""
-    if case.ignores_slow_commit:
-        raise Skipped(_NO_WAIT)
-    if case.fastest_s.get(operation, 0) >= CALL_MAX_S:
-        case.unchecked.append("lost-updates")
-
-
-def rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
-    """Return by how much each number differs between two states, without the errors of floats."""
-    scale = 10**_PLACES
-    return {at: Decimal(round(by * scale)) / scale for at, by in changes(before, after).items()}
+    overlap.require()
+    # If the payloads differ, a number without a steady step may be the balance itself.
+    is_unsteady = any(all(change.get(at) for change in lone) for at in lone[0].keys() - steps)
+    is_alike = len({branch.payload for branch in new_branches(case, CALLS)}) == 1
+    if not has_counted_all or (is_unsteady and not is_alike):
+        raise NotChecked(NO_COUNTER, WAIVER)
 
 
 def new_branches(case: CaseRun, count: int) -> list[Branch]:
@@ -186,7 +212,7 @@ async def open_branches(case: CaseRun, count: int) -> list[Branch]:
     for number in range(count):
         branch = case.branch(f"b{number + 1}")
         answer = await case.call(Operation.TRY, branch)
-        if answer == Pending():
+        if answer == Pending() or is_unanswered(answer):
             answer = await case.call_until_final(Operation.TRY, branch)
         if not isinstance(answer, Ok):
             await case.expect_ok(Operation.CANCEL, branch, CANCEL_MUST)
@@ -195,34 +221,17 @@ async def open_branches(case: CaseRun, count: int) -> list[Branch]:
     return opened
 
 
-async def _at_once(
-    case: CaseRun, operation: Operation, branches: Sequence[Branch], *, is_slow: bool
-) -> list[Answer]:
-    """Send concurrent calls; with `is_slow`, all others during the slow commit of the first."""
-    if not is_slow or not branches:
-        slow_commit = case.has_missed_slow_commit and len(branches) > 1
-        calls = (case.call(operation, branch, slow_commit=slow_commit) for branch in branches)
-        return await asyncio.gather(*calls)
-    clock = asyncio.get_running_loop().time
-    began_at = clock()
-    answered_at: dict[int, float] = {}
+async def _open_at_least(case: CaseRun, needed: int, wanted: int) -> list[Branch]:
+    """Return up to `wanted` open branches. With too few, cancel them and raise NotChecked."""
+    branches = await open_branches(case, wanted)
+    if len(branches) < needed:
+        await succeed_in_turn(case, Operation.CANCEL, branches)
+        raise known_obstacle(case) or NotChecked(TOO_FEW, WAIVER)
+    return branches
 
-    async def send(number: int, branch: Branch) -> Answer:
-        await asyncio.sleep(SLOW_COMMIT_S * number / (CALLS + 1))
-        sent_at = clock()
-        answer = await case.call(operation, branch, slow_commit=number == 0)
-        answered_at[number] = clock()
-        if number == 0 and isinstance(answer, Ok) and clock() - sent_at < SLOW_COMMIT_S:
-            case.ignores_slow_commit = True
-        return answer
 
-    answers = await asyncio.gather(*(send(*numbered) for numbered in enumerate(branches)))
-    delays = [at - answered_at[0] for number, at in answered_at.items() if number > 0]
-    has_follower = any(-SLOW_COMMIT_S < delay < _PROMPT_S for delay in delays)
-    # If a call's own work lasts as long as the wait, even a prompt follower may have read too late.
-    work_s = answered_at[0] - began_at - SLOW_COMMIT_S
-    case.has_missed_slow_commit = not has_follower or work_s >= SLOW_COMMIT_S
-    return answers
+async def _at_once(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> list[Answer]:
+    return await asyncio.gather(*(case.call(operation, branch) for branch in branches))
 
 
 async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
@@ -231,11 +240,11 @@ async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequenc
         await case.expect_ok(operation, branch, _MUST_SUCCEED[operation])
 
 
-async def _finish_at_once(
-    case: CaseRun, operation: Operation, branches: Sequence[Branch], *, is_slow: bool
+async def _finish(
+    case: CaseRun, operation: Operation, branches: Sequence[Branch], send: _Send
 ) -> None:
     """Send concurrent calls, and repeat in turn those that have lost a conflict."""
-    answers = zip(branches, await _at_once(case, operation, branches, is_slow=is_slow), strict=True)
+    answers = zip(branches, await send(branches), strict=True)
     await succeed_in_turn(
         case, operation, [one for one, answer in answers if not isinstance(answer, Ok)]
     )

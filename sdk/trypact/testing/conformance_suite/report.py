@@ -5,13 +5,19 @@ from enum import StrEnum
 
 from trypact.enums import Kind
 
+_ON_SQLITE = "Lost updates can be found only on production's kind of database, not on SQLite."
+
 
 class CaseStatus(StrEnum):
     """The status of a case."""
 
+    # The case could have failed with the given inputs, and did not.
     PASSED = "passed"
     FAILED = "failed"
-    SKIPPED = "skipped"
+    # The action cannot have the fault that the case looks for.
+    NOT_APPLICABLE = "not applicable"
+    # The case could not have found its fault with the given inputs, so it needs a waiver.
+    NOT_CHECKED = "not checked"
 
 
 @dataclass(frozen=True)
@@ -22,11 +28,11 @@ class CaseResult:
     kind: Kind
     description: str
     status: CaseStatus
-    # Why the case failed, or was skipped in whole or in part.
+    # Why the case failed or is not applicable, or what to supply so that it is checked.
     message: str = ""
     # The calls and answers of a failed case, in order.
     trace: tuple[str, ...] = ()
-    # The names of the checks that apply to the action but could not run, such as "probe".
+    # The waivers that a case needs if it is not checked, such as "probe".
     unchecked: tuple[str, ...] = ()
 
 
@@ -36,14 +42,16 @@ class Report:
 
     >>> waive = ["probe", "refused-payload", "restart"]
     >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
-    >>> print(report.summary)
-    inventory.reserve: ... passed, ... skipped; not checked: probe, refused-payload, restart
+    >>> print(report.summary.splitlines()[0])
+    inventory.reserve: ... passed, ... not checked (probe, refused-payload, restart)
     """
 
     action: str
     results: tuple[CaseResult, ...]
     # The names of the checks that may be omitted.
     waived: frozenset[str] = frozenset()
+    # Whether the handlers could lose updates on a database other than the tested SQLite.
+    needs_production_database: bool = False
 
     @property
     def passed(self) -> bool:
@@ -68,28 +76,37 @@ class Report:
         width = max((len(each.name) for each in self.results), default=0)
         lines = []
         for each in self.results:
-            if each.status is not CaseStatus.SKIPPED:
+            if each.status in (CaseStatus.PASSED, CaseStatus.FAILED):
                 lines.append(f"{each.status}  {each.name:<{width}}  {each.description}")
             if each.status is CaseStatus.FAILED:
                 lines += [f"    {line}" for line in (*each.trace, f"=> {each.message}")]
-        return "\n".join((*lines, *self.skipped, self.summary))
+        return "\n".join((*lines, *self.omissions, self.summary))
 
     @property
-    def skipped(self) -> tuple[str, ...]:
-        """One line for each reason to skip cases, with the names of the cases."""
-        names: dict[str, list[str]] = {}
-        for each in self.results:
-            if each.status is CaseStatus.SKIPPED:
-                names.setdefault(each.message, []).append(each.name)
-        return tuple(f"skipped, {reason}: {', '.join(those)}" for reason, those in names.items())
+    def omissions(self) -> tuple[str, ...]:
+        """A line for each reason why cases are not applicable or not checked, with their names."""
+        names: dict[tuple[str, str], list[str]] = {}
+        for status in (CaseStatus.NOT_APPLICABLE, CaseStatus.NOT_CHECKED):
+            for each in self.results:
+                if each.status is status:
+                    heading = f"{status}{_in_parentheses(each.unchecked)}"
+                    names.setdefault((heading, each.message), []).append(each.name)
+        return tuple(
+            f"{heading}: {reason}. Cases: {', '.join(dict.fromkeys(cases))}"
+            for (heading, reason), cases in names.items()
+        )
 
     @property
     def summary(self) -> str:
-        """The number of cases with each status, and the checks that could not run, in one line."""
+        """The number of cases with each status and their waivers; on SQLite, also a warning."""
         statuses = [each.status for each in self.results]
         counts = [f"{statuses.count(each)} {each}" for each in CaseStatus if each in statuses]
-        unchecked = f"; not checked: {', '.join(self._unchecked)}" if self._unchecked else ""
-        return f"{self.action}: {', '.join(counts)}{unchecked}"
+        line = f"{self.action}: {', '.join(counts)}{_in_parentheses(self._unchecked)}"
+        return f"{line}\n{_ON_SQLITE}" if self.needs_production_database else line
+
+
+def _in_parentheses(waivers: tuple[str, ...]) -> str:
+    return f" ({', '.join(waivers)})" if waivers else ""
 
 
 class NotConformant(AssertionError):
@@ -105,5 +122,5 @@ class NotConformant(AssertionError):
     def __init__(self, report: Report) -> None:
         self.report = report
         names = list(report.unwaived)
-        remedy = f"\nSupply what the skipped cases require, or add {names} to the argument `waive`."
+        remedy = f"\nSupply what is missing, or add {names} to the argument `waive`."
         super().__init__(f"{report}{'' if report.failed else remedy}")

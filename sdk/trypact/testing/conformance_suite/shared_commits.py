@@ -20,17 +20,21 @@ from typing import Any, NamedTuple
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 
 from trypact.enums import Operation
-from trypact.testing.conformance_suite.case_run import Branch, CaseRun, Failed, Skipped
+from trypact.testing.conformance_suite.case_run import Branch, CaseRun, Failed, NotChecked
 from trypact.testing.conformance_suite.lost_updates import (
     LOST_UPDATE,
     NO_COUNTER,
     TOO_FEW,
     new_branches,
     open_branches,
-    rounded_changes,
     succeed_in_turn,
 )
-from trypact.testing.conformance_suite.state_numbers import Position, added_words
+from trypact.testing.conformance_suite.state_numbers import (
+    Position,
+    added_words,
+    common_steps,
+    rounded_changes,
+)
 from trypact.testing.history import describe_answer
 
 # The concurrent calls of a round, and its lone calls both before and after them.
@@ -47,10 +51,11 @@ DEPENDS_ON_BATCH = (
     "or remove that dependency; see docs/how-to/shared-commits.md#what-the-calls-do-share."
 )
 _NO_BATCH = (
-    "requires calls that share a commit, which needs PostgreSQL, MySQL or MariaDB at READ "
+    "supply calls that share a commit, which needs PostgreSQL, MySQL or MariaDB at READ "
     "COMMITTED, a server for concurrent requests, and a quick handler that is not paused"
 )
-_UNSTEADY = "requires an action whose calls have the same effect each time"
+_UNSTEADY = "supply a payload whose calls have the same effect each time"
+_WAIVER = "shared-commit"
 
 # A number of the business state, or a word whose occurrences are counted.
 _Measure = Position | str
@@ -73,18 +78,20 @@ class _Round(NamedTuple):
 
 async def shared_commit(case: CaseRun) -> None:
     """Calls that share a commit end as they do alone."""
+    marked = case.findings.description.shared_operations
     reasons = []
     # Confirm is the last, because it may use up a limited stock.
     for operation in (Operation.TRY, Operation.CANCEL, Operation.CONFIRM, Operation.DELIVER):
-        if operation in case.subject.marked_operations:
+        if operation in marked:
             try:
                 await _compare(case, operation)
-            except Skipped as reason:
+            except NotChecked as reason:
                 reasons.append(str(reason))
                 if _NO_BATCH in reasons:
                     break
     if reasons:
-        raise Skipped("; ".join(dict.fromkeys(reasons)))
+        raise NotChecked("; ".join(dict.fromkeys(reasons)), _WAIVER)
+    case.require_visible(*marked)
 
 
 async def _compare(case: CaseRun, operation: Operation) -> None:
@@ -96,7 +103,7 @@ async def _compare(case: CaseRun, operation: Operation) -> None:
         if observed.shared <= 1:
             misses += 1
             if misses > MISSES_MAX:
-                raise Skipped(_NO_BATCH)
+                raise NotChecked(_NO_BATCH, _WAIVER)
             continue
         differences = {**_answer_differences(observed), **_state_differences(observed)}
         if not differences:
@@ -111,7 +118,7 @@ async def _compare(case: CaseRun, operation: Operation) -> None:
             ]
             raise Failed(DEPENDS_ON_BATCH)
         suspected = differences
-    raise Skipped(_UNSTEADY)
+    raise NotChecked(_UNSTEADY, _WAIVER)
 
 
 def _require_counter(operation: Operation, observed: _Round) -> None:
@@ -119,7 +126,7 @@ def _require_counter(operation: Operation, observed: _Round) -> None:
     has_effects = any(before != after for before, after in observed.lone_states)
     is_final = operation in (Operation.CONFIRM, Operation.DELIVER)
     if is_final and has_effects and not _steps(observed):
-        raise Skipped(NO_COUNTER)
+        raise NotChecked(NO_COUNTER, _WAIVER)
 
 
 def _describe_batch(operation: Operation, observed: _Round) -> str:
@@ -131,7 +138,7 @@ def _describe_batch(operation: Operation, observed: _Round) -> str:
 
 
 async def _run_round(case: CaseRun, operation: Operation) -> _Round:
-    """Observe an operation on new branches, and leave none of them open. Raises Skipped."""
+    """Observe an operation on new branches, and leave none of them open. Raises NotChecked."""
     case.trace.clear()
     before = await case.business_state()
     branches = await _prepare(case, operation)
@@ -150,19 +157,19 @@ async def _run_round(case: CaseRun, operation: Operation) -> _Round:
             ]
             raise Failed(DEPENDS_ON_BATCH if observed.shared > 1 else LOST_UPDATE)
     if not all(isinstance(answer, Ok) for answer in observed.alone):
-        raise Skipped(TOO_FEW)
+        raise NotChecked(TOO_FEW, _WAIVER)
     return observed
 
 
 async def _prepare(case: CaseRun, operation: Operation) -> list[Branch]:
-    """Return the branches of a round, ready for an operation. Raises Skipped."""
+    """Return the branches of a round, ready for an operation. Raises NotChecked."""
     count = CALLS + 2 * LONE_CALLS
     if operation in (Operation.TRY, Operation.DELIVER):
         return new_branches(case, count)
     branches = await open_branches(case, count)
     if len(branches) < count:
         await succeed_in_turn(case, Operation.CANCEL, branches)
-        raise Skipped(TOO_FEW)
+        raise NotChecked(TOO_FEW, _WAIVER)
     return branches
 
 
@@ -262,12 +269,7 @@ def _state_differences(observed: _Round) -> dict[object, str]:
 
 def _steps(observed: _Round) -> dict[_Measure, Decimal]:
     """Return the counters, which are the measures that each lone call changes by the same step."""
-    first, *others = (_changes(*states) for states in observed.lone_states)
-    return {
-        measure: step
-        for measure, step in first.items()
-        if step and all(change.get(measure) == step for change in others)
-    }
+    return common_steps([_changes(*states) for states in observed.lone_states])
 
 
 def _changes(before: Any, after: Any) -> dict[_Measure, Decimal]:

@@ -38,10 +38,11 @@ async def two_signatures(case: CaseRun) -> None:
     target = _target(case)
     operation = CANCEL if case.subject.kind in _WITH_TRY else DELIVER
     for keys in ([target.key, _OTHER_KEY], [_OTHER_KEY, target.key]):
+        branch = case.branch()
         with target.signing_with(Signing(keys)):
-            answer = await case.call(operation, case.branch())
-        if _is_rejected(answer):
-            raise Failed("The call was rejected, although one of its two signatures is valid.")
+            if _is_rejected(await case.call(operation, branch)):
+                raise Failed("The call was rejected, although one of its two signatures is valid.")
+            await case.expect_ok(operation, branch, "One of its two signatures is valid.")
 
 
 async def _expect_rejected(case: CaseRun, how: str, signing: Signing) -> None:

@@ -2,13 +2,17 @@
 
 import re
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 # The index of a word from the start of the state, or from its end if it is negative. Rows that a
 # handler inserts shift only one of the two. None stands for the number of words.
 Position: TypeAlias = int | None
+KeyT = TypeVar("KeyT")
 
+# The decimal places to which changes are compared, because a probe may read floats.
+_PLACES = 6
 _WORD = re.compile(r"[\w.+-]+")
 _NUMBER = re.compile(r"-?\d+(\.\d+)?([Ee][+-]?\d{1,2})?")
 _ESCAPED_SPACE = re.compile(r"\\[nrt]")
@@ -18,6 +22,22 @@ def changes(before: Any, after: Any) -> dict[Position, Decimal]:
     """Return by how much each number differs between two states."""
     old = _numbers(before)
     return {at: number - old[at] for at, number in _numbers(after).items() if at in old}
+
+
+def rounded_changes(before: Any, after: Any) -> dict[Position, Decimal]:
+    """Return by how much each number differs between two states, without the errors of floats."""
+    scale = 10**_PLACES
+    return {at: Decimal(round(by * scale)) / scale for at, by in changes(before, after).items()}
+
+
+def common_steps(changes_of_calls: Sequence[Mapping[KeyT, Decimal]]) -> dict[KeyT, Decimal]:
+    """Return the numbers that each of several calls has changed by the same step."""
+    first, *others = changes_of_calls
+    return {
+        at: step
+        for at, step in first.items()
+        if step and all(change.get(at) == step for change in others)
+    }
 
 
 def added_words(before: Any, after: Any) -> Counter[str]:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import grpc
 import grpc.aio
@@ -15,6 +15,7 @@ from trypact_coordinator.transport import inspection, wire
 from trypact.call import IncomingCall
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import Refuse, TrypactError
+from trypact.participant.calls.inspection import describe_action
 from trypact.participant.participant import Participant
 from trypact.protocol.channels import connect_timeout
 from trypact.testing.in_process_participant import InProcessParticipant
@@ -41,6 +42,28 @@ class Unreachable(TrypactError):
     """The participant does not accept connections at its address."""
 
 
+class Description(NamedTuple):
+    """The facts that a participant in Python reports about an action."""
+
+    # The operations whose handlers have `shares_commit`.
+    shared_operations: Collection[Operation] = ()
+    # The operations that change the row of a counter; none for other actions.
+    counter_operations: Collection[Operation] = ()
+    is_on_sqlite: bool = False
+
+    def is_empty(self, operation: Operation) -> bool:
+        """Whether the action is a counter that writes nothing in an operation."""
+        return bool(self.counter_operations) and operation not in self.counter_operations
+
+
+def _description_of(response: participant_pb2.InspectResponse) -> Description:
+    return Description(
+        [each for each in Operation if each.number in response.shared_operations],
+        [each for each in Operation if each.number in response.counter_operations],
+        response.is_on_sqlite,
+    )
+
+
 class Target(Protocol):
     """A participant that can be called like the coordinator does."""
 
@@ -52,8 +75,8 @@ class Target(Protocol):
         """Read rows of the fence. Never raises: errors become Unknown."""
         ...
 
-    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
-        """Return the operations whose handlers have `shares_commit`; none after an error."""
+    async def describe(self, action: str, kind: Kind) -> Description:
+        """Return the participant's description of an action, which is empty after an error."""
         ...
 
     async def wait_ready(self, seconds: float) -> None:
@@ -100,15 +123,15 @@ class RemoteTarget:
         except grpc.aio.AioRpcError as error:
             return wire.from_exception(error)
 
-    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
+    async def describe(self, action: str, kind: Kind) -> Description:
         request = inspection.request_of(empty_query(action))
         request.shared_commits_of.name = action
         request.shared_commits_of.kind = kind.wire
         try:
             response = await self._stub.Inspect(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError:
-            return ()
-        return [each for each in Operation if each.number in response.shared_operations]
+            return Description()
+        return _description_of(response)
 
     async def wait_ready(self, seconds: float) -> None:
         """Wait for a new connection, because a channel stays READY until it notices a loss."""
@@ -157,8 +180,8 @@ class LocalTarget:
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
 
-    async def marked_operations(self, action: str, kind: Kind) -> Collection[Operation]:
-        return self.participant.runner.forms.marked_operations(action, kind)
+    async def describe(self, action: str, kind: Kind) -> Description:
+        return _description_of(describe_action(self.participant.runner, action, kind))
 
     def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
         """Whether a payload fits the action's request type, with the places that it declares."""
