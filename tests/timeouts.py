@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import pytest
 from msgspec import Struct, structs
-from trypact.protocol import channels
+from trypact._protocol import channels
 from trypact_coordinator.admin_client import AdminClient
 from trypact_coordinator.runtime import clock
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -30,28 +30,28 @@ LONG_MS = LONG_S * 1_000
 # The constants of each module that reads them. A name with `_MS` is in milliseconds.
 CONSTANTS = {
     "trypact._database.dialects.sqlite": ["_BUSY_TIMEOUT_MS"],
-    "trypact.client._interactive": ["ROLLBACK_TIMEOUT_S"],
-    "trypact.client._rpc": ["CONNECT_TIMEOUT_S", "FINAL_STATUS_TIMEOUT_S"],
-    "trypact.fence.sql.shared_commit.in_turn": ["BATCH_MAX_S"],
-    "trypact.fence.sql.shared_commit.turns": ["TURN_MAX_MS"],
-    "trypact.participant.calls.inspection": [
+    "trypact._client.interactive": ["ROLLBACK_TIMEOUT_S"],
+    "trypact._client.rpc": ["CONNECT_TIMEOUT_S", "FINAL_STATUS_TIMEOUT_S"],
+    "trypact.fence._sql.shared_commit.in_turn": ["BATCH_MAX_S"],
+    "trypact.fence._sql.shared_commit.turns": ["TURN_MAX_MS"],
+    "trypact._participant.calls.inspection": [
         "_COLUMNS_TIMEOUT_S",
         "_HEALTH_TIMEOUT_S",
         "_IDENTITY_TIMEOUT_S",
     ],
-    "trypact.participant.calls.scheduler": ["BATCH_WAIT_MAX_S", "STALL_S", "_HANGING_S"],
-    "trypact.participant.grpc.call_key": ["REGISTRATION_WAIT_S"],
-    "trypact.participant.registration": [
+    "trypact._participant.calls.scheduler": ["BATCH_WAIT_MAX_S", "STALL_S", "_HANGING_S"],
+    "trypact._participant.grpc.call_key": ["REGISTRATION_WAIT_S"],
+    "trypact._participant.registration": [
         "DEREGISTER_TIMEOUT_S",
         "FAILOVER_TIMEOUT_S",
         "PING_WAIT_S",
         "RPC_TIMEOUT_S",
     ],
-    "trypact.protocol.streams": ["FIRST_REQUEST_TIMEOUT_S"],
-    "trypact.testing.conformance_suite.http_target": ["CALL_TIMEOUT_S"],
-    "trypact.testing.conformance_suite.target": ["CALL_TIMEOUT_S"],
-    "trypact.testing.in_process_participant": ["SHUTDOWN_GRACE_S"],
-    "trypact.testing.virtual_time": ["HANDLER_TIMEOUT_S"],
+    "trypact._protocol.streams": ["FIRST_REQUEST_TIMEOUT_S"],
+    "trypact.testing._conformance_suite.http_target": ["CALL_TIMEOUT_S"],
+    "trypact.testing._conformance_suite.target": ["CALL_TIMEOUT_S"],
+    "trypact.testing._in_process_participant": ["SHUTDOWN_GRACE_S"],
+    "trypact.testing._virtual_time": ["HANDLER_TIMEOUT_S"],
     "trypact_coordinator.admin_client": ["_HEALTH_TIMEOUT_S"],
     "trypact_coordinator.console.admin_api": ["_TIMEOUT_MS"],
     "trypact_coordinator.journal.mysql.database": ["CONNECT_TIMEOUT_S"],
@@ -85,7 +85,7 @@ PARAMETERS = {
     "trypact:SyncClient.__init__": "request_timeout",
     "trypact._database.dialects.sqlite:first_thread.__wrapped__": "timeout_ms",
     "trypact.testing:conformance": "request_timeout",
-    "trypact.testing.conformance_suite.case_run:ActionUnderTest.__init__": "request_timeout",
+    "trypact.testing._conformance_suite.case_run:ActionUnderTest.__init__": "request_timeout",
     "trypact_coordinator.runtime.api.registration:Registration.ping": "timeout_ms",
     "trypact_coordinator.server.monitoring.backlog_cache:BacklogCache.__init__": "timeout_s",
     "trypact_coordinator.server.monitoring.metrics:Metrics.__init__": "backlog_timeout_s",

@@ -8,7 +8,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from trypact.fence.routines import script
+from trypact.fence._routines import script
 
 FOLDER = Path(__file__).resolve().parent.parent / "sdk" / "go" / "sql"
 SCRIPTS = {

@@ -1,14 +1,14 @@
 """Generate reference pages from the code.
 
-The sources are `protocol/limits.py` for `limits.md`, `settings.py` for `configuration.md`, and
+The sources are `_protocol/limits.py` for `limits.md`, `settings.py` for `configuration.md`, and
 `metric_definitions.py` for `metrics.md`. A limit without a description below fails the build.
 """
 
 import sys
 
 from definition_list import definition
-from trypact.protocol import limits
-from trypact.protocol.durations import write_ms
+from trypact._protocol import limits
+from trypact._protocol.durations import write_ms
 from trypact_coordinator import settings
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
-from trypact.protocol import health
-from trypact.protocol.channels import Channel, Connector, connect_timeout
-from trypact.protocol.connection_faults import NO_RESPONSE
-from trypact.protocol.metadata import Metadata
+from trypact._protocol import health
+from trypact._protocol.channels import Channel, Connector, connect_timeout
+from trypact._protocol.connection_faults import NO_RESPONSE
+from trypact._protocol.metadata import Metadata
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
 # The path and the class of the response, by the class of the request.

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import structlog
-from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
-from trypact.protocol.ids import uuid7
+from trypact._protocol.certificate import ClientTls, ServerCertificate, has_authority
+from trypact._protocol.ids import uuid7
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (

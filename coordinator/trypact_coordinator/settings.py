@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
-from trypact.protocol.durations import parse_ms, write_ms
-from trypact.protocol.urls import has_secret, hide_secrets, url_problem
+from trypact._protocol.durations import parse_ms, write_ms
+from trypact._protocol.urls import has_secret, hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy

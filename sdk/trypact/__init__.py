@@ -14,8 +14,7 @@ because the coordinator and the command line use only the stubs in `trypact.v1`.
 from typing import TYPE_CHECKING
 
 from trypact import errors
-from trypact._optional_imports import lazy_exports
-from trypact.enums import (
+from trypact._enums import (
     BranchState,
     Decision,
     DeliverOn,
@@ -24,6 +23,7 @@ from trypact.enums import (
     State,
     WaitUntil,
 )
+from trypact._optional_imports import lazy_exports
 from trypact.errors import (
     BranchRefused,
     CoordinatorUnavailable,
@@ -41,30 +41,30 @@ from trypact.errors import (
 
 if TYPE_CHECKING:
     from trypact import counter, fence, instrumentation, payload
-    from trypact.action import Action
-    from trypact.call import PENDING, Call, PendingType, Reserved
-    from trypact.client.async_client import Client
-    from trypact.client.branches import Branch, message, notice, saga, tcc
-    from trypact.client.outcome import Attempt, DecisionStatus, ReportResult
-    from trypact.client.outgoing_call import OutgoingCall, call_id, optional, outside
-    from trypact.client.sync_client import SyncClient
-    from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
-    from trypact.client.transaction import JoinedTransaction, Transaction
-    from trypact.contrib.joining import joins
-    from trypact.ids import new_xid
-    from trypact.outcome import BranchOutcome, Outcome
-    from trypact.participant.completion import (
+    from trypact._action import Action
+    from trypact._call import PENDING, Call, PendingType, Reserved
+    from trypact._client.async_client import Client
+    from trypact._client.branches import Branch, message, notice, saga, tcc
+    from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
+    from trypact._client.outgoing_call import OutgoingCall, call_id, optional, outside
+    from trypact._client.sync_client import SyncClient
+    from trypact._client.sync_transaction import SyncJoinedTransaction, SyncTransaction
+    from trypact._client.transaction import JoinedTransaction, Transaction
+    from trypact._ids import new_xid
+    from trypact._outcome import BranchOutcome, Outcome
+    from trypact._participant.completion import (
         AsyncPendingCompleter,
         CompletionResult,
         PendingCompleter,
     )
-    from trypact.participant.grpc.server import ParticipantServer
-    from trypact.participant.handlers.marks import batch_handler, shares_commit
-    from trypact.participant.http.instance import HttpInstance
-    from trypact.participant.participant import Participant
-    from trypact.participant.sql.statement import statement
-    from trypact.payload.places import Places
-    from trypact.replays import derived_id, forbid_replay
+    from trypact._participant.grpc.server import ParticipantServer
+    from trypact._participant.handlers.marks import batch_handler, shares_commit
+    from trypact._participant.http.instance import HttpInstance
+    from trypact._participant.participant import Participant
+    from trypact._participant.sql.statement import statement
+    from trypact._replays import derived_id, forbid_replay
+    from trypact.contrib._joining import joins
+    from trypact.payload._places import Places
 
 __all__ = [
     "PENDING",
@@ -136,29 +136,33 @@ __dir__ = __all__.copy
 __getattr__ = lazy_exports(
     __name__,
     {
-        "action": ["Action"],
-        "call": ["Call", "PENDING", "PendingType", "Reserved"],
-        "client.async_client": ["Client"],
-        "client.branches": ["Branch", "message", "notice", "saga", "tcc"],
-        "client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
-        "client.outgoing_call": ["OutgoingCall", "call_id", "optional", "outside"],
-        "client.sync_client": ["SyncClient"],
-        "client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
-        "client.transaction": ["JoinedTransaction", "Transaction"],
-        "contrib.joining": ["joins"],
+        "_action": ["Action"],
+        "_call": ["Call", "PENDING", "PendingType", "Reserved"],
+        "_client.async_client": ["Client"],
+        "_client.branches": ["Branch", "message", "notice", "saga", "tcc"],
+        "_client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
+        "_client.outgoing_call": ["OutgoingCall", "call_id", "optional", "outside"],
+        "_client.sync_client": ["SyncClient"],
+        "_client.sync_transaction": ["SyncJoinedTransaction", "SyncTransaction"],
+        "_client.transaction": ["JoinedTransaction", "Transaction"],
+        "contrib._joining": ["joins"],
         "counter": ["counter"],
         "fence": ["fence"],
-        "ids": ["new_xid"],
+        "_ids": ["new_xid"],
         "instrumentation": ["instrumentation"],
-        "outcome": ["BranchOutcome", "Outcome"],
-        "participant.completion": ["AsyncPendingCompleter", "CompletionResult", "PendingCompleter"],
-        "participant.grpc.server": ["ParticipantServer"],
-        "participant.handlers.marks": ["batch_handler", "shares_commit"],
-        "participant.http.instance": ["HttpInstance"],
-        "participant.sql.statement": ["statement"],
-        "participant.participant": ["Participant"],
+        "_outcome": ["BranchOutcome", "Outcome"],
+        "_participant.completion": [
+            "AsyncPendingCompleter",
+            "CompletionResult",
+            "PendingCompleter",
+        ],
+        "_participant.grpc.server": ["ParticipantServer"],
+        "_participant.handlers.marks": ["batch_handler", "shares_commit"],
+        "_participant.http.instance": ["HttpInstance"],
+        "_participant.sql.statement": ["statement"],
+        "_participant.participant": ["Participant"],
         "payload": ["payload"],
-        "payload.places": ["Places"],
-        "replays": ["derived_id", "forbid_replay"],
+        "payload._places": ["Places"],
+        "_replays": ["derived_id", "forbid_replay"],
     },
 )

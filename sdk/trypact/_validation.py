@@ -1,9 +1,9 @@
 """Checks of the arguments of public functions. Errors name the argument and its unit."""
 
+from trypact._protocol.limits import PAYLOAD_BYTES_MAX
+from trypact._protocol.urls import has_secret, hide_secrets, url_problem
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
 from trypact.payload import encode
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX
-from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 _PORT_MAX = 65535
 # Of gRPC targets, https://grpc.github.io/grpc/core/md_doc_naming.html, and of in-process tests.

@@ -39,7 +39,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Literal
 
 from trypact._optional_imports import requires_extra
-from trypact.participant.sql.counter_declaration import (
+from trypact._participant.sql.counter_declaration import (
     CounterDeclaration,
     Meaning,
     declare_counter,
@@ -47,7 +47,7 @@ from trypact.participant.sql.counter_declaration import (
 )
 
 if TYPE_CHECKING:
-    from trypact.participant.sql.counter import Counter
+    from trypact._participant.sql.counter import Counter
 
 __all__ = ["add", "take"]
 
@@ -150,6 +150,6 @@ def add(
 def _counter(declared: CounterDeclaration) -> "Counter":
     # Imported here, because this module must load without SQLAlchemy.
     with requires_extra("trypact.counter"):
-        from trypact.participant.sql.counter import Counter
+        from trypact._participant.sql.counter import Counter
 
     return Counter(declared)

@@ -62,11 +62,11 @@ from trypact._base_errors import (
     TrypactError,
     UnknownBranch,
 )
-from trypact.protocol.limits import RETRY_AFTER_MS_MAX
-from trypact.protocol.text import shorten
+from trypact._protocol.limits import RETRY_AFTER_MS_MAX
+from trypact._protocol.text import shorten
 
 if TYPE_CHECKING:
-    from trypact.outcome import Outcome
+    from trypact._outcome import Outcome
 
 __all__ = [
     "AlreadyCancelled",

@@ -25,8 +25,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from trypact.call import Call
-from trypact.enums import Operation
+from trypact._call import Call
+from trypact._enums import Operation
 from trypact.v1 import initiator_pb2
 
 __all__ = [

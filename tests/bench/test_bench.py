@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import psycopg
 import pytest
-from trypact.client.branches import write_branch
+from trypact._client.branches import write_branch
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.bench import burst, coordinators, misses, plots, release, report, results

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
-from trypact.participant.grpc import call_key
+from trypact._participant.grpc import call_key
 from trypact.v1 import (
     participant_pb2,
     participant_pb2_grpc,

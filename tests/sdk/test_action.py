@@ -4,7 +4,7 @@ from dataclasses import FrozenInstanceError, dataclass
 from typing import Any
 
 import pytest
-from trypact.action import Action
+from trypact._action import Action
 
 
 @dataclass

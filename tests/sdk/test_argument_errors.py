@@ -10,8 +10,8 @@ import trypact
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import fence
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
 from trypact.outbox import RedisPublisher, RedisSubscription
 from trypact.testing import Environment
 

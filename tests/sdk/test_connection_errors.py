@@ -10,8 +10,8 @@ from typing import NamedTuple
 import grpc
 import pytest
 import trypact
-from trypact.client import _rpc
-from trypact.protocol.certificate import ClientTls, ServerCertificate
+from trypact._client import rpc
+from trypact._protocol.certificate import ClientTls, ServerCertificate
 from trypact.v1 import admin_pb2
 from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.cli import certificates
@@ -128,7 +128,7 @@ async def console_error(address: str) -> str:
 async def test_callers_of_the_coordinator_name_the_remedy(
     mistake: Mistake, files: Path, ports: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_rpc, "CONNECT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(rpc, "CONNECT_TIMEOUT_S", 0.0)
     if mistake.authority:
         monkeypatch.setenv("TRYPACT_CA", str(files / mistake.authority / "ca.pem"))
     if mistake.certificate:

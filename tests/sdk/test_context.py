@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import structlog
-from trypact.enums import Operation
+from trypact._enums import Operation
 from trypact.instrumentation import Context, LogFilter, add_context, bound, current
 
 TRY = Context("17", "stock", "inventory.reserve", Operation.TRY)

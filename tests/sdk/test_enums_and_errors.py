@@ -5,8 +5,10 @@ import time
 
 import pytest
 import trypact
-from trypact import enums, errors, ids
-from trypact.outcome import BranchOutcome, Outcome
+from trypact import _enums as enums
+from trypact import _ids as ids
+from trypact import errors
+from trypact._outcome import BranchOutcome, Outcome
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.core import errors as core_errors
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 from trypact import errors
+from trypact._enums import Decision, State
+from trypact._outcome import Outcome
 from trypact.contrib.http import HttpAnswer, status_of
-from trypact.enums import Decision, State
-from trypact.outcome import Outcome
 
 CANCELLED = Outcome("17", "order", State.CANCELLED, Decision.CANCEL, reason="by ada: a secret")
 REFUSED = replace(CANCELLED, reason="sold_out", refused_branch_id="stock")

@@ -10,7 +10,7 @@ import pytest
 import trypact
 from sqlalchemy import Connection
 from trypact import errors, message, notice, saga, tcc
-from trypact.enums import BranchState
+from trypact._enums import BranchState
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 from tests.support.waiting import SECONDS_MAX

@@ -9,9 +9,9 @@ import msgspec
 import pydantic
 import pytest
 from google.protobuf.wrappers_pb2 import DoubleValue
+from trypact._protocol.limits import DECIMAL_EXPONENT_MAX
 from trypact.errors import PayloadError
 from trypact.payload import decode, encode
-from trypact.protocol.limits import DECIMAL_EXPONENT_MAX
 from typing_extensions import TypedDict
 
 ValueT = TypeVar("ValueT")

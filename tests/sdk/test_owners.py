@@ -12,8 +12,8 @@ import pytest
 import trypact
 from google.protobuf.struct_pb2 import Struct
 from trypact import errors
+from trypact._enums import Decision, Kind
 from trypact.contrib.interceptors import SyncClientInterceptor
-from trypact.enums import Decision, Kind
 from trypact.outbox import BranchPublisher, Message, Unknown
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 from trypact_coordinator.audit import AuditQuery

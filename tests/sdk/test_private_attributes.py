@@ -2,7 +2,7 @@
 
 import pytest
 from redis.asyncio import Redis
-from trypact.outbox.brokers._redis_routing import router_of
+from trypact.outbox._brokers.redis_routing import router_of
 
 
 async def test_router_warns_once_when_the_pool_hides_its_idle_connections(

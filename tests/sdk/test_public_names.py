@@ -62,7 +62,7 @@ def test_importing_trypact_imports_no_optional_libraries() -> None:
 def test_importing_the_stubs_imports_no_client() -> None:
     modules = modules_after("import trypact.v1.admin_pb2_grpc")
 
-    assert {"trypact.client", "trypact.participant"} & modules == set()
+    assert {"trypact._client", "trypact._participant"} & modules == set()
 
 
 @pytest.mark.processes

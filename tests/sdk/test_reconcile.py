@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection, text
-from trypact.clock import now_us
+from trypact._clock import now_us
+from trypact._ids import new_xid
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
-from trypact.ids import new_xid
+from trypact.fence._inspection import InspectedPage, InspectedRow, InspectQuery
 
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.cli import Result, run, run_process

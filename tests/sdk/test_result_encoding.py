@@ -2,7 +2,7 @@
 
 from hypothesis import example, given
 from hypothesis import strategies as st
-from trypact.call import _FRAME_PREFIX, decode_result, encode_result
+from trypact._call import _FRAME_PREFIX, decode_result, encode_result
 from trypact.payload import encode
 
 

@@ -8,9 +8,9 @@ import pytest
 import trypact
 from sqlalchemy import Connection
 from trypact import errors, message, saga
+from trypact._protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.outbox import BranchPublisher, transaction_message
-from trypact.protocol.limits import RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact.testing import Environment, NotConformant, conformance
 
 from tests.support.world import World

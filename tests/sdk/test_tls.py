@@ -13,9 +13,9 @@ import grpc
 import httpx
 import pytest
 import trypact
+from trypact._protocol.certificate import ServerCertificate
 from trypact.errors import CoordinatorUnavailable, InvalidRequest
 from trypact.fence import sqlite_engine
-from trypact.protocol.certificate import ServerCertificate
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.cli import certificates

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import trypact
+from trypact._protocol import metadata
+from trypact._protocol.channels import Channel
 from trypact.errors import InvalidRequest, NotAllowed, Unauthenticated
-from trypact.protocol import metadata
-from trypact.protocol.channels import Channel
 
 from tests.support.world import World
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from sqlalchemy import event
 from trypact import Kind
-from trypact.call import Ok
+from trypact._call import Ok
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.participants.dispatch.jobs import find, save
 from trypact_shop.participants.dispatch.splitting import Destination

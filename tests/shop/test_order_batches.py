@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from trypact import Kind
-from trypact.call import Ok, Refused
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact._call import Ok, Refused
+from trypact.fence._rules import RUN_INDIVIDUALLY
 from trypact_shop.participants.order.storage.tables import Status, Visible
 
 from tests.support.shop import harnesses

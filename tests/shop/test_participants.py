@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy.exc import DBAPIError
 from trypact import Decision, Kind
-from trypact.call import Ok
+from trypact._call import Ok
 
 from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture

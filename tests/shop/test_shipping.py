@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 from trypact import Kind
-from trypact.call import Ok
+from trypact._call import Ok
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.participants.order.storage.tables import Status, StatusEx
 from trypact_shop.runtime.process.endpoints import RECEIVED_AFTER_VARIABLE

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import insert
 from trypact import tcc
-from trypact.clock import now_us
+from trypact._clock import now_us
 from trypact.testing import Environment
 from trypact_shop.participants.inventory.jobs import release_cancelled
 from trypact_shop.participants.order.api.service import OrderService

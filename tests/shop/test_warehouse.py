@@ -14,7 +14,7 @@ import httpx
 import pytest
 from sqlalchemy.exc import DBAPIError
 from trypact import Kind, RetryLater, new_xid, payload
-from trypact.call import Ok
+from trypact._call import Ok
 from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed
 from trypact_shop.contracts.warehouse import ParcelsRequest
 from trypact_shop.demo.cluster import ShopCluster, wait_for

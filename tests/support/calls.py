@@ -6,12 +6,12 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.util import greenlet_spawn
 from trypact import Participant
+from trypact._call import Answer, IncomingCall
 from trypact._database.adapters.asynchronous import in_greenlet
-from trypact.call import Answer, IncomingCall
+from trypact._participant.calls.forms import list_limits
 from trypact.fence import Fence
-from trypact.fence.rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler
-from trypact.fence.store import Work
-from trypact.participant.calls.forms import list_limits
+from trypact.fence._rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler
+from trypact.fence._store import Work
 
 ResultT = TypeVar("ResultT")
 

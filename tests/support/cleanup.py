@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from trypact.fence.inspection import InspectedPage, InspectQuery
-from trypact.participant.calls import inspection as inspector
-from trypact.protocol.limits import INSPECTED_ROWS_MAX
+from trypact._participant.calls import inspection as inspector
+from trypact._protocol.limits import INSPECTED_ROWS_MAX
+from trypact.fence._inspection import InspectedPage, InspectQuery
 from trypact_coordinator.core.transaction import Decision
 from trypact_coordinator.ports import Cleanup, DecisionStatus, FencePage, FenceQuery, StoredDecision
 from trypact_coordinator.runtime.participants.fence_cleaner import clean_page

@@ -4,7 +4,8 @@ from typing import Any
 
 from sqlalchemy import Connection, text
 from trypact.inbox import Inbox
-from trypact.outbox import Message, subscription
+from trypact.outbox import Message
+from trypact.outbox import _subscription as subscription
 
 from tests.support.outbox import OutboxDatabase
 

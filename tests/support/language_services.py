@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 import psycopg
 import pymysql
 from pymysql.constants import CLIENT
-from trypact.fence import routines
+from trypact.fence import _routines as routines
 
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess, free_port

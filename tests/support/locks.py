@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from trypact.enums import Kind, Operation
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, CaseRun
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.lost_updates import LOST_UPDATE
-from trypact.testing.conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing.conformance_suite.target import Target
+from trypact._enums import Kind, Operation
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing._conformance_suite.target import Target
 
 from tests.support.waiting import SECONDS_MAX
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from pymongo import AsyncMongoClient, MongoClient
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact.fence import AsyncMongoFence, MongoFence
-from trypact.fence.mongodb import _Rows
+from trypact.fence._mongodb import _Rows
 
 from tests.support.databases import Clock, Stock
 

@@ -11,7 +11,7 @@ import psycopg
 import pymysql
 from pymysql.constants import CLIENT
 from sqlalchemy import make_url
-from trypact.fence import routines
+from trypact.fence import _routines as routines
 from trypact_coordinator.ports import FencePage, FenceQuery
 from trypact_coordinator.transport import inspection
 

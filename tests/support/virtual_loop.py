@@ -9,8 +9,8 @@ from contextlib import nullcontext
 from typing import Any, TypeVar, TypeVarTuple
 
 from trypact.testing import Environment
-from trypact.testing.virtual_loop import VirtualLoop
-from trypact.testing.virtual_time import Work
+from trypact.testing._virtual_loop import VirtualLoop
+from trypact.testing._virtual_time import Work
 
 ResultT = TypeVar("ResultT")
 ArgumentTs = TypeVarTuple("ArgumentTs")

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 import click
-from trypact.protocol.durations import parse_ms
-from trypact.protocol.metadata import token_metadata
-from trypact.protocol.urls import has_secret, hide_secrets
+from trypact._protocol.durations import parse_ms
+from trypact._protocol.metadata import token_metadata
+from trypact._protocol.urls import has_secret, hide_secrets
 
 from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError, AdminClient
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from trypact.protocol.admin_socket import local_socket
-from trypact.protocol.command_group import CommandGroup
-from trypact.protocol.durations import write_ms
+from trypact._protocol.admin_socket import local_socket
+from trypact._protocol.command_group import CommandGroup
+from trypact._protocol.durations import write_ms
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
 from trypact_coordinator.cli.connection import (

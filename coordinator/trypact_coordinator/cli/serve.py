@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from trypact.protocol.urls import hide_secrets
+from trypact._protocol.urls import hide_secrets
 
 from trypact_coordinator.cli.errors import from_error_code
 from trypact_coordinator.cli.grpc_poller import disable_fork_handlers, use_classic_poller

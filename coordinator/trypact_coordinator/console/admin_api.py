@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from trypact.protocol.metadata import AUTHORIZATION, BEARER
+from trypact._protocol.metadata import AUTHORIZATION, BEARER
 from trypact.v1 import access_pb2, admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError, AdminClient

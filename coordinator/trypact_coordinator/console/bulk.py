@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from trypact.protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
+from trypact._protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX, TRY_HANDLER_FAILURES_MAX
+from trypact._protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX, TRY_HANDLER_FAILURES_MAX
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY

@@ -7,7 +7,7 @@ it decides, sends the calls that are due, and settles.
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import compensation_order, new_branches, shared_results

@@ -15,7 +15,7 @@ So a run also names the participants that it requires, and each needs a branch (
 
 from collections.abc import Container, Sequence
 
-from trypact.protocol.text import shorten
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
     AlreadyConfirmed,

@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from trypact.protocol.call_secrets import is_secret_of_call
-from trypact.protocol.limits import SCOPES_MAX, XID_BYTES_MAX
+from trypact._protocol.call_secrets import is_secret_of_call
+from trypact._protocol.limits import SCOPES_MAX, XID_BYTES_MAX
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded, NotAllowed
 from trypact_coordinator.core.transaction import BranchSpec, Transaction, participants_of

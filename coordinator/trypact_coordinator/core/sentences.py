@@ -4,8 +4,8 @@ The journal stores only the facts, and no code reads these sentences, so their w
 """
 
 from msgspec.structs import replace
-from trypact.protocol.limits import REASON_BYTES_MAX
-from trypact.protocol.text import shorten
+from trypact._protocol.limits import REASON_BYTES_MAX
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.core.errors import AlreadyCancelled
 from trypact_coordinator.core.state_machine import operation_of_branch

@@ -7,7 +7,7 @@ decides, sends calls and settles. Every kind of branch and every event takes thi
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX, RECEIPTS_MAX
+from trypact._protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX, RECEIPTS_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core import runs

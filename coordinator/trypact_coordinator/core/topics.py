@@ -8,7 +8,7 @@ even if the subscribers have changed.
 from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
-from trypact.protocol.limits import TOPIC_BRANCH_ID_BYTES_MAX
+from trypact._protocol.limits import TOPIC_BRANCH_ID_BYTES_MAX
 
 from trypact_coordinator.core.comparison import is_same
 from trypact_coordinator.core.errors import BranchConflict, InvalidArgument, UnknownTopic

@@ -10,7 +10,7 @@ from enum import IntEnum
 from functools import lru_cache
 
 import msgspec
-from trypact.protocol.connection_faults import Fault
+from trypact._protocol.connection_faults import Fault
 
 
 class Kind(IntEnum):
@@ -321,7 +321,7 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     metadata: tuple[tuple[str, str], ...] = ()
     # The owner: the name of the token that started the transaction; "" without a token.
     initiator: str = ""
-    # For an interactive transaction with an owner; see `trypact.protocol.call_secrets`.
+    # For an interactive transaction with an owner; see `trypact._protocol.call_secrets`.
     secret: str = ""
 
 

@@ -12,8 +12,8 @@ from functools import lru_cache
 from itertools import accumulate
 
 import msgspec
-from trypact.protocol import limits
-from trypact.protocol.signatures import SECRET_PREFIX, key_of
+from trypact._protocol import limits
+from trypact._protocol.signatures import SECRET_PREFIX, key_of
 
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 import structlog
-from trypact.protocol.limits import XID_BYTES_MAX
+from trypact._protocol.limits import XID_BYTES_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.causes import cause_id

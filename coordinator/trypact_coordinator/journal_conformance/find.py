@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 from msgspec.structs import replace as with_fields
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.errors import InvalidArgument

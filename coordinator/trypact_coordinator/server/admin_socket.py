@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 import grpc
-from trypact.protocol.admin_socket import is_private
+from trypact._protocol.admin_socket import is_private
 
 from trypact_coordinator.core.errors import CannotListen
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from trypact.protocol.limits import ACTOR_BYTES_MAX, REASON_BYTES_MAX, XID_BYTES_MAX
-from trypact.protocol.text import shorten
+from trypact._protocol.limits import ACTOR_BYTES_MAX, REASON_BYTES_MAX, XID_BYTES_MAX
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.audit import SOCKET, AuditEntry
 from trypact_coordinator.runtime.coordinator import Coordinator

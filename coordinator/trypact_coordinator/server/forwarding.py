@@ -10,14 +10,14 @@ from typing import Any
 import grpc
 import structlog
 from google.rpc import status_pb2
-from trypact.protocol.channels import (
+from trypact._protocol.channels import (
     AsyncChannel,
     ConnectionFailed,
     Connector,
     connect_timeout,
     ping_options,
 )
-from trypact.protocol.metadata import AUTHORIZATION
+from trypact._protocol.metadata import AUTHORIZATION
 
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.server.access import FORWARDED

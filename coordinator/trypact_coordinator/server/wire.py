@@ -10,8 +10,8 @@ from enum import Enum
 from typing import Any, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
-from trypact.protocol import limits
-from trypact.protocol.version_guard import GUARD_ID, needs_guard
+from trypact._protocol import limits
+from trypact._protocol.version_guard import GUARD_ID, needs_guard
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.comparison import comparable

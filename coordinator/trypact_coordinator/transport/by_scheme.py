@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from trypact.protocol.certificate import ClientTls
+from trypact._protocol.certificate import ClientTls
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.step_result import Call

@@ -13,11 +13,11 @@ from typing import Any
 
 import grpc
 import structlog
-from trypact.protocol import health
-from trypact.protocol.certificate import ClientTls
-from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
-from trypact.protocol.connection_faults import PARTICIPANT, Fault
-from trypact.protocol.metadata import PING, TLS_PREFIX, Metadata
+from trypact._protocol import health
+from trypact._protocol.certificate import ClientTls
+from trypact._protocol.channels import AsyncChannel, Connector, Options, ping_options
+from trypact._protocol.connection_faults import PARTICIPANT, Fault
+from trypact._protocol.metadata import PING, TLS_PREFIX, Metadata
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown

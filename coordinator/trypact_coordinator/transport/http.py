@@ -19,10 +19,10 @@ from functools import partial
 import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
-from trypact.protocol import limits
-from trypact.protocol.certificate import ClientTls
-from trypact.protocol.connection_faults import HTTP_PARTICIPANT, Fault, describe
-from trypact.protocol.signatures import key_of
+from trypact._protocol import limits
+from trypact._protocol.certificate import ClientTls
+from trypact._protocol.connection_faults import HTTP_PARTICIPANT, Fault, describe
+from trypact._protocol.signatures import key_of
 from yarl import URL
 
 from trypact_coordinator.core.errors import InvalidArgument

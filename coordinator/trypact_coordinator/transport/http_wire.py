@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import Annotated, NamedTuple
 
 import msgspec
-from trypact.protocol import limits
-from trypact.protocol.signatures import signed_headers
-from trypact.protocol.text import shorten
+from trypact._protocol import limits
+from trypact._protocol.signatures import signed_headers
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.core.causes import HANDLER_RAISED
 from trypact_coordinator.core.comparison import is_json

@@ -11,9 +11,9 @@ from typing import Annotated, Any
 import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import astuple, replace
-from trypact.protocol import limits
-from trypact.protocol.signatures import signed_headers
-from trypact.protocol.text import is_database_name
+from trypact._protocol import limits
+from trypact._protocol.signatures import signed_headers
+from trypact._protocol.text import is_database_name
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Retry, Unknown

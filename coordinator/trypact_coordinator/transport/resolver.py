@@ -10,9 +10,9 @@ import socket
 import threading
 from collections.abc import Sequence
 
-from trypact.protocol.channels import Target
-from trypact.protocol.connection_faults import Fault, describe
-from trypact.protocol.limits import ENDPOINT_ADDRESSES_MAX
+from trypact._protocol.channels import Target
+from trypact._protocol.connection_faults import Fault, describe
+from trypact._protocol.limits import ENDPOINT_ADDRESSES_MAX
 
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,

@@ -3,11 +3,11 @@
 from typing import Any
 
 import grpc
-from trypact.protocol import limits
-from trypact.protocol.channels import ConnectionFailed
-from trypact.protocol.connection_faults import Fault
-from trypact.protocol.metadata import CALL_KEY, Metadata
-from trypact.protocol.text import DATABASE_NAMES, is_database_name, shorten
+from trypact._protocol import limits
+from trypact._protocol.channels import ConnectionFailed
+from trypact._protocol.connection_faults import Fault
+from trypact._protocol.metadata import CALL_KEY, Metadata
+from trypact._protocol.text import DATABASE_NAMES, is_database_name, shorten
 from trypact.v1 import participant_pb2, transaction_pb2
 
 from trypact_coordinator.core.events import (

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from inspect import isawaitable
 
-from trypact.call import require_finished
+from trypact._call import require_finished
 from trypact.errors import ParticipantError
 
 logger = logging.getLogger("trypact.fence")

@@ -8,8 +8,8 @@ from functools import cache
 from types import ModuleType
 from typing import Any, TypeVar
 
-from trypact.client._http_propagation import Propagation, Request
-from trypact.client._propagation import CallState
+from trypact._client.http_propagation import Propagation, Request
+from trypact._client.propagation import CallState
 from trypact.errors import InvalidRequest
 
 __all__ = ["propagate"]

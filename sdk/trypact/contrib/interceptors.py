@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 import grpc
 import grpc.aio
 
-from trypact.client._propagation import KEYS
-from trypact.client.outgoing_call import OutgoingCall
-from trypact.contrib.joining import bind_incoming
+from trypact._client.outgoing_call import OutgoingCall
+from trypact._client.propagation import KEYS
+from trypact.contrib._joining import bind_incoming
 
 _Handler = Any
 

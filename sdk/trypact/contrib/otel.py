@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from trypact._call import Call
+from trypact._enums import Operation
 from trypact._optional_imports import requires_extra
-from trypact.call import Call
-from trypact.enums import Operation
 from trypact.errors import (
     BranchRefused,
     HandlerAnswer,

@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
-from trypact.client._http_propagation import Propagation, Request
-from trypact.client._propagation import CallState
+from trypact._client.http_propagation import Propagation, Request
+from trypact._client.propagation import CallState
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -12,18 +12,18 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from trypact.protocol.admin_socket import local_socket
-from trypact.protocol.channels import AsyncChannel, Channel, Connector
-from trypact.protocol.connection_faults import Fault, Peer
-from trypact.protocol.http_host import HostCheck
-from trypact.protocol.metadata import (
+from trypact._protocol.admin_socket import local_socket
+from trypact._protocol.channels import AsyncChannel, Channel, Connector
+from trypact._protocol.connection_faults import Fault, Peer
+from trypact._protocol.http_host import HostCheck
+from trypact._protocol.metadata import (
     AUTHORIZATION,
     BEARER,
     Metadata,
     token_metadata,
     using_token_file,
 )
-from trypact.protocol.urls import hide_secrets, url_problem
+from trypact._protocol.urls import hide_secrets, url_problem
 
 __all__ = [
     "HostCheck",

@@ -7,17 +7,17 @@ and a test compares both definitions on each database.
 from django.db import models
 
 from trypact.django.fields import ExactCharField, ExactTextField, PayloadField
-from trypact.fence.rules import Status
-from trypact.inbox.tables import SOURCE_BYTES_MAX
-from trypact.inbox.tables import State as InboxState
-from trypact.outbox.message import (
+from trypact.fence._rules import Status
+from trypact.inbox._tables import SOURCE_BYTES_MAX
+from trypact.inbox._tables import State as InboxState
+from trypact.outbox._message import (
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
     KEY_BYTES_MAX,
     TAG_BYTES_MAX,
     TOPIC_BYTES_MAX,
 )
-from trypact.outbox.message import State as OutboxState
+from trypact.outbox._message import State as OutboxState
 
 
 class FenceRow(models.Model):

@@ -24,19 +24,19 @@ from typing import TYPE_CHECKING
 from trypact._database.after_transaction import after_transaction
 from trypact._database.running_handler import allow_other_connections
 from trypact._optional_imports import lazy_exports
-from trypact.fence.external import Effect, EffectState, ExternalFence
-from trypact.fence.fence import Fence
-from trypact.fence.rules import Status
+from trypact.fence._external import Effect, EffectState, ExternalFence
+from trypact.fence._fence import Fence
+from trypact.fence._rules import Status
 
 if TYPE_CHECKING:
-    from trypact.fence.mongodb import AsyncMongoFence, MongoFence
-    from trypact.fence.redis import RedisFence
-    from trypact.fence.sql.asynchronous import AsyncSqlAlchemyFence
-    from trypact.fence.sql.django import DjangoFence
-    from trypact.fence.sql.engines import async_sqlite_engine, postgresql_engine, sqlite_engine
-    from trypact.fence.sql.psycopg import PsycopgFence
-    from trypact.fence.sql.sqlalchemy import SqlAlchemyFence
-    from trypact.fence.sql.table import fence_table
+    from trypact.fence._mongodb import AsyncMongoFence, MongoFence
+    from trypact.fence._redis import RedisFence
+    from trypact.fence._sql.asynchronous import AsyncSqlAlchemyFence
+    from trypact.fence._sql.django import DjangoFence
+    from trypact.fence._sql.engines import async_sqlite_engine, postgresql_engine, sqlite_engine
+    from trypact.fence._sql.psycopg import PsycopgFence
+    from trypact.fence._sql.sqlalchemy import SqlAlchemyFence
+    from trypact.fence._sql.table import fence_table
 
 __all__ = [
     "AsyncMongoFence",
@@ -62,13 +62,13 @@ __all__ = [
 __getattr__ = lazy_exports(
     __name__,
     {
-        "mongodb": ["AsyncMongoFence", "MongoFence"],
-        "redis": ["RedisFence"],
-        "sql.asynchronous": ["AsyncSqlAlchemyFence"],
-        "sql.django": ["DjangoFence"],
-        "sql.engines": ["async_sqlite_engine", "postgresql_engine", "sqlite_engine"],
-        "sql.psycopg": ["PsycopgFence"],
-        "sql.sqlalchemy": ["SqlAlchemyFence"],
-        "sql.table": ["fence_table"],
+        "_mongodb": ["AsyncMongoFence", "MongoFence"],
+        "_redis": ["RedisFence"],
+        "_sql.asynchronous": ["AsyncSqlAlchemyFence"],
+        "_sql.django": ["DjangoFence"],
+        "_sql.engines": ["async_sqlite_engine", "postgresql_engine", "sqlite_engine"],
+        "_sql.psycopg": ["PsycopgFence"],
+        "_sql.sqlalchemy": ["SqlAlchemyFence"],
+        "_sql.table": ["fence_table"],
     },
 )

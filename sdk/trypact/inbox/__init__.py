@@ -10,20 +10,20 @@ Needs the extra `sqlalchemy`. Modules are imported on first use, which keeps
 from typing import TYPE_CHECKING
 
 from trypact._optional_imports import lazy_exports
-from trypact.outbox.subscription import Delivery
+from trypact.outbox._subscription import Delivery
 
 if TYPE_CHECKING:
-    from trypact.inbox.consumer import Consumer
-    from trypact.inbox.inbox import Count, Entry, Inbox
-    from trypact.inbox.tables import State, inbox_table
+    from trypact.inbox._consumer import Consumer
+    from trypact.inbox._inbox import Count, Entry, Inbox
+    from trypact.inbox._tables import State, inbox_table
 
 __all__ = ["Consumer", "Count", "Delivery", "Entry", "Inbox", "State", "inbox_table"]
 
 __getattr__ = lazy_exports(
     __name__,
     {
-        "consumer": ["Consumer"],
-        "inbox": ["Count", "Entry", "Inbox"],
-        "tables": ["State", "inbox_table"],
+        "_consumer": ["Consumer"],
+        "_inbox": ["Count", "Entry", "Inbox"],
+        "_tables": ["State", "inbox_table"],
     },
 )

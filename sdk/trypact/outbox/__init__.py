@@ -11,33 +11,33 @@ first use, which keeps `import trypact` fast.
 from typing import TYPE_CHECKING
 
 from trypact._optional_imports import lazy_exports
-from trypact.outbox.message import Message, State
-from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
-from trypact.outbox.subscription import Record, Subscription, UnreadableMessage
+from trypact.outbox._message import Message, State
+from trypact.outbox._publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
+from trypact.outbox._subscription import Record, Subscription, UnreadableMessage
 
 if TYPE_CHECKING:
-    from trypact.outbox.branches import BranchPublisher
-    from trypact.outbox.brokers.jetstream import (
+    from trypact.outbox._branches import BranchPublisher
+    from trypact.outbox._brokers.jetstream import (
         JetStreamPublisher,
         JetStreamSubscription,
         connect_nats,
     )
-    from trypact.outbox.brokers.kafka import KafkaPublisher, KafkaSubscription
-    from trypact.outbox.brokers.rabbitmq import (
+    from trypact.outbox._brokers.kafka import KafkaPublisher, KafkaSubscription
+    from trypact.outbox._brokers.rabbitmq import (
         RabbitPublisher,
         RabbitSubscription,
         connect_rabbitmq,
     )
-    from trypact.outbox.brokers.redis_streams import RedisPublisher, RedisSubscription
-    from trypact.outbox.brokers.rocketmq import (
+    from trypact.outbox._brokers.redis_streams import RedisPublisher, RedisSubscription
+    from trypact.outbox._brokers.rocketmq import (
         RocketMqConnection,
         RocketMqPublisher,
         RocketMqSubscription,
     )
-    from trypact.outbox.outbox import Count, Entry, Outbox
-    from trypact.outbox.relay import Relay, RelayConfig
-    from trypact.outbox.tables import outbox_table
-    from trypact.outbox.transactions import transaction_message
+    from trypact.outbox._outbox import Count, Entry, Outbox
+    from trypact.outbox._relay import Relay, RelayConfig
+    from trypact.outbox._tables import outbox_table
+    from trypact.outbox._transactions import transaction_message
 
 __all__ = [
     "BranchPublisher",
@@ -77,15 +77,15 @@ __all__ = [
 __getattr__ = lazy_exports(
     __name__,
     {
-        "branches": ["BranchPublisher"],
-        "brokers.jetstream": ["JetStreamPublisher", "JetStreamSubscription", "connect_nats"],
-        "brokers.kafka": ["KafkaPublisher", "KafkaSubscription"],
-        "brokers.rabbitmq": ["RabbitPublisher", "RabbitSubscription", "connect_rabbitmq"],
-        "brokers.redis_streams": ["RedisPublisher", "RedisSubscription"],
-        "brokers.rocketmq": ["RocketMqConnection", "RocketMqPublisher", "RocketMqSubscription"],
-        "outbox": ["Count", "Entry", "Outbox"],
-        "relay": ["RelayConfig", "Relay"],
-        "tables": ["outbox_table"],
-        "transactions": ["transaction_message"],
+        "_branches": ["BranchPublisher"],
+        "_brokers.jetstream": ["JetStreamPublisher", "JetStreamSubscription", "connect_nats"],
+        "_brokers.kafka": ["KafkaPublisher", "KafkaSubscription"],
+        "_brokers.rabbitmq": ["RabbitPublisher", "RabbitSubscription", "connect_rabbitmq"],
+        "_brokers.redis_streams": ["RedisPublisher", "RedisSubscription"],
+        "_brokers.rocketmq": ["RocketMqConnection", "RocketMqPublisher", "RocketMqSubscription"],
+        "_outbox": ["Count", "Entry", "Outbox"],
+        "_relay": ["RelayConfig", "Relay"],
+        "_tables": ["outbox_table"],
+        "_transactions": ["transaction_message"],
     },
 )

@@ -6,6 +6,6 @@ Decoding to a dataclass checks every field that it has. Other fields are ignored
 service can add them. The models of msgspec, pydantic and protobuf validate themselves.
 """
 
-from trypact.payload.encoding import decode, encode
+from trypact.payload._encoding import decode, encode
 
 __all__ = ["decode", "encode"]

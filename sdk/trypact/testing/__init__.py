@@ -12,19 +12,19 @@ other package of the SDK may import this one.
 from trypact._optional_imports import requires_extra
 
 with requires_extra("trypact.testing", "testing"):
-    from trypact.testing.atomicity import NotAtomic, assert_atomic
-    from trypact.testing.conformance_suite import conformance
-    from trypact.testing.conformance_suite.report import (
+    from trypact.testing._atomicity import NotAtomic, assert_atomic
+    from trypact.testing._conformance_suite import conformance
+    from trypact.testing._conformance_suite.report import (
         CaseResult,
         CaseStatus,
         NotConformant,
         Report,
     )
-    from trypact.testing.environment import Environment
-    from trypact.testing.faults import Script
-    from trypact.testing.simulation import SimulationFailed, SimulationResult, simulate
-    from trypact.testing.sync_environment import SyncEnvironment
-    from trypact.testing.virtual_time import HandlerTimeout
+    from trypact.testing._environment import Environment
+    from trypact.testing._faults import Script
+    from trypact.testing._simulation import SimulationFailed, SimulationResult, simulate
+    from trypact.testing._sync_environment import SyncEnvironment
+    from trypact.testing._virtual_time import HandlerTimeout
 
 __all__ = [
     "CaseResult",

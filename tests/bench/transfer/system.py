@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import httpx
 from msgspec.structs import replace
-from trypact.protocol.signatures import SECRET_VARIABLE
+from trypact._protocol.signatures import SECRET_VARIABLE
 
 from tests.bench.closed_loop_client import quantile, register
 from tests.bench.host_info import children_of, cpu_ms

@@ -1,7 +1,7 @@
 """`trypact fence`."""
 
 import pytest
-from trypact.fence import routines
+from trypact.fence import _routines as routines
 
 from tests.support.cli import run
 

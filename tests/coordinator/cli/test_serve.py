@@ -19,7 +19,7 @@ import httpx
 import pytest
 import trypact
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from trypact.enums import Decision
+from trypact._enums import Decision
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2, registry_pb2_grpc
 from trypact_coordinator.server import supervisor
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 from rich.cells import cell_len
+from trypact._protocol.tables import print_table
 from trypact.fence import sqlite_engine
 from trypact.inbox import Inbox
 from trypact.outbox import Message, Outbox
-from trypact.protocol.tables import print_table
 
 from tests.support.cli import run
 from tests.support.harness import branch, run_harness

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.dependencies import (
     compensation_order,
     descendants,

@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from trypact.protocol.limits import TRY_HANDLER_FAILURES_MAX
+from trypact._protocol.limits import TRY_HANDLER_FAILURES_MAX
 from trypact_coordinator.core.events import Answer, Answered, Ok, Retry, TimerFired, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.sentences import cancel_reason

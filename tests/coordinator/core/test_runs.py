@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from trypact.protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
+from trypact._protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
 from trypact_coordinator.core.errors import CallNotJoined, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, RollbackRequested
 from trypact_coordinator.core.step import step

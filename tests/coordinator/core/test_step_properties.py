@@ -7,7 +7,7 @@ commands, and restarts that lose lazy records.
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.errors import CallerError
 from trypact_coordinator.core.events import (
     Answered,

@@ -11,9 +11,9 @@ import httpx
 import pytest
 import trypact
 import yaml
+from trypact._protocol.limits import RUN_ID_BYTES_MAX
 from trypact.contrib.http import status_of
 from trypact.errors import Overloaded, TrypactError
-from trypact.protocol.limits import RUN_ID_BYTES_MAX
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core import errors as core_errors
 from trypact_coordinator.core.comparison import comparable

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 import structlog
 import trypact
 from msgspec.structs import replace
-from trypact.clock import now_us
+from trypact._clock import now_us
 from trypact.fence import (
     AsyncSqlAlchemyFence,
     DjangoFence,
@@ -23,7 +23,7 @@ from trypact.fence import (
     fence_table,
     sqlite_engine,
 )
-from trypact.fence.rules import FenceRow
+from trypact.fence._rules import FenceRow
 from trypact_coordinator.ports import HTTP_INSTANCE, Cleanup, CleanupProgress, FencePage, FenceQuery
 from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.participants.fence_cleaner import FenceCleaner

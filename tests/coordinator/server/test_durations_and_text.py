@@ -1,8 +1,8 @@
 """Parsing and formatting of durations; shortening and sanitizing of text."""
 
 import pytest
-from trypact.protocol.durations import parse_ms, write_ms
-from trypact.protocol.text import shorten
+from trypact._protocol.durations import parse_ms, write_ms
+from trypact._protocol.text import shorten
 from trypact_coordinator.durations import briefly, in_words
 from trypact_coordinator.text import one_line
 

@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 import trypact
-from trypact.protocol.version_guard import guarded
+from trypact._protocol.version_guard import guarded
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 

@@ -12,10 +12,10 @@ import trypact
 from msgspec.structs import replace
 from sqlalchemy import NullPool, create_engine
 from structlog.testing import capture_logs
+from trypact._participant import registration
+from trypact._protocol import limits
+from trypact._protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.fence import SqlAlchemyFence
-from trypact.participant import registration
-from trypact.protocol import limits
-from trypact.protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.v1 import admin_pb2, initiator_pb2, participant_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.core.sentences import CONCEALED
 from trypact_coordinator.core.transaction import AnswerKind, Failure

@@ -15,8 +15,8 @@ import trypact
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from msgspec.structs import replace
 from trypact import tcc
-from trypact.enums import Kind
-from trypact.participant.registration import Registration, registration_request
+from trypact._enums import Kind
+from trypact._participant.registration import Registration, registration_request
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.runtime.cluster import membership

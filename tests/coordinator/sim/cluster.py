@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.testing.crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
+from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, NotReady
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from trypact.protocol.ids import uuid7
+from trypact._protocol.ids import uuid7
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy

@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 
-from trypact.testing.crashable_coordinator import CrashableJournal
+from trypact.testing._crashable_coordinator import CrashableJournal
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from enum import Enum
 from typing import Any, TypeVar
 
-from trypact.testing.crashable_coordinator import CoordinatorCrashed
+from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,

@@ -4,7 +4,7 @@ The decisions that were lost may have reached callers and participants. The rest
 must not decide otherwise. In the end each transaction is atomic, or stuck for an operator.
 """
 
-from trypact.testing.crashable_coordinator import CoordinatorCrashed
+from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import TryUnsettled
 from trypact_coordinator.core.transaction import Decision, Doubt, Kind, Operation, Transaction
 from trypact_coordinator.ports import Write

@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from trypact.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
+from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.transaction import (

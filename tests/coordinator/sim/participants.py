@@ -5,9 +5,9 @@ these rules reaches the oracle, which checks every effect.
 """
 
 import trypact
-from trypact import call as sdk
-from trypact.fence import rules
-from trypact.fence.rules import Claim, Key, Outcome, Row, Status
+from trypact import _call as sdk
+from trypact.fence import _rules as rules
+from trypact.fence._rules import Claim, Key, Outcome, Row, Status
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, Operation

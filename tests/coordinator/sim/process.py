@@ -3,7 +3,7 @@
 import random
 from collections.abc import Callable, Mapping
 
-from trypact.testing.crashable_coordinator import CrashableCoordinator
+from trypact.testing._crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.loopback import EndpointHandler, Inspector

@@ -12,7 +12,7 @@ from typing import Any
 
 import structlog
 from trypact.fence import Status
-from trypact.testing.crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
+from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,

@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 import pytest
-from trypact.testing.crashable_coordinator import CoordinatorCrashed
+from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core import step
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import CancelDeliveryRequested

@@ -5,7 +5,7 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from trypact.testing.crashable_coordinator import (
+from trypact.testing._crashable_coordinator import (
     CrashableCoordinator,
     CrashableJournal,
     wait_forever,

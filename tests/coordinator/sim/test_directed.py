@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing.crashable_coordinator import report_positions, wait_forever
+from trypact.testing._crashable_coordinator import report_positions, wait_forever
 from trypact_coordinator.core import answers
 from trypact_coordinator.core.errors import ShuttingDown
 from trypact_coordinator.core.events import Answer, Ok, Pending, Unknown

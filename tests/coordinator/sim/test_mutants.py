@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trypact
 from msgspec.structs import replace
-from trypact.fence import rules
-from trypact.fence.rules import Resolution, Status
+from trypact.fence import _rules as rules
+from trypact.fence._rules import Resolution, Status
 from trypact_coordinator.core import answers, draft, runs
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
-from trypact.testing.environment import SETTINGS
+from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
+from trypact.testing._environment import SETTINGS
 from trypact.v1 import admin_pb2
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import AlreadyCancelled, AlreadyConfirmed

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from trypact.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
+from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact_coordinator.core.errors import Overloaded, ParticipantUnavailable
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy

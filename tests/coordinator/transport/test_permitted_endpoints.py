@@ -1,8 +1,8 @@
 """The endpoints that participants may register, and the targets that gRPC receives for them."""
 
 import pytest
-from trypact.protocol.channels import Target
-from trypact.protocol.connection_faults import Fault
+from trypact._protocol.channels import Target
+from trypact._protocol.connection_faults import Fault
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.settings import load_settings
 from trypact_coordinator.transport.permitted_endpoints import (

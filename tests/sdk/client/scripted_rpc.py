@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from google.protobuf.message import Message
-from trypact.client._rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, Sleep
+from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, Sleep
 
 
 @dataclass

@@ -9,9 +9,9 @@ from typing import Any, cast
 import pytest
 import trypact
 from trypact import message, notice, saga, tcc
-from trypact.client._interactive import TryOptions
-from trypact.client.branches import to_wire, with_ids
-from trypact.enums import DeliverOn, Kind
+from trypact._client.branches import to_wire, with_ids
+from trypact._client.interactive import TryOptions
+from trypact._enums import DeliverOn, Kind
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
 from trypact.v1 import transaction_pb2
 

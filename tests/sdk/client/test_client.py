@@ -5,8 +5,8 @@ import asyncio
 import pytest
 import trypact
 from trypact import errors, message, notice, saga, tcc
+from trypact._enums import BranchState, Decision, State
 from trypact.contrib.http import status_of
-from trypact.enums import BranchState, Decision, State
 
 from tests.support.servers.process import free_address
 from tests.support.waiting import SECONDS_MAX

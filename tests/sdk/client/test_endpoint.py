@@ -3,8 +3,8 @@
 import pytest
 import trypact
 from trypact import errors
-from trypact.client import _rpc
-from trypact.client._rpc import RpcFailure
+from trypact._client import rpc
+from trypact._client.rpc import RpcFailure
 from trypact.v1 import initiator_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, Script
@@ -51,7 +51,7 @@ def test_execute_starts_no_attempt_that_would_time_out_while_it_connects() -> No
     request = initiator_pb2.ExecuteRequest(xid_is_new=True)
 
     with pytest.raises(errors.CoordinatorUnavailable, match="was not started"):
-        script.run(script.rpc_client(5.0).call_for_outcome(_rpc.EXECUTE, request, "17"))
+        script.run(script.rpc_client(5.0).call_for_outcome(rpc.EXECUTE, request, "17"))
 
     assert [send.timeout for send in script.sent] == pytest.approx([5.0, 2.95])
 
@@ -60,7 +60,7 @@ def execute_error(*replies: RpcFailure, xid_is_new: bool) -> errors.TrypactError
     script = Script(list(replies))
     request = initiator_pb2.ExecuteRequest(xid_is_new=xid_is_new)
     with pytest.raises(errors.TrypactError) as caught:
-        script.run(script.rpc_client(0.1).call_for_outcome(_rpc.EXECUTE, request, "17"))
+        script.run(script.rpc_client(0.1).call_for_outcome(rpc.EXECUTE, request, "17"))
     return caught.value
 
 
@@ -72,4 +72,4 @@ def test_execute_is_not_started_only_if_new_xid_was_never_sent() -> None:
 
     assert isinstance(execute_error(NO_CONNECTION, xid_is_new=False), errors.OutcomeUnknown)
     assert isinstance(execute_error(DOWN, NO_CONNECTION, xid_is_new=True), errors.OutcomeUnknown)
-    assert isinstance(execute_error(DOWN, _rpc.CLOSED, xid_is_new=True), errors.OutcomeUnknown)
+    assert isinstance(execute_error(DOWN, rpc.CLOSED, xid_is_new=True), errors.OutcomeUnknown)

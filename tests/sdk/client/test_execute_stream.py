@@ -8,9 +8,9 @@ import grpc
 import pytest
 import pytest_asyncio
 import trypact
-from trypact.client import _routes
-from trypact.client._execute_stream import PATH, ExecuteStream
-from trypact.client._rpc import RpcFailure
+from trypact._client import routes
+from trypact._client.execute_stream import PATH, ExecuteStream
+from trypact._client.rpc import RpcFailure
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.support.waiting import SECONDS_MAX
@@ -191,7 +191,7 @@ async def test_execute_stream_cancelled_caller_does_not_affect_others(batches: S
 async def test_client_closes_the_stream_of_a_draining_coordinator_after_its_replies(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_routes, "RECONNECT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(routes, "RECONNECT_INTERVAL_S", 0.0)
     closed, released = asyncio.Event(), asyncio.Event()
 
     async def serve(requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:

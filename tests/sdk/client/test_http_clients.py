@@ -14,7 +14,7 @@ import trypact
 import trypact.contrib.httpx
 import trypact.contrib.requests
 from trypact import errors
-from trypact.client._propagation import TransactionContext, bind_transaction
+from trypact._client.propagation import TransactionContext, bind_transaction
 
 from tests.sdk.client.http_seller import serving
 from tests.support.waiting import SECONDS_MAX

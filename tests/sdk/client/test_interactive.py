@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trypact
 from trypact import errors
-from trypact.enums import BranchState, Decision, State
+from trypact._enums import BranchState, Decision, State
 
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Frozen, World, freeze
@@ -357,7 +357,7 @@ async def test_interactive_commit_without_answer_raises_outcome_unknown(world: W
 async def test_interactive_rollback_without_answer_is_logged(
     world: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.client._interactive.ROLLBACK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("trypact._client.interactive.ROLLBACK_TIMEOUT_S", 0.1)
     async with trypact.Client(world.endpoint) as client:
         with (
             pytest.raises(KeyError),

@@ -14,12 +14,12 @@ import pytest
 import trypact
 from google.protobuf.struct_pb2 import Struct
 from trypact import Action, errors, instrumentation
+from trypact._enums import Decision
 from trypact.contrib.interceptors import (
     ClientInterceptor,
     SyncClientInterceptor,
     SyncServerInterceptor,
 )
-from trypact.enums import Decision
 
 from tests.sdk.client.grpc_seller import (
     Method,

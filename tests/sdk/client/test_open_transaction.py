@@ -12,7 +12,7 @@ from asgiref.sync import async_to_sync
 from django import test as django_test
 from django.db import connections, transaction
 from sqlalchemy import make_url
-from trypact.client import _open_transaction
+from trypact._client import open_transaction
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment
 
@@ -62,7 +62,7 @@ def mail(tmp_path: Path) -> Iterator[trypact.Participant]:
 
 @pytest.fixture
 def alias(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    monkeypatch.setattr(_open_transaction, "_warned", threading.Lock())
+    monkeypatch.setattr(open_transaction, "_warned", threading.Lock())
     alias = add_database(make_url(f"sqlite:///{tmp_path}/shop.db"))
     connections[alias].ensure_connection()
     yield alias

@@ -9,15 +9,15 @@ import grpc
 import pytest
 import trypact
 from trypact import errors, tcc
-from trypact.client._propagation import (
+from trypact._client.outgoing_call import OutgoingCall
+from trypact._client.propagation import (
     CALL_ID_BYTES_MAX,
     TransactionContext,
     bind_transaction,
     current_transaction,
     extract,
 )
-from trypact.client.outgoing_call import OutgoingCall
-from trypact.protocol.limits import BRANCH_ID_BYTES_MAX
+from trypact._protocol.limits import BRANCH_ID_BYTES_MAX
 
 from tests.support.waiting import SECONDS_MAX
 

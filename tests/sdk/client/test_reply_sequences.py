@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from trypact import errors, tcc
-from trypact.client import _requests
-from trypact.client._rpc import RpcClient, RpcFailure, RpcSteps
+from trypact._client import requests
+from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, OVERLOADED, Script, refusal
@@ -39,12 +39,12 @@ HARMLESS = (
 
 
 def execute(client: RpcClient) -> RpcSteps[Any]:
-    begin = _requests.build_begin("order", "17", None, None, "")
-    return _requests.execute(client, [tcc("bank.freeze")], begin, "settled", xid_is_new=True)
+    begin = requests.build_begin("order", "17", None, None, "")
+    return requests.execute(client, [tcc("bank.freeze")], begin, "settled", xid_is_new=True)
 
 
 def wait(client: RpcClient) -> RpcSteps[Any]:
-    return _requests.wait_for(client, "17", "settled", None)
+    return requests.wait_for(client, "17", "settled", None)
 
 
 @pytest.mark.parametrize("call", [execute, wait])

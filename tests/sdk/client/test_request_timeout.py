@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 from trypact import Client, SyncClient, errors, tcc
-from trypact.client import _requests, _rpc
-from trypact.client._interactive import InitiatedTransaction
-from trypact.client._rpc import RpcFailure
-from trypact.enums import BranchState, Decision
+from trypact._client import requests, rpc
+from trypact._client.interactive import InitiatedTransaction
+from trypact._client.rpc import RpcFailure
+from trypact._enums import BranchState, Decision
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.sdk.client.scripted_rpc import NO_CONNECTION, Script, refusal
@@ -44,7 +44,7 @@ UNDECIDED = got(
 def unknown(script: Script, request_timeout: float = 30.0) -> errors.OutcomeUnknown:
     with pytest.raises(errors.OutcomeUnknown) as caught:
         script.run(
-            script.rpc_client(request_timeout).call_for_outcome(_rpc.EXECUTE, REQUEST, "order-3")
+            script.rpc_client(request_timeout).call_for_outcome(rpc.EXECUTE, REQUEST, "order-3")
         )
     return caught.value
 
@@ -55,14 +55,14 @@ def test_client_reports_the_xid_within_30_s_by_default_when_the_coordinator_is_s
     client: type[Client | SyncClient], timeout: float | None
 ) -> None:
     """After 30 s, gunicorn kills the worker, and the caller receives a bare 500."""
-    begin = _requests.build_begin("order", "order-3", timeout, None, "")
+    begin = requests.build_begin("order", "order-3", timeout, None, "")
     request_timeout = client("127.0.0.1:1")._rpc_client.request_timeout
     one_shot, interactive = Script([LATE], latency=60), Script([LATE], latency=60)
     rpc_client = one_shot.rpc_client(request_timeout)
     tx = InitiatedTransaction(interactive.rpc_client(request_timeout), begin, True, None)
 
     with pytest.raises(errors.OutcomeUnknown, match="order-3"):
-        one_shot.run(_requests.execute(rpc_client, [], begin, None, xid_is_new=True))
+        one_shot.run(requests.execute(rpc_client, [], begin, None, xid_is_new=True))
     with pytest.raises(errors.OutcomeUnknown, match="order-3") as caught:
         interactive.run(tx._register(tcc("inventory.reserve", id="stock")))
     interactive.run(tx._end_steps(caught.value))
@@ -77,8 +77,8 @@ def test_execute_without_connection_fails_within_10_s_as_not_started() -> None:
 
     with pytest.raises(errors.CoordinatorUnavailable, match="was not started") as caught:
         script.run(
-            script.rpc_client(_rpc.REQUEST_TIMEOUT_S).call_for_outcome(
-                _rpc.EXECUTE, request, "order-3"
+            script.rpc_client(rpc.REQUEST_TIMEOUT_S).call_for_outcome(
+                rpc.EXECUTE, request, "order-3"
             )
         )
     assert caught.value.sent is False
@@ -89,7 +89,7 @@ def test_commit_waits_for_a_connection_until_its_request_timeout() -> None:
     script = Script([NO_CONNECTION], latency=0.5)
 
     with pytest.raises(errors.OutcomeUnknown):
-        script.run(script.rpc_client(60.0).call_for_outcome(_rpc.COMMIT, REQUEST, "order-3"))
+        script.run(script.rpc_client(60.0).call_for_outcome(rpc.COMMIT, REQUEST, "order-3"))
     assert script.now > 55.0
 
 
@@ -113,7 +113,7 @@ def test_request_timeout_of_try_names_the_branch() -> None:
     rpc_client = script.rpc_client(30.0)
     with pytest.raises(errors.OutcomeUnknown) as caught:
         script.run(
-            rpc_client.call_for_branch(_rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3"))
+            rpc_client.call_for_branch(rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3"))
         )
     assert "branch money (balance.freeze) has no answer yet" in str(caught.value)
 
@@ -121,7 +121,7 @@ def test_request_timeout_of_try_names_the_branch() -> None:
     with pytest.raises(errors.OutcomeUnknown, match="connection refused"):
         script.run(
             script.rpc_client(20.0).call_for_branch(
-                _rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3")
+                rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3")
             )
         )
 
@@ -138,7 +138,7 @@ def test_request_timeout_returns_a_confirmed_outcome_that_is_not_settled(
     )
 
     script = Script([LATE, decided], latency=4.0)
-    outcome = script.run(script.rpc_client(4.0).call_for_outcome(_rpc.EXECUTE, REQUEST, "order-3"))
+    outcome = script.run(script.rpc_client(4.0).call_for_outcome(rpc.EXECUTE, REQUEST, "order-3"))
 
     assert outcome.confirmed
     assert not outcome.settled
@@ -162,9 +162,7 @@ def test_request_timeout_returns_the_outcome_of_a_transaction_settled_meanwhile(
     ended = got(transaction_pb2.TRANSACTION_STATE_CONFIRMED, Decision.CONFIRM)
     script = Script([LATE, ended])
 
-    assert script.run(
-        script.rpc_client().call_for_outcome(_rpc.EXECUTE, REQUEST, "order-3")
-    ).settled
+    assert script.run(script.rpc_client().call_for_outcome(rpc.EXECUTE, REQUEST, "order-3")).settled
 
 
 def test_request_timeout_reports_a_transaction_that_was_not_started() -> None:

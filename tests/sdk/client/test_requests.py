@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 from trypact import errors, tcc
-from trypact.client import _requests
-from trypact.client._rpc import RpcFailure
-from trypact.client.sync_transaction import SyncTransaction
-from trypact.enums import Decision, State
+from trypact._client import requests as _requests
+from trypact._client.rpc import RpcFailure
+from trypact._client.sync_transaction import SyncTransaction
+from trypact._enums import Decision, State
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, OVERLOADED, Script, refusal

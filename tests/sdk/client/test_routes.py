@@ -5,9 +5,9 @@ import random
 import pytest
 import trypact
 from trypact import errors
-from trypact.client import _rpc
-from trypact.client._routes import LIFETIME_S, RECONNECT_INTERVAL_S, Routes
-from trypact.client._rpc import RpcFailure
+from trypact._client import rpc
+from trypact._client.routes import LIFETIME_S, RECONNECT_INTERVAL_S, Routes
+from trypact._client.rpc import RpcFailure
 from trypact.v1 import initiator_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, OVERLOADED, Script, refusal
@@ -21,7 +21,7 @@ TAKEOVER = RpcFailure("UNAVAILABLE", "no holder", "HELD_ELSEWHERE", retry_after=
 def get(script: Script, times: int = 1, endpoint: str = "a:1,b:2,c:3") -> Script:
     rpc_client = script.rpc_client(endpoint=endpoint)
     for _ in range(times):
-        script.run(rpc_client.call(_rpc.GET, REQUEST))
+        script.run(rpc_client.call(rpc.GET, REQUEST))
     return script
 
 
@@ -65,7 +65,7 @@ def test_client_moves_after_some_minutes() -> None:
     script = Script([REPLY])
     rpc_client = script.rpc_client(endpoint="a:1,b:2,c:3")
     for _ in range(5):
-        script.run(rpc_client.call(_rpc.GET, REQUEST))
+        script.run(rpc_client.call(rpc.GET, REQUEST))
         script.now += LIFETIME_S
 
     assert script.addresses == ["a:1", "a:1", "b:2", "b:2", "c:3"]
@@ -75,7 +75,7 @@ def test_connection_to_a_stopping_coordinator_is_replaced_if_the_address_is_the_
     script = Script([STOPPING, REPLY], now=0.0)
     rpc_client = script.rpc_client()
     script.now += RECONNECT_INTERVAL_S
-    script.run(rpc_client.call(_rpc.GET, REQUEST))
+    script.run(rpc_client.call(rpc.GET, REQUEST))
 
     first, second = (send.route for send in script.sent)
     assert (first.address, first.retired) == (second.address, True)

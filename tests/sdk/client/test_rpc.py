@@ -8,8 +8,8 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from trypact import errors
-from trypact.client import _rpc
-from trypact.client._rpc import RpcFailure, failure_of, retry_wait
+from trypact._client import rpc
+from trypact._client.rpc import RpcFailure, failure_of, retry_wait
 from trypact.v1 import initiator_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, OVERLOADED, Script, refusal
@@ -21,14 +21,14 @@ REPLY = initiator_pb2.GetResponse()
 def test_rpc_returns_response_and_uses_request_timeout_as_deadline() -> None:
     script = Script([REPLY])
 
-    assert script.run(script.rpc_client(7.0).call(_rpc.GET, REQUEST)) is REPLY
+    assert script.run(script.rpc_client(7.0).call(rpc.GET, REQUEST)) is REPLY
     assert [send.timeout for send in script.sent] == [7.0]
 
 
 def test_rpc_retries_unavailable_with_exponential_backoff() -> None:
     script = Script([DOWN] * 8 + [REPLY])
 
-    assert script.run(script.rpc_client(60.0).call(_rpc.GET, REQUEST)) is REPLY
+    assert script.run(script.rpc_client(60.0).call(rpc.GET, REQUEST)) is REPLY
     assert script.sleeps == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0]
     assert all(send.request is REQUEST for send in script.sent)
 
@@ -36,7 +36,7 @@ def test_rpc_retries_unavailable_with_exponential_backoff() -> None:
 def test_rpc_retry_has_the_remaining_time_as_deadline() -> None:
     script = Script([DOWN, DOWN, REPLY], latency=1.0)
 
-    script.run(script.rpc_client(10.0).call(_rpc.GET, REQUEST))
+    script.run(script.rpc_client(10.0).call(rpc.GET, REQUEST))
 
     assert [send.timeout for send in script.sent] == pytest.approx([10.0, 8.95, 7.85])
 
@@ -45,7 +45,7 @@ def test_rpc_timeout_ends_without_a_last_backoff() -> None:
     script = Script([DOWN], latency=0.4)
 
     with pytest.raises(errors.CoordinatorUnavailable, match="coordinator:7000 does not answer"):
-        script.run(script.rpc_client(1.0).call(_rpc.GET, REQUEST))
+        script.run(script.rpc_client(1.0).call(rpc.GET, REQUEST))
     assert script.now == pytest.approx(1.0)
     assert [send.timeout for send in script.sent] == pytest.approx([1.0, 0.55, 0.05])
 
@@ -53,7 +53,7 @@ def test_rpc_timeout_ends_without_a_last_backoff() -> None:
 def test_rpc_backoff_has_full_jitter() -> None:
     script = Script([DOWN, DOWN, REPLY], random=0.25)
 
-    script.run(script.rpc_client().call(_rpc.GET, REQUEST))
+    script.run(script.rpc_client().call(rpc.GET, REQUEST))
 
     assert script.sleeps == [0.0125, 0.025]
 
@@ -61,7 +61,7 @@ def test_rpc_backoff_has_full_jitter() -> None:
 def test_rpc_backoff_is_at_least_the_retry_info() -> None:
     script = Script([OVERLOADED, OVERLOADED, REPLY])
 
-    assert script.run(script.rpc_client().call(_rpc.GET, REQUEST)) is REPLY
+    assert script.run(script.rpc_client().call(rpc.GET, REQUEST)) is REPLY
     assert script.sleeps == [0.55, 0.6]
 
 
@@ -69,7 +69,7 @@ def test_rpc_raises_overloaded_if_every_attempt_was_rejected() -> None:
     script = Script([OVERLOADED])
 
     with pytest.raises(errors.Overloaded, match="too many") as caught:
-        script.run(script.rpc_client(1.0).call_for_outcome(_rpc.EXECUTE, REQUEST, "17"))
+        script.run(script.rpc_client(1.0).call_for_outcome(rpc.EXECUTE, REQUEST, "17"))
     assert caught.value.retry_after == 0.5
 
 
@@ -77,7 +77,7 @@ def test_rpc_raises_outcome_unknown_if_an_attempt_may_have_arrived() -> None:
     script = Script([DOWN, OVERLOADED])
 
     with pytest.raises(errors.OutcomeUnknown) as caught:
-        script.run(script.rpc_client(1.0).call_for_outcome(_rpc.EXECUTE, REQUEST, "17"))
+        script.run(script.rpc_client(1.0).call_for_outcome(rpc.EXECUTE, REQUEST, "17"))
     assert caught.value.xid == "17"
     assert "connection refused" in caught.value.reason
 
@@ -99,7 +99,7 @@ def test_rpc_raises_outcome_unknown_after_ambiguous_failures(failure: RpcFailure
     script = Script([failure])
 
     with pytest.raises(errors.OutcomeUnknown, match="retry with the same xid") as caught:
-        script.run(script.rpc_client(0.1).call_for_outcome(_rpc.COMMIT, REQUEST, "17"))
+        script.run(script.rpc_client(0.1).call_for_outcome(rpc.COMMIT, REQUEST, "17"))
     assert isinstance(caught.value.__cause__, errors.TrypactError)
 
 
@@ -108,7 +108,7 @@ def test_rpc_raises_request_refused_after_rejections(failure: RpcFailure) -> Non
     script = Script([DOWN, failure])
 
     with pytest.raises(errors.RequestRefused):
-        script.run(script.rpc_client().call_for_outcome(_rpc.COMMIT, REQUEST, "17"))
+        script.run(script.rpc_client().call_for_outcome(rpc.COMMIT, REQUEST, "17"))
 
 
 @pytest.mark.parametrize(

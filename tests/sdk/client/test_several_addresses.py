@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import trypact
 from trypact import tcc
-from trypact.client import _routes, _rpc
-from trypact.enums import Kind
-from trypact.participant.registration import Registration, registration_request
-from trypact.protocol import channels
+from trypact._client import routes, rpc
+from trypact._enums import Kind
+from trypact._participant.registration import Registration, registration_request
+from trypact._protocol import channels
 
 from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Proxy
@@ -76,8 +76,8 @@ async def test_clients_close_connections_that_they_have_left(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Each request uses a new connection.
-    monkeypatch.setattr(_routes, "LIFETIME_S", 0.0)
-    monkeypatch.setattr(_routes, "RECONNECT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(routes, "LIFETIME_S", 0.0)
+    monkeypatch.setattr(routes, "RECONNECT_INTERVAL_S", 0.0)
     with trypact.SyncClient(world.endpoint) as sync_client:
         async with trypact.Client(world.endpoint) as client:
             for _ in range(3):
@@ -118,7 +118,7 @@ async def test_client_repeats_a_request_if_its_coordinator_does_not_respond(
     async with Proxy(int(world.endpoint.rpartition(":")[2])) as proxy:
         addresses = f"127.0.0.1:{proxy.port},{world.endpoint}"
         async with trypact.Client(addresses) as client:
-            client._rpc_client = _rpc.RpcClient(addresses, 5.0, random=lambda: 0.5)
+            client._rpc_client = rpc.RpcClient(addresses, 5.0, random=lambda: 0.5)
             await client.execute("order", [tcc("bank.freeze", freeze(1))])
             proxy.is_silent = True
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trypact
 from trypact import errors, tcc
-from trypact.enums import Decision
+from trypact._enums import Decision
 
 from tests.support.servers.process import free_address
 from tests.support.waiting import SECONDS_MAX

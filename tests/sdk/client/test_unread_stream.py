@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 from grpc.aio import EOF  # type: ignore[attr-defined]
-from trypact.client import _execute_stream
-from trypact.client._execute_stream import ExecuteStream
-from trypact.client._rpc import RpcFailure
+from trypact._client import execute_stream
+from trypact._client.execute_stream import ExecuteStream
+from trypact._client.rpc import RpcFailure
 from trypact.v1 import initiator_pb2
 
 LONG_S = 60.0
@@ -74,7 +74,7 @@ async def test_execute_stream_does_not_send_cancelled_or_expired_requests() -> N
 async def test_execute_stream_rejects_requests_while_its_buffer_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_execute_stream, "UNSENT_BYTES_MAX", 100)
+    monkeypatch.setattr(execute_stream, "UNSENT_BYTES_MAX", 100)
     peer = UnreadStream()
     stream = ExecuteStream(lambda: peer, on_end=lambda failure: None, process_events=no_events)
     stream.send(request("being written"), LONG_S)

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import Participant, statement
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
-from trypact.fence.rules import RUN_INDIVIDUALLY, Rerun
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
+from trypact.fence._rules import RUN_INDIVIDUALLY, Rerun
 from trypact.payload import encode
 
 from tests.support.calls import answer_many, answer_one

@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, shares_commit
-from trypact.fence.sql.shared_commit import in_turn, turns
-from trypact.participant.calls import forms as handler_forms
+from trypact._participant.calls import forms as handler_forms
+from trypact.fence._sql.shared_commit import in_turn, turns
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from trypact.call import PENDING
+from trypact._call import PENDING
 from trypact.errors import Refuse
 
 

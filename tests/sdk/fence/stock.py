@@ -16,11 +16,11 @@ import redis
 from psycopg_pool import ConnectionPool
 from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
-from trypact.call import Answer, IncomingCall, Ok, PendingType, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import Answer, IncomingCall, Ok, PendingType, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, RetryLater
 from trypact.fence import async_sqlite_engine, sqlite_engine
-from trypact.fence.rules import CallResult, HandlerResult, Rerun
+from trypact.fence._rules import CallResult, HandlerResult, Rerun
 
 from tests.support.calls import BatchCall, BatchHandler, Handler, run_batch, run_call
 from tests.support.databases import (

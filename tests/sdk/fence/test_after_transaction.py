@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import Connection, NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection
 from trypact import PENDING, Participant, batch_handler
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
 from trypact.errors import AlreadyCompleted, ParticipantError, Refuse
 from trypact.fence import after_transaction
 from trypact.inbox import Consumer, Inbox

@@ -17,12 +17,12 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
 from trypact import new_xid
+from trypact._call import IncomingCall
 from trypact._database.fence_pool import connect_in_fence_pool
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
 from trypact.errors import Refuse
-from trypact.fence.sql.fence import SqlFence
-from trypact.fence.store import Work
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._store import Work
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 

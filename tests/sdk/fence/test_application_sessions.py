@@ -19,8 +19,8 @@ from sqlalchemy.exc import IntegrityError, PendingRollbackError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from trypact import Participant, Refuse
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError
 from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence
 from trypact.inbox import Consumer, Inbox

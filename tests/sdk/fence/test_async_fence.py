@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
-from trypact.call import Answer, IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import Answer, IncomingCall, Ok, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, async_sqlite_engine, sqlite_engine
 

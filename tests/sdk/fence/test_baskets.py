@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 from trypact import counter, statement
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.participant.sql import batch
+from trypact._call import IncomingCall, Ok, Refused
+from trypact._participant.sql import batch
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call, on
 from tests.sdk.fence.proxy_thread import ProxyThread

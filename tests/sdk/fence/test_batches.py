@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, text
+from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact._database.adapters.guard import SqlConnection
-from trypact.call import PENDING, IncomingCall, Ok, Pending, Refused
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate
-from trypact.fence.rules import RUN_INDIVIDUALLY, HandlerResult
+from trypact.fence._rules import RUN_INDIVIDUALLY, HandlerResult
 
 from tests.sdk.fence.stock import (
     BATCHING,

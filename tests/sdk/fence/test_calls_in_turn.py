@@ -13,10 +13,10 @@ import sqlalchemy as sa
 from django.db import connections
 from sqlalchemy.orm import Session, registry
 from trypact import PENDING, Call, Refuse, RetryLater
-from trypact.call import IncomingCall, Ok, Refused
+from trypact._call import IncomingCall, Ok, Refused
 from trypact.fence import after_transaction
-from trypact.fence.rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY
-from trypact.fence.sql.shared_commit import in_turn, pauses
+from trypact.fence._rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY
+from trypact.fence._sql.shared_commit import in_turn, pauses
 from trypact.outbox import Message, Outbox
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, call

@@ -11,9 +11,9 @@ from django.db import transaction
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
+from trypact._call import Ok, Refused
 from trypact._database.errors import causes, is_lock_timeout
 from trypact._database.running_handler import running_sessions
-from trypact.call import Ok, Refused
 from trypact.errors import FenceUnavailable, Refuse
 
 from tests.sdk.fence.old_rows import pending

@@ -3,7 +3,7 @@
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Participant, Refuse
-from trypact.call import Ok, Refused
+from trypact._call import Ok, Refused
 from trypact.fence import SqlAlchemyFence
 
 from tests.sdk.fence.inventory import call

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import (
     ExternalFence,
     SqlAlchemyFence,
     sqlite_engine,
 )
-from trypact.fence import cleanup as cleanup_module
-from trypact.fence.inspection import Cleanup, ExpiredRow, InspectedPage, InspectQuery
+from trypact.fence import _cleanup as cleanup_module
+from trypact.fence._inspection import Cleanup, ExpiredRow, InspectedPage, InspectQuery
 from trypact_coordinator.ports import DecisionStatus
 
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse

@@ -4,8 +4,8 @@ import threading
 from typing import Any
 
 import pytest
-from trypact.call import Ok, Refused
-from trypact.enums import Operation
+from trypact._call import Ok, Refused
+from trypact._enums import Operation
 from trypact.errors import Refuse, TryTooLate
 
 from tests.sdk.fence.stock import IN_BATCH, LOCKING, Gate, Shop, in_all_modes

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact import enums
-from trypact.call import Ok
+from trypact import _enums as enums
+from trypact._call import Ok
 from trypact.fence import Status
 from trypact_coordinator.cli.output import print_prose
 from trypact_coordinator.core import events

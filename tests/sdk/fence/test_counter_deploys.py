@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from trypact import counter, statement
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind
+from trypact._call import IncomingCall, Ok
+from trypact._enums import Kind
 from trypact.errors import RetryLater
 
 from tests.sdk.fence.counters import (

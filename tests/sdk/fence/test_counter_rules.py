@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import sqlalchemy as sa
 from trypact import Participant, counter
+from trypact._call import Ok
 from trypact._database.update_rules import read_update_rules
-from trypact.call import Ok
-from trypact.enums import Kind
+from trypact._enums import Kind
 from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence
 

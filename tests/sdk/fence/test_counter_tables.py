@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import pytest
 import sqlalchemy as sa
 from trypact import counter
-from trypact.call import Ok, Refused
-from trypact.enums import Kind
+from trypact._call import Ok, Refused
+from trypact._enums import Kind
 from trypact.errors import ParticipantError
 
 from tests.sdk.fence.counters import (

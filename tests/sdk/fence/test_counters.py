@@ -12,10 +12,10 @@ from uuid import UUID
 import pytest
 import sqlalchemy as sa
 from trypact import Participant, counter
-from trypact.call import Ok, Refused
+from trypact._call import Ok, Refused
 from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence._rules import RUN_INDIVIDUALLY
 from trypact.testing import conformance
 
 from tests.sdk.fence.counters import (
@@ -109,7 +109,7 @@ def test_lone_operation_of_a_counter_is_one_statement(
     create(inventory, 9)
     verbs = [declare(inventory, counter.add("purse", **NAMES))]
     verbs += [declare(inventory, counter.take("purse", **names)) for names in (NAMES, FREE, TOTAL)]
-    monkeypatch.setattr("trypact.participant.calls.forms.run_handler", None)
+    monkeypatch.setattr("trypact._participant.calls.forms.run_handler", None)
 
     for verb, end in itertools.product(verbs, ("confirm", "cancel")):
         tried = new_try(verb, Move(1, 2))

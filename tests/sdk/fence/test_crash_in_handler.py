@@ -4,7 +4,7 @@ from asyncio import CancelledError
 from typing import Any, NoReturn
 
 import pytest
-from trypact.call import Ok
+from trypact._call import Ok
 
 from tests.sdk.fence.stock import DATABASES, INDIVIDUALLY, Shop
 

@@ -13,10 +13,11 @@ from psycopg.rows import dict_row
 from sqlalchemy import Connection, Engine, MetaData, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
+from trypact._call import PENDING, IncomingCall, Ok
 from trypact._database.dialects import sqlite
 from trypact._database.fence_pool import connect_in_fence_pool
-from trypact.call import PENDING, IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
+from trypact._protocol.limits import RESULT_BYTES_MAX
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
 from trypact.fence import (
     PsycopgFence,
@@ -26,8 +27,7 @@ from trypact.fence import (
     fence_table,
     sqlite_engine,
 )
-from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.protocol.limits import RESULT_BYTES_MAX
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.sdk.fence.stock import INDIVIDUALLY, Gate, Shop, neighbour, run_all
 from tests.support.calls import run_batch, run_call
@@ -198,7 +198,7 @@ def test_postgres_batch_that_waits_for_itself_runs_individually(
     monkeypatch: pytest.MonkeyPatch,
     driver: str,
 ) -> None:
-    monkeypatch.setattr("trypact.participant.calls.forms.BATCH_IDLE_TIMEOUT_MS", 50)
+    monkeypatch.setattr("trypact._participant.calls.forms.BATCH_IDLE_TIMEOUT_MS", 50)
     shop = Shop(
         SqlAlchemyStock(postgres_engine())
         if driver == "sqlalchemy"

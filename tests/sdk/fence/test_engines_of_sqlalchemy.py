@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
-from trypact.call import PENDING, Ok, Refused
+from trypact._call import PENDING, Ok, Refused
 from trypact.errors import InvalidRequest, Refuse
 from trypact.fence import SqlAlchemyFence
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import redis
 from sqlalchemy import NullPool
-from trypact.call import PENDING, IncomingCall, Ok, Pending, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import (
     AsyncSqlAlchemyFence,

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from trypact._call import IncomingCall
 from trypact._database.outage_log import OutageLog
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
-from trypact.participant.calls.answers import to_wire
-from trypact.participant.calls.coordinator_clock import CoordinatorClock
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.answers import to_wire
+from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact.v1.transaction_pb2 import FAILURE_HANDLER_FAILED
 
 from tests.sdk.fence.stock import LOCKING, MYSQL_FAMILY, Shop, open_store

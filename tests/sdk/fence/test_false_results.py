@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import trypact
 from google.protobuf.wrappers_pb2 import BoolValue
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError
 from trypact.testing import Environment
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from trypact import Call, Refuse
+from trypact._call import Ok, Refused
 from trypact._database import deadline
-from trypact.call import Ok, Refused
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.sdk.fence.inventory import Inventory, call
 from tests.sdk.fence.marked import FORMS, in_forms, marked, remove_time_limits, run_sql
@@ -148,7 +148,7 @@ def test_frozen_batch_loses_its_locks_and_commits_nothing_when_it_continues(
     with monkeypatch.context() as frozen:
         # A frozen process closes no socket, so only the server's limit ends the transaction.
         frozen.setattr(deadline, "_shut_down", lambda session: None)
-        frozen.setattr("trypact.participant.calls.forms.TURN_MAX_MS", 1_000)
+        frozen.setattr("trypact._participant.calls.forms.TURN_MAX_MS", 1_000)
         assert sales.run_batch(freeze) == ALL_ALONE
 
     # On a very busy machine, the server may end the transaction before the freeze.

@@ -20,13 +20,13 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import greenlet_spawn
 from trypact import new_xid
+from trypact._call import IncomingCall, Ok
 from trypact._database.fence_pool import connect_in_fence_pool
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, SqlAlchemyFence
-from trypact.fence.sql.fence import SqlFence
-from trypact.fence.store import Work
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._store import Work
 
 from tests.support.waiting import SECONDS_MAX
 

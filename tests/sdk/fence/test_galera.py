@@ -11,12 +11,12 @@ from typing import Any
 import pymysql
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, make_url
+from trypact._call import PENDING, IncomingCall, Ok, Refused
 from trypact._database import time_limits
-from trypact.call import PENDING, IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
-from trypact.fence.inspection import InspectQuery
+from trypact.fence._inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 
 from tests.sdk.fence.proxy_thread import ProxyThread

@@ -18,10 +18,10 @@ from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
+from trypact._call import PENDING, IncomingCall, Ok, Refused
 from trypact._database.adapters.asynchronous import in_greenlet
 from trypact._database.errors import error_code
-from trypact.call import PENDING, IncomingCall, Ok, Refused
-from trypact.enums import Decision, Kind, Operation
+from trypact._enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse
 from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox

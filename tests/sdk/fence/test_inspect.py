@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from trypact.call import Ok
-from trypact.enums import Kind
-from trypact.fence import mongodb as mongodb_module
-from trypact.fence import redis as redis_module
-from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
-from trypact.fence.sql import rows as rows_module
+from trypact._call import Ok
+from trypact._enums import Kind
+from trypact.fence import _mongodb as mongodb_module
+from trypact.fence import _redis as redis_module
+from trypact.fence._inspection import InspectedPage, InspectedRow, InspectQuery
+from trypact.fence._sql import rows as rows_module
 
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse
 from tests.sdk.fence.stock import ALL_FENCES, Gate, Shop, in_all_modes, refused_by

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import trypact
+from trypact._protocol.limits import RESULT_BYTES_MAX
 from trypact.fence import ExternalFence
-from trypact.protocol.limits import RESULT_BYTES_MAX
 from trypact.testing import Environment
 
 from tests.sdk.fence.stock import open_store

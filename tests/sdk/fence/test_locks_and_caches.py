@@ -12,7 +12,7 @@ from redis import Redis
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 from trypact import Call
 from trypact.fence import SqlAlchemyFence, after_transaction
-from trypact.testing.conformance_suite.target import LocalTarget
+from trypact.testing._conformance_suite.target import LocalTarget
 
 from tests.support.language_services import connect, execute
 from tests.support.locks import ACCOUNT, Wallet

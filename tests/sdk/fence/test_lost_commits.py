@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from trypact.call import Ok
-from trypact.enums import Operation
+from trypact._call import Ok
+from trypact._enums import Operation
 from trypact.errors import FenceUnavailable
 
 from tests.sdk.fence.proxy_thread import ProxyThread

@@ -11,9 +11,9 @@ from uuid import UUID
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import Participant, statement
-from trypact.call import Ok
+from trypact._call import Ok
 from trypact.fence import AsyncSqlAlchemyFence
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.sdk.fence.inventory import Inventory, call, on
 from tests.support.calls import answer_async, answer_many_async

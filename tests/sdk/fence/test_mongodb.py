@@ -12,8 +12,8 @@ import pytest
 import trypact
 from pymongo import AsyncMongoClient, InsertOne, MongoClient, WriteConcern
 from pymongo.errors import DuplicateKeyError, ExecutionTimeout, PyMongoError
+from trypact._call import PENDING, Ok, Refused
 from trypact._database.errors import is_lock_timeout
-from trypact.call import PENDING, Ok, Refused
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError, Refuse, RetryLater
 from trypact.fence import AsyncMongoFence, MongoFence, allow_other_connections
 from trypact.testing import conformance

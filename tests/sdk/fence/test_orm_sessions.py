@@ -14,11 +14,11 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact import Call, Participant, Refuse
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import NotPending
 from trypact.fence import AsyncSqlAlchemyFence, ExternalFence, SqlAlchemyFence, sqlite_engine
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.support.calls import answer_async, answer_many, answer_one
 from tests.support.waiting import SECONDS_MAX

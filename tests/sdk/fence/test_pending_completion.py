@@ -4,8 +4,8 @@ from functools import partial
 from typing import Any
 
 import pytest
-from trypact.call import PENDING, EncodedResult, Ok, Pending, Refused, decode_result, encode_result
-from trypact.enums import Operation
+from trypact._call import PENDING, EncodedResult, Ok, Pending, Refused, decode_result, encode_result
+from trypact._enums import Operation
 from trypact.errors import (
     AlreadyCompleted,
     CancelledBeforeCompletion,

@@ -10,9 +10,9 @@ import sqlalchemy as sa
 from psycopg import errors
 from sqlalchemy.orm import Session
 from trypact import Call, Refuse
+from trypact._call import Ok, Refused
 from trypact._database.adapters.psycopg_pipeline import run_directly, run_pipeline
 from trypact._database.fence_pool import connect_in_fence_pool
-from trypact.call import Ok, Refused
 
 from tests.sdk.fence.inventory import Inventory, call
 from tests.support.databases import SqlAlchemyStock

@@ -12,9 +12,9 @@ from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
+from trypact._call import IncomingCall, Ok, Refused
 from trypact._database.errors import ErrorClass, classify
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, SqlAlchemyFence
 

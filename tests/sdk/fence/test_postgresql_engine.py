@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, NullPool, Table, event, insert, text
 from sqlalchemy.exc import DBAPIError
 from trypact.fence import postgresql_engine
-from trypact.fence.sql import engines
+from trypact.fence._sql import engines
 
 from tests.support.servers.postgres import PostgresServer
 

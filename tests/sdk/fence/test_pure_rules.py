@@ -3,11 +3,11 @@
 from typing import Any
 
 import pytest
-from trypact.call import PENDING, IncomingCall, Ok, Pending, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
-from trypact.fence import rules
-from trypact.fence.rules import (
+from trypact.fence import _rules as rules
+from trypact.fence._rules import (
     RESOLUTIONS,
     Claim,
     Outcome,

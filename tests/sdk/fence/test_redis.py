@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import redis
-from trypact.call import PENDING, Ok, Refused
-from trypact.enums import Operation
+from trypact._call import PENDING, Ok, Refused
+from trypact._enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
-from trypact.fence.inspection import InspectQuery
+from trypact.fence._inspection import InspectQuery
 
 from tests.sdk.fence.stock import Gate, Shop, open_store, refused_by
 from tests.support.databases import REDIS_STOCK, RedisStock

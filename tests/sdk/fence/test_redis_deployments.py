@@ -9,14 +9,14 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
-from trypact.call import PENDING, Answer, IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import PENDING, Answer, IncomingCall, Ok, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import RedisFence
-from trypact.fence import cleanup as cleanup_module
-from trypact.fence.inspection import InspectQuery
+from trypact.fence import _cleanup as cleanup_module
+from trypact.fence._inspection import InspectQuery
 from trypact.outbox import Delivered, Failed, Message, RedisPublisher, RedisSubscription, Unknown
-from trypact.outbox.brokers.redis_streams import stream_of
+from trypact.outbox._brokers.redis_streams import stream_of
 
 from tests.support.calls import run_call
 from tests.support.cleanup import UNDONE, Cleaned, clean_up
@@ -290,8 +290,8 @@ async def test_redis_cluster_loses_and_repeats_nothing_when_slot_moves(
 def test_redis_cluster_inspection_misses_no_row_and_no_deletion(
     cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.fence.redis._PAGE_ROWS", 1)
-    monkeypatch.setattr("trypact.fence.redis._LISTED_ROWS", 1)
+    monkeypatch.setattr("trypact.fence._redis._PAGE_ROWS", 1)
+    monkeypatch.setattr("trypact.fence._redis._LISTED_ROWS", 1)
     clock, client = Clock(), cluster.shared_client
     fence = RedisFence(client, prefix="inspected", hash_tag=by_branch, now=clock)
     keys = [("x", tag) for tag in TAGS]

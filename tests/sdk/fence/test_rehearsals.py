@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import trypact
 from django.db import connections
-from trypact.clock import now_us
-from trypact.enums import Kind, Operation
+from trypact._clock import now_us
+from trypact._enums import Kind, Operation
 from trypact.testing import Environment, assert_atomic, conformance
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, CaseRun
-from trypact.testing.conformance_suite.cases import atomicity
-from trypact.testing.conformance_suite.target import LocalTarget
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, CaseRun
+from trypact.testing._conformance_suite.cases import atomicity
+from trypact.testing._conformance_suite.target import LocalTarget
 
 from tests.sdk.fence.stock import DATABASES, INDIVIDUALLY, VARIANTS, Shop
 from tests.support.databases import NUMBERS, update

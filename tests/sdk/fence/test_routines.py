@@ -13,10 +13,12 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, inspect, make_url
-from trypact.call import PENDING as RETURNS_PENDING
-from trypact.call import Answer, IncomingCall, Ok, Refused, decode_result, encode_result
-from trypact.clock import now_us
-from trypact.enums import Kind, Operation
+from trypact._call import PENDING as RETURNS_PENDING
+from trypact._call import Answer, IncomingCall, Ok, Refused, decode_result, encode_result
+from trypact._clock import now_us
+from trypact._enums import Kind, Operation
+from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
+from trypact._protocol.text import shorten
 from trypact.errors import (
     AlreadyCompleted,
     CancelledBeforeCompletion,
@@ -25,10 +27,9 @@ from trypact.errors import (
     Refuse,
     TryTooLate,
 )
-from trypact.fence import SqlAlchemyFence, Status, routines
-from trypact.fence.inspection import InspectQuery
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
-from trypact.protocol.text import shorten
+from trypact.fence import SqlAlchemyFence, Status
+from trypact.fence import _routines as routines
+from trypact.fence._inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 from trypact_coordinator.transport import inspection
 

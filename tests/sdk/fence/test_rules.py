@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from trypact.call import Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import Ok, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
 
 from tests.sdk.fence.stock import ALL_FENCES, Shop, in_all_modes, refused_by

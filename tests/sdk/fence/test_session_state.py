@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, make_url
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok
+from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError
 
 from tests.sdk.fence.stock import (

@@ -26,16 +26,16 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 from trypact import fence as fences
+from trypact._call import IncomingCall, Ok
 from trypact._database import deadline, time_limits
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.fence_pool import connect_in_fence_pool
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
+from trypact._participant.grpc.server import SERVICE
 from trypact.errors import FenceUnavailable
-from trypact.fence.sql import engines
-from trypact.fence.store import Work
+from trypact.fence._sql import engines
+from trypact.fence._store import Work
 from trypact.outbox import Outbox, Relay
-from trypact.participant.grpc.server import SERVICE
 
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import server_of

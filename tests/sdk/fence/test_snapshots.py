@@ -18,11 +18,11 @@ import pytest
 from django.db import connections
 from sqlalchemy import Connection, Engine
 from trypact import PENDING
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
+from trypact._replays import handling
 from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox
-from trypact.replays import handling
 
 from tests.sdk.fence.stock import BATCHING, LOCKING, MODES, Shop, open_store
 from tests.support.databases import execute

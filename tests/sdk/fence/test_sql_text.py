@@ -2,7 +2,7 @@
 
 import pytest
 from trypact._database.adapters.sql_text import find_transaction_end, is_write
-from trypact.fence.sql.shared_commit.patterns import find_lasting_effect, sorted_by
+from trypact.fence._sql.shared_commit.patterns import find_lasting_effect, sorted_by
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from trypact.call import PENDING, Ok, Pending, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import PENDING, Ok, Pending, Refused
+from trypact._enums import Kind, Operation
 from trypact.errors import CompletionTooEarly, NotPending, ParticipantError, Refuse, RetryLater
 
 from tests.sdk.fence.stock import DATABASES, Shop, in_all_modes, refused_by

@@ -10,12 +10,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from trypact import Participant, Places, statement
+from trypact._call import Ok, Refused
 from trypact._database.dialects import backend_of
-from trypact.call import Ok, Refused
+from trypact._participant.sql.null_operands import null_operands
+from trypact._participant.sql.statement_declaration import parse
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import SqlAlchemyFence
-from trypact.participant.sql.null_operands import null_operands
-from trypact.participant.sql.statement_declaration import parse
 
 from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on

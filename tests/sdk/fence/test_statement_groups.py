@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import statement
-from trypact.call import IncomingCall, Ok, Refused
+from trypact._call import IncomingCall, Ok, Refused
 from trypact.errors import TryTooLate
-from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.fence.sql import rows
+from trypact.fence._rules import RUN_INDIVIDUALLY
+from trypact.fence._sql import rows
 
 from tests.sdk.fence.inventory import SHARING_SQLITE, TWO, Inventory, Pieces, Reserve, call, on
 from tests.sdk.fence.proxy_thread import ProxyThread

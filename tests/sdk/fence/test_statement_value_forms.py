@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import sqlalchemy as sa
 from trypact import Places, statement
-from trypact.call import Ok, Refused
+from trypact._call import Ok, Refused
 
 from tests.sdk.fence.declaring import declare
 from tests.sdk.fence.inventory import Inventory, call, on

@@ -8,14 +8,14 @@ import asyncio
 import json
 from dataclasses import dataclass
 
-from trypact.enums import Kind, Operation
-from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, Branch, CaseRun
-from trypact.testing.conformance_suite.cases import CASES, RETRY_MUST, Case
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.report import CaseStatus
-from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
+from trypact._enums import Kind, Operation
+from trypact._protocol.signatures import key_of
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, Branch, CaseRun
+from trypact.testing._conformance_suite.cases import CASES, RETRY_MUST, Case
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseStatus
+from trypact.testing._conformance_suite.signature_cases import SIGNATURE_CASES
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact_coordinator.core.events import Refused, Unknown
 

@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact._protocol.signatures import key_of
+from trypact.testing._conformance_suite.http_target import HttpTarget
 
 from tests.sdk.languages import builds, wallet
 from tests.support.language_services import (

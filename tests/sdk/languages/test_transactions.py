@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
 import pytest
-from trypact.enums import Kind
-from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.report import CaseStatus
+from trypact._enums import Kind
+from trypact._protocol.signatures import key_of
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseStatus
 
 from tests.sdk.languages import builds, wallet
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge

@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from trypact.enums import Kind
-from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.report import CaseStatus
-from trypact.testing.probes import OUTSIDE_THE_FENCE
+from trypact._enums import Kind
+from trypact._protocol.signatures import key_of
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseStatus
+from trypact.testing._probes import OUTSIDE_THE_FENCE
 
 from tests.sdk.languages.builds import TS_LIBRARY, start_typescript_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge

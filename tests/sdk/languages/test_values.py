@@ -14,10 +14,10 @@ import pytest
 import sqlalchemy as sa
 import trypact
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, timestamp_pb2
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok, Refused
+from trypact._enums import Kind, Operation
+from trypact._participant.from_file import load
 from trypact.fence import SqlAlchemyFence
-from trypact.participant.from_file import load
 
 from tests.sdk.languages.values import (
     ARRIVES,

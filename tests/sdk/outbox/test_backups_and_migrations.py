@@ -179,7 +179,7 @@ async def test_consumer_keeps_its_message_while_its_whole_table_is_locked(
     shop: OutboxDatabase, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delivery, warned = Delivery(), asyncio.Event()
-    monkeypatch.setattr("trypact.inbox.consumer.OUTAGE_DELAY_S", 0.05)
+    monkeypatch.setattr("trypact.inbox._consumer.OUTAGE_DELAY_S", 0.05)
     monkeypatch.setattr(logging.getLogger("trypact.inbox"), "filters", [lambda _: warned.set()])
 
     async def deliveries() -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from sqlalchemy import func, select, text
 from trypact.outbox import Delivered, Failed, Message, Outbox, PublishResult, Relay, Unknown
-from trypact.outbox import relay as relay_module
+from trypact.outbox import _relay as relay_module
 
 from tests.sdk.outbox.statements import execute, on_servers, pages_read
 from tests.support.outbox import OutboxDatabase, RecordingPublisher

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 from sqlalchemy import Engine
 from trypact.fence import sqlite_engine
 from trypact.inbox import Inbox
-from trypact.inbox.cli import inbox
+from trypact.inbox._cli import inbox
 from trypact.outbox import Message
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE
 

@@ -256,7 +256,7 @@ async def test_consumer_purges_a_page_after_each_message_until_no_old_row_remain
     shop: OutboxDatabase, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("inbox", "consumer"):
-        monkeypatch.setattr(f"trypact.inbox.{module}.PAGE_MAX", 2)
+        monkeypatch.setattr(f"trypact.inbox._{module}.PAGE_MAX", 2)
     with shop.engine.begin() as connection:
         for number in range(3):
             inbox.take(connection, Message("t", id=f"old{number}"))

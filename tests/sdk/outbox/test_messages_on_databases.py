@@ -14,6 +14,7 @@ from sqlalchemy import MetaData, create_engine, event, text
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
+from trypact._replays import handling
 from trypact.inbox import Inbox, inbox_table
 from trypact.outbox import (
     Delivered,
@@ -28,8 +29,7 @@ from trypact.outbox import (
     Unknown,
     outbox_table,
 )
-from trypact.outbox.relay import OUTAGE_DELAY_MAX_S
-from trypact.replays import handling
+from trypact.outbox._relay import OUTAGE_DELAY_MAX_S
 
 from tests.support.outbox import CONFIG, OutboxDatabase, RecordingPublisher
 from tests.support.servers.postgres import PostgresServer

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner, Result
 from trypact.fence import sqlite_engine
 from trypact.outbox import Failed, Message, Outbox, Relay, RelayConfig
-from trypact.outbox.cli import outbox
+from trypact.outbox._cli import outbox
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE
 
 from tests.support.outbox import RecordingPublisher

@@ -15,9 +15,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 from trypact._database.transactions import LocalDatabase
 from trypact.inbox import Inbox
-from trypact.inbox.cli import inbox as inbox_command
+from trypact.inbox._cli import inbox as inbox_command
 from trypact.outbox import Message, Outbox
-from trypact.outbox.cli import outbox as outbox_command
+from trypact.outbox._cli import outbox as outbox_command
 
 from tests.support.outbox import OutboxDatabase
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from trypact._ids import new_xid
 from trypact.errors import InvalidRequest
-from trypact.ids import new_xid
 from trypact.inbox import Delivery
 from trypact.outbox import (
     Delivered,
@@ -24,8 +24,8 @@ from trypact.outbox import (
     RocketMqSubscription,
     Unknown,
 )
-from trypact.outbox.brokers import _rocketmq_client
-from trypact.outbox.brokers.rocketmq import rocketmq_topic
+from trypact.outbox._brokers import rocketmq_client
+from trypact.outbox._brokers.rocketmq import rocketmq_topic
 
 from tests.support.pages import sections
 from tests.support.servers.process import free_address
@@ -127,7 +127,7 @@ async def test_publisher_preserves_fields_that_rocketmq_limits(topic: Topic) -> 
 
 
 def test_subscription_decodes_foreign_records_without_a_server() -> None:
-    definitions = _rocketmq_client.definitions
+    definitions = rocketmq_client.definitions
     subscription = RocketMqSubscription(
         RocketMqConnection("127.0.0.1:1"), TOPIC, "g", message_id=lambda one: one.headers["event"]
     )
@@ -161,13 +161,13 @@ def test_subscription_passes_on_the_keys_the_tag_and_the_id_of_a_foreign_record(
     subscription = RocketMqSubscription(
         RocketMqConnection("127.0.0.1:1"), TOPIC, "g", message_id=message_id
     )
-    received = _rocketmq_client.definitions.Message(body=b"17")
+    received = rocketmq_client.definitions.Message(body=b"17")
     system = received.system_properties
     system.message_id = "7F0001"
     system.tag = "cancel"
     system.keys.extend(["17", "ada"])
-    system.body_encoding = _rocketmq_client.definitions.IDENTITY
-    system.body_digest.type = _rocketmq_client.definitions.CRC32
+    system.body_encoding = rocketmq_client.definitions.IDENTITY
+    system.body_digest.type = rocketmq_client.definitions.CRC32
     system.body_digest.checksum = f"{zlib.crc32(received.body):X}"
 
     assert subscription._decode(received) == Message(TOPIC, 17, id="cancel:17 ada", tag="cancel")
@@ -192,7 +192,7 @@ async def test_subscription_delivers_a_record_of_apaches_producer(topic: Topic) 
     def send() -> None:
         from rocketmq import Producer
 
-        apache = _rocketmq_client
+        apache = rocketmq_client
         producer = Producer(apache.ClientConfiguration(topic.server.address, apache.Credentials()))
         producer.startup()
         record = apache.Message()

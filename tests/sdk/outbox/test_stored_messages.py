@@ -9,7 +9,8 @@ import pytest
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
-from trypact.inbox import Consumer, Inbox, State, consumer
+from trypact.inbox import Consumer, Inbox, State
+from trypact.inbox import _consumer as consumer
 from trypact.outbox import Message
 
 from tests.sdk.outbox.statements import execute

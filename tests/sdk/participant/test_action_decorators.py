@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 import trypact
 from trypact import Action, Call, instrumentation
-from trypact.call import IncomingCall, Ok, Refused, decode_result
-from trypact.clock import now_us
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok, Refused, decode_result
+from trypact._clock import now_us
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.coordinator_clock import CoordinatorClock
+from trypact._participant.calls.scheduler import Scheduler
+from trypact._participant.grpc.server import ParticipantServicer
+from trypact._participant.registration import registration_request
 from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant.calls.coordinator_clock import CoordinatorClock
-from trypact.participant.calls.scheduler import Scheduler
-from trypact.participant.grpc.server import ParticipantServicer
-from trypact.participant.registration import registration_request
 from trypact.v1 import participant_pb2
 
 from tests.support.calls import NoFence, answer_async, answer_one

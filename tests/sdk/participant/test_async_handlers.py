@@ -9,7 +9,7 @@ import pytest
 import trypact
 from sqlalchemy.ext.asyncio import AsyncConnection
 from trypact import errors, tcc
-from trypact.participant.grpc.server import ParticipantServer
+from trypact._participant.grpc.server import ParticipantServer
 
 from tests.sdk.till import Till
 from tests.support.waiting import SECONDS_MAX

@@ -5,7 +5,7 @@ from typing import Any
 import grpc
 import pytest
 import trypact
-from trypact.participant.grpc import call_key
+from trypact._participant.grpc import call_key
 from trypact.v1 import (
     participant_pb2,
     participant_pb2_grpc,
@@ -69,7 +69,7 @@ async def test_participant_rejects_call_without_its_call_key(
 async def test_participant_rejects_stream_after_its_first_request(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
+    monkeypatch.setattr("trypact._protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
     async with grpc.aio.insecure_channel(endpoint_of(world)) as channel:
         stub: Any = participant_pb2_grpc.ParticipantServiceStub(channel)
         stream = stub.CallStream()

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
-from trypact.participant.calls.scheduler import Scheduler
-from trypact.participant.grpc.call_key import CALL_KEY, CallKey
-from trypact.participant.grpc.server import ParticipantServicer
+from trypact._participant.calls.scheduler import Scheduler
+from trypact._participant.grpc.call_key import CALL_KEY, CallKey
+from trypact._participant.grpc.server import ParticipantServicer
 from trypact.v1 import participant_pb2
 
 

@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from trypact.enums import Operation
-from trypact.participant.calls.answers import error_answer
-from trypact.participant.grpc import call_stream
-from trypact.participant.grpc.call_stream import CallStreamHandler, Reply
+from trypact._enums import Operation
+from trypact._participant.calls.answers import error_answer
+from trypact._participant.grpc import call_stream
+from trypact._participant.grpc.call_stream import CallStreamHandler, Reply
 from trypact.v1 import participant_pb2, transaction_pb2
 
 from tests.support.stopped_clock import StoppedClock

@@ -1,8 +1,8 @@
 """CoordinatorClock: the difference between two clocks, measured by round trips."""
 
 import pytest
-from trypact.participant.calls import coordinator_clock
-from trypact.participant.calls.coordinator_clock import CoordinatorClock
+from trypact._participant.calls import coordinator_clock
+from trypact._participant.calls.coordinator_clock import CoordinatorClock
 
 SECOND = 1_000_000
 

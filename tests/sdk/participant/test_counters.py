@@ -14,9 +14,9 @@ import pytest
 from click.testing import CliRunner
 from google.protobuf.duration_pb2 import Duration
 from trypact import Participant, Places, TransactionCancelled, counter, message, saga, tcc
+from trypact._participant.cli import serve
+from trypact._participant.from_file import load
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant.cli import serve
-from trypact.participant.from_file import load
 from trypact.testing import Environment
 
 from tests.support.pages import sections
@@ -27,7 +27,7 @@ GUIDE = sections("docs/how-to/counters.md")
 TABLES = GUIDE["A transfer"][0].text.splitlines()
 FILE = GUIDE["In a file"][0].text
 SCHEMA = jsonschema.Draft7Validator(
-    json.loads((ROOT / "sdk/trypact/participant/participant.schema.json").read_text())
+    json.loads((ROOT / "sdk/trypact/participant.schema.json").read_text())
 )
 NAMES: dict[str, Any] = {"key": "id", "column": "cents", "amount": "n"}
 TAKE = counter.take("checking", **NAMES)

@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 import pytest
 import trypact
 from trypact import Participant, errors
-from trypact.call import IncomingCall, Ok, Pending, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok, Pending, Refused
+from trypact._enums import Kind, Operation
+from trypact._participant.registration import registration_request
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.fence.rules import RUN_INDIVIDUALLY
-from trypact.participant.registration import registration_request
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.support.calls import answer_many, answer_one
 

@@ -18,11 +18,11 @@ import jsonschema
 import pytest
 import trypact
 from click.testing import CliRunner
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
-from trypact.fence import routines
-from trypact.participant.cli import serve
-from trypact.participant.from_file import load
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
+from trypact._participant.cli import serve
+from trypact._participant.from_file import load
+from trypact.fence import _routines as routines
 from trypact.testing import Environment
 from trypact_coordinator.cli.certificates import write_certificates
 
@@ -51,7 +51,7 @@ cancel.sql = "UPDATE stock SET free = free + :n, held = held - :n WHERE sku = :s
 TABLES = (ROOT / "examples/file/stock.sql").read_text().splitlines()
 GUIDE = sections("docs/how-to/participant-from-a-file.md")
 SCHEMA = jsonschema.Draft7Validator(
-    json.loads((ROOT / "sdk/trypact/participant/participant.schema.json").read_text())
+    json.loads((ROOT / "sdk/trypact/participant.schema.json").read_text())
 )
 CONFIRM = 'confirm.sql = "UPDATE stock SET held = held - :n WHERE sku = :sku"'
 PYTHON_WORDS = re.compile(r"try_\b|None|dataclass|Annotated|SQLAlchemy|handler|Error|__|list\[")

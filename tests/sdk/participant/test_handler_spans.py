@@ -15,9 +15,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 from trypact import Call
-from trypact.call import IncomingCall, Ok, Pending, Refused
+from trypact._call import IncomingCall, Ok, Pending, Refused
+from trypact._enums import Decision, Kind, Operation
 from trypact.contrib.otel import HandlerSpans, observe_purge_lag
-from trypact.enums import Decision, Kind, Operation
 from trypact.fence import (
     AsyncSqlAlchemyFence,
     SqlAlchemyFence,

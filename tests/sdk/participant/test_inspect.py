@@ -11,11 +11,11 @@ import trypact
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from sqlalchemy import Engine
-from trypact import enums
-from trypact.call import IncomingCall
-from trypact.clock import now_us
+from trypact import _enums as enums
+from trypact._call import IncomingCall
+from trypact._clock import now_us
+from trypact._protocol import limits
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_engine, sqlite_engine
-from trypact.protocol import limits
 from trypact.testing import Environment
 from trypact.v1.participant_pb2 import InspectResponse
 from trypact_coordinator.core.events import Unknown

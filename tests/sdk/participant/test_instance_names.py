@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
 import pytest
-from trypact.enums import Kind
-from trypact.participant.registration import Registration, registration_request
+from trypact._enums import Kind
+from trypact._participant.registration import Registration, registration_request
 
 from tests.support.harness import Harness, run_harness
 from tests.support.scripted_participant import ScriptedParticipant

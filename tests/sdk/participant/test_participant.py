@@ -20,10 +20,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from sqlalchemy import Connection
 from structlog.testing import capture_logs
 from trypact import errors
-from trypact.clock import now_us
-from trypact.enums import Kind
+from trypact._clock import now_us
+from trypact._enums import Kind
+from trypact._participant.registration import Registration, registration_request
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
 
@@ -351,8 +351,8 @@ async def test_serve_raises_endpoint_taken_for_used_port(
 PROCESS = """
 import logging, sys, trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.enums import Kind
-from trypact.participant.registration import Registration, registration_request
+from trypact._enums import Kind
+from trypact._participant.registration import Registration, registration_request
 logging.basicConfig(level=logging.INFO, format="%(message)s")
 fence = SqlAlchemyFence(sqlite_engine(sys.argv[1]))
 fence.create_tables()

@@ -10,10 +10,10 @@ import pytest
 import trypact
 from sqlalchemy import Connection, text
 from trypact import Call, errors, tcc
-from trypact.clock import now_us
-from trypact.enums import Operation
-from trypact.participant.completion import AsyncPendingCompleter, CompletionResult
-from trypact.participant.grpc.server import ParticipantServer
+from trypact._clock import now_us
+from trypact._enums import Operation
+from trypact._participant.completion import AsyncPendingCompleter, CompletionResult
+from trypact._participant.grpc.server import ParticipantServer
 
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Bank, World

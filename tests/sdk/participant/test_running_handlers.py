@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from trypact.call import Call, IncomingCall
+from trypact._call import Call, IncomingCall
+from trypact._enums import Kind, Operation
+from trypact._participant.handlers import running as running_module
+from trypact._participant.handlers.running import RunningHandlers
 from trypact.contrib.otel import HandlerSpans
-from trypact.enums import Kind, Operation
-from trypact.participant.handlers import running as running_module
-from trypact.participant.handlers.running import RunningHandlers
 
 TIMEOUT_MS = 5_000
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 from sqlalchemy.util import await_only
-from trypact.call import Answer, IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._call import Answer, IncomingCall, Ok
+from trypact._enums import Kind, Operation
+from trypact._participant.calls import scheduler as scheduler_module
+from trypact._participant.calls.forms import BatchKey
+from trypact._participant.calls.scheduler import Scheduler
 from trypact.errors import RetryLater
-from trypact.fence.rules import RUN_INDIVIDUALLY, CallResult
-from trypact.participant.calls import scheduler as scheduler_module
-from trypact.participant.calls.forms import BatchKey
-from trypact.participant.calls.scheduler import Scheduler
+from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult
 
 from tests.support.stopped_clock import StoppedClock
 from tests.support.waiting import SECONDS_MAX

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler, shares_commit, statement
-from trypact.call import IncomingCall, Ok
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Ok
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.scheduler import Scheduler
 from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
-from trypact.fence.sql.shared_commit import in_turn
-from trypact.participant.calls.scheduler import Scheduler
+from trypact.fence._sql.shared_commit import in_turn
 
 from tests.sdk.fence.marked import remove_time_limits
 from tests.support.waiting import SECONDS_MAX
@@ -215,7 +215,7 @@ async def test_calls_that_have_not_started_in_time_form_the_next_batch_before_ne
 ) -> None:
     remove_time_limits(monkeypatch)
     # Only the duration of a shared commit now keeps the next batch from starting beside it.
-    monkeypatch.setattr("trypact.participant.calls.scheduler.BATCH_WAIT_MAX_S", 0)
+    monkeypatch.setattr("trypact._participant.calls.scheduler.BATCH_WAIT_MAX_S", 0)
     by_transaction: dict[object, list[int]] = {}
     # Each call takes one second of this clock, so a batch has time for three calls.
     clock = SimpleNamespace(monotonic=lambda: sum(map(len, by_transaction.values())))

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trypact
 from trypact import tcc
-from trypact.participant.grpc.server import ParticipantServer
+from trypact._participant.grpc.server import ParticipantServer
 
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, freeze

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Kind, Operation, Participant, statement
+from trypact._call import IncomingCall, Ok
 from trypact._database.dialects import backend_of
-from trypact.call import IncomingCall, Ok
+from trypact._participant.sql.key_parameters import parameters_by_column
+from trypact._participant.sql.null_operands import null_operands
+from trypact._participant.sql.statement_declaration import parse
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant.sql.key_parameters import parameters_by_column
-from trypact.participant.sql.null_operands import null_operands
-from trypact.participant.sql.statement_declaration import parse
 
 from tests.support.calls import answer_one
 

@@ -13,9 +13,10 @@ import pytest
 import sqlalchemy as sa
 from google.protobuf.descriptor_pb2 import EnumDescriptorProto
 from trypact import Call, Participant, Places, statement
+from trypact._call import IncomingCall, Ok, Refused
 from trypact._database.dialects import backend_of
-from trypact.call import IncomingCall, Ok, Refused
-from trypact.enums import Kind, Operation
+from trypact._enums import Kind, Operation
+from trypact._participant.sql.statement_declaration import parse
 from trypact.errors import ParticipantError
 from trypact.fence import (
     AsyncSqlAlchemyFence,
@@ -24,7 +25,6 @@ from trypact.fence import (
     async_sqlite_engine,
     sqlite_engine,
 )
-from trypact.participant.sql.statement_declaration import parse
 
 from tests.support.calls import answer_one
 

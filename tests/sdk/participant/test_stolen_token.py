@@ -12,8 +12,8 @@ import pytest
 import trypact
 from msgspec.structs import replace
 from sqlalchemy import Connection
+from trypact._protocol import metadata
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.protocol import metadata
 from trypact.v1 import admin_pb2, registry_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.core.events import Ok
@@ -175,7 +175,7 @@ async def test_rotation_of_a_stolen_token_ends_its_key_without_a_failed_call(
 async def test_participant_discards_its_key_when_its_token_stays_unusable(
     scene: Scene, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.participant.registration.UNCONFIRMED_KEY_S", 0.0)
+    monkeypatch.setattr("trypact._participant.registration.UNCONFIRMED_KEY_S", 0.0)
     key = await scene.register_thief(scene.token_file.read_text())
 
     scene.token_file.write_bytes(content)

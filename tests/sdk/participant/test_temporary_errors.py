@@ -19,7 +19,7 @@ import sqlalchemy as sa
 import trypact
 import urllib3
 from trypact import errors
-from trypact.participant.calls.transient import is_transient
+from trypact._participant.calls.transient import is_transient
 
 from tests.support.servers.redis import RedisServer
 

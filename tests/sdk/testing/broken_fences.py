@@ -9,14 +9,14 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 import trypact
-from trypact.call import Answer, IncomingCall, Ok, Pending, PendingType, Refused
-from trypact.clock import now_us
-from trypact.enums import Operation
+from trypact._call import Answer, IncomingCall, Ok, Pending, PendingType, Refused
+from trypact._clock import now_us
+from trypact._enums import Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import Fence
-from trypact.fence.inspection import InspectedPage, InspectedRow, InspectQuery
-from trypact.fence.rules import CallResult, Claim
-from trypact.fence.store import Work
+from trypact.fence._inspection import InspectedPage, InspectedRow, InspectQuery
+from trypact.fence._rules import CallResult, Claim
+from trypact.fence._store import Work
 
 Handler = Callable[[Any], "bytes | PendingType"]
 TRY, CANCEL, DELIVER = Operation.TRY, Operation.CANCEL, Operation.DELIVER

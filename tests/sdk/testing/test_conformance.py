@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact.enums import Kind
+from trypact._enums import Kind
 from trypact.testing import NotConformant, conformance
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, NotServed
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.report import CaseStatus
-from trypact.testing.conformance_suite.target import RemoteTarget, Unreachable
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, NotServed
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.report import CaseStatus
+from trypact.testing._conformance_suite.target import RemoteTarget, Unreachable
 
 from tests.sdk.testing.broken_fences import BROKEN_FENCES, CorrectFence, stock_participant
 from tests.sdk.testing.warehouse import Warehouse

@@ -9,14 +9,14 @@ from contextlib import AsyncExitStack
 
 import pytest
 from aiohttp import test_utils, web
-from trypact.enums import Kind
-from trypact.protocol.signatures import key_of
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing.conformance_suite.target import RemoteTarget, Restart, Target
+from trypact._enums import Kind
+from trypact._protocol.signatures import key_of
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing._conformance_suite.target import RemoteTarget, Restart, Target
 from yarl import URL
 
 from tests.sdk.testing.warehouse import Warehouse

@@ -23,8 +23,12 @@ from trypact.testing import (
     Environment,
     HandlerTimeout,
     assert_atomic,
-    in_process_participant,
-    virtual_time,
+)
+from trypact.testing import (
+    _in_process_participant as in_process_participant,
+)
+from trypact.testing import (
+    _virtual_time as virtual_time,
 )
 
 from tests.sdk.testing.warehouse import Warehouse

@@ -14,18 +14,18 @@ import pytest
 import trypact
 from sqlalchemy import Connection, Engine, create_engine, text
 from trypact import counter
-from trypact.enums import Kind
+from trypact._enums import Kind
+from trypact._protocol.signatures import key_of
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
-from trypact.fence.fence import SLOW_COMMIT_MS_MIN
-from trypact.protocol.signatures import key_of
+from trypact.fence._fence import SLOW_COMMIT_MS_MIN
 from trypact.testing import NotConformant, conformance
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.lost_updates import LOST_UPDATE
-from trypact.testing.conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing.conformance_suite.target import LocalTarget, RemoteTarget, Target
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
 

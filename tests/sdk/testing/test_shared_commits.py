@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Participant, Refuse, shares_commit
-from trypact.enums import Kind
+from trypact._enums import Kind
+from trypact._protocol.signatures import key_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.protocol.signatures import key_of
 from trypact.testing import conformance
-from trypact.testing.conformance_suite import run_cases
-from trypact.testing.conformance_suite.case_run import ActionUnderTest
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.http_target import HttpTarget
-from trypact.testing.conformance_suite.report import CaseResult, CaseStatus
-from trypact.testing.conformance_suite.shared_commits import DEPENDS_ON_BATCH
-from trypact.testing.conformance_suite.target import LocalTarget, RemoteTarget, Target
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing._conformance_suite.shared_commits import DEPENDS_ON_BATCH
+from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 
 from tests.sdk.fence.marked import remove_time_limits
 from tests.support.http_participant import SECRET, served

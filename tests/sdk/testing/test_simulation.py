@@ -12,7 +12,8 @@ import pytest
 import trypact
 from trypact import Branch, message, saga, tcc
 from trypact.errors import InvalidRequest
-from trypact.testing import SimulationFailed, simulate, simulation
+from trypact.testing import SimulationFailed, simulate
+from trypact.testing import _simulation as simulation
 
 from tests.sdk.testing import broken_fences as broken
 from tests.sdk.testing.broken_fences import CorrectFence, stock_participant

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Action, Branch, Call, fence, tcc
-from trypact.participant.completion import AsyncPendingCompleter, PendingCompleter
+from trypact._participant.completion import AsyncPendingCompleter, PendingCompleter
 
 
 @dataclass

@@ -10,7 +10,7 @@ from unittest import mock
 import httpx
 import trypact
 from sqlalchemy.util import await_only
-from trypact.client._rpc import REQUEST_TIMEOUT_S, RpcClient, SendRequest
+from trypact._client.rpc import REQUEST_TIMEOUT_S, RpcClient, SendRequest
 from trypact.testing import Environment
 from trypact_shop.credentials.keys import load_keys, with_key
 from trypact_shop.demo.clients import with_any_key

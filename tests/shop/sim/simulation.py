@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from trypact.testing import assert_atomic
-from trypact.testing.simulation import FaultInjector
+from trypact.testing._simulation import FaultInjector
 from trypact_shop import seed as samples
 from trypact_shop.contracts.order import ADDRESS_PARTS
 from trypact_shop.runtime.process.endpoints import (

@@ -39,7 +39,7 @@ class RocketMqServer:
     def create_topics(self, *topics: str, queues: int = 1, kind: str = "FIFO") -> None:
         """Create topics, by their names in messages."""
         # Not at the top, because each test process would import the client.
-        from trypact.outbox.brokers.rocketmq import rocketmq_topic
+        from trypact.outbox._brokers.rocketmq import rocketmq_topic
 
         for topic in topics:
             fields = {

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, MetaData, delete, insert, select
 from trypact import Decision, Kind, Operation, Participant, RetryLater
-from trypact.call import Answer, IncomingCall, Ok, Refused
+from trypact._call import Answer, IncomingCall, Ok, Refused
 from trypact.fence import Fence, SqlAlchemyFence
 from trypact.payload import encode
 from trypact_shop.runtime.persistence.database import open_database

@@ -12,7 +12,7 @@ import pytest
 import trypact
 from redis.asyncio import Redis
 from sqlalchemy import Engine, inspect, text
-from trypact.clock import now_us
+from trypact._clock import now_us
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox, RedisPublisher, RedisSubscription, Relay, RelayConfig
@@ -153,7 +153,7 @@ async def watch(journal: Engine, service: Engine, redis: Redis) -> dict[str, lis
 async def test_tables_keep_their_size_under_full_load(
     postgres: PostgresServer, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trypact.fence.cleanup.RETENTION_MIN_S", 1)
+    monkeypatch.setattr("trypact.fence._cleanup.RETENTION_MIN_S", 1)
     url = postgres.create_database()
     journal, service = postgresql_engine(url), postgresql_engine(postgres.create_database())
     results = Counter[str]()

@@ -21,8 +21,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import trypact
+from trypact._participant.grpc.server import AddServices
 from trypact.contrib.interceptors import ClientInterceptor
-from trypact.participant.grpc.server import AddServices
 from trypact.payload import decode, encode
 
 from tests.support.counting_participant import Account, Move, participant_of

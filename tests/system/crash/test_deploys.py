@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trypact
 from trypact import errors
-from trypact.ids import new_xid
+from trypact._ids import new_xid
 
 from tests.support.counting_participant import Account
 from tests.support.repository import ROOT

@@ -1,13 +1,12 @@
-"""Python code in pages and examples is valid and uses only documented names of trypact."""
+"""Python code in pages, examples and the shop uses only documented names of trypact."""
 
 import ast
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.support.pages import Block, shown
-from tests.support.repository import ROOT
+from tests.support.repository import python
 from tests.support.sdk_reference import exported
 
 pytestmark = pytest.mark.reads_repository
@@ -39,12 +38,16 @@ def missing(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "trypact":
             taken = [(node.module or "", alias.name) for alias in node.names]
-        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) == "trypact":
+        elif isinstance(node, ast.Import):
+            modules = [alias.name for alias in node.names if alias.name.startswith("trypact.")]
+            taken = [module.rsplit(".", 1) for module in modules]
+        elif isinstance(node, ast.Attribute) and getattr(node.value, "id", "") == "trypact":
             taken = [("trypact", node.attr)]
         else:
             continue
         for module, name in taken:
-            if name not in exported(module) and not exported(f"{module}.{name}"):
+            is_stub = module.startswith("trypact.v1")
+            if not (is_stub or name in exported(module) or exported(f"{module}.{name}")):
                 yield f"{module}.{name}"
 
 
@@ -61,20 +64,24 @@ def _all(trees: list[ast.Module]) -> Iterator[str]:
         yield from missing(tree)
 
 
-@pytest.mark.parametrize("program", sorted((ROOT / "examples").glob("*.py")), ids=lambda p: p.stem)
-def test_examples_use_documented_names(program: Path) -> None:
-    assert list(missing(ast.parse(program.read_text()))) == []
+@pytest.mark.parametrize("folder", ["examples/", "participants/"])
+def test_programs_use_documented_names(folder: str) -> None:
+    sources = [source for source in python() if source.path.startswith(folder)]
+
+    assert sources
+    assert [(source.path, name) for source in sources for name in missing(source.tree)] == []
 
 
 def test_name_check_reports_undocumented_names() -> None:
     tree = ast.parse(
         "from trypact import fence\n"
-        "from trypact.clock import now_us\n"
+        "from trypact._clock import now_us\n"
         "from trypact.fence import OracleFence, RedisFence\n"
         "trypact.Clint\n"
         "trypact.testing.Environment\n"
         "trypact.Client"
     )
 
-    undocumented = ["trypact.clock.now_us", "trypact.fence.OracleFence", "trypact.Clint"]
+    undocumented = ["trypact._clock.now_us", "trypact.fence.OracleFence", "trypact.Clint"]
     assert list(missing(tree)) == undocumented
+    assert list(missing(ast.parse("import trypact.outbox, trypact._call"))) == ["trypact._call"]

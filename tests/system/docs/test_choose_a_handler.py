@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Engine
-from trypact.call import IncomingCall, Ok, Refused
+from trypact._call import IncomingCall, Ok, Refused
 from trypact.fence import SqlAlchemyFence, postgresql_engine
-from trypact.fence.rules import RUN_INDIVIDUALLY
+from trypact.fence._rules import RUN_INDIVIDUALLY
 
 from tests.support.calls import answer_many, answer_one
 from tests.support.pages import sections

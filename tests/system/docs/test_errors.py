@@ -9,11 +9,11 @@ import pytest
 import trypact_coordinator
 from trypact import Decision, Outcome, State
 from trypact import errors as sdk_errors
-from trypact.call import IncomingCall, Refused
-from trypact.contrib.joining import status_of
-from trypact.enums import Kind, Operation
-from trypact.fence.rules import Claim, Row, Status, resolve
-from trypact.participant.calls.answers import _error
+from trypact._call import IncomingCall, Refused
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.answers import _error
+from trypact.contrib._joining import status_of
+from trypact.fence._rules import Claim, Row, Status, resolve
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.cli.error_help import entries
 from trypact_coordinator.cli.errors import exit_code_of, from_error_code

@@ -37,7 +37,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact import Call, fence, inbox, outbox
-from trypact.call import IncomingCall, Ok
+from trypact._call import IncomingCall, Ok
 from trypact.contrib.interceptors import ClientInterceptor
 from trypact.fence import SqlAlchemyFence
 from trypact.testing import Environment

@@ -1,12 +1,9 @@
 """The reference contains all public modules of the SDK, and the whole wire contract."""
 
-import importlib
-import pkgutil
 import re
 from types import ModuleType
 
 import pytest
-import trypact
 from trypact.v1 import (
     admin_pb2,
     initiator_pb2,
@@ -15,32 +12,30 @@ from trypact.v1 import (
     transaction_pb2,
 )
 
-from tests.support.repository import ROOT
+from tests.support.repository import ROOT, files
 from tests.support.sdk_reference import documented_modules
 
 REFERENCE = ROOT / "docs/reference"
+# An empty package, the stubs, and the modules that Django finds by their names.
+WITHOUT_PAGE = re.compile(r"trypact\.(contrib|v1|django(\.apps|\.models|\.migrations.*)?)")
 
 
-def public_modules() -> list[str]:
-    """Return all public modules with `__all__`, and the modules that `trypact` exports."""
-    found = {"trypact"}
-    found |= {
-        f"trypact.{name}"
-        for name in trypact.__all__
-        if isinstance(getattr(trypact, name), ModuleType)
-    }
-    for module in pkgutil.iter_modules(trypact.__path__, "trypact."):
-        if "._" not in module.name and hasattr(importlib.import_module(module.name), "__all__"):
-            found.add(module.name)
-    return sorted(found)
+def public_modules() -> set[str]:
+    """Return the modules that have no leading underscore in any part of their path."""
+    paths = (path for path in files() if path.startswith("sdk/trypact/") and path.endswith(".py"))
+    names = (re.sub(r"^sdk/|(/__init__)?[.]py$", "", path).replace("/", ".") for path in paths)
+    return {name for name in names if "._" not in name}
 
 
 def headings(page: str) -> set[str]:
     return set(re.findall(r"^##+ (.*)$", page, re.MULTILINE))
 
 
+@pytest.mark.reads_repository
 def test_sdk_reference_has_a_page_for_each_public_module() -> None:
-    assert set(public_modules()) <= set(documented_modules())
+    modules = {name for name in public_modules() if not WITHOUT_PAGE.fullmatch(name)}
+
+    assert modules == set(documented_modules())
 
 
 @pytest.mark.parametrize(

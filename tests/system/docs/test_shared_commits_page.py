@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection, text
-from trypact.call import IncomingCall, Ok, Refused
+from trypact._call import IncomingCall, Ok, Refused
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 
 from tests.sdk.fence.marked import remove_time_limits

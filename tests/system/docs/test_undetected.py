@@ -19,7 +19,7 @@ from redis import Redis
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact import Call, counter, fence, saga, tcc
-from trypact.call import Answer, IncomingCall, Ok
+from trypact._call import Answer, IncomingCall, Ok
 from trypact.testing import Environment
 
 from tests.support.calls import answer_one

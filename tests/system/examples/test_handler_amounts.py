@@ -13,8 +13,8 @@ from unittest import mock
 
 import pytest
 from trypact import Participant
-from trypact.call import IncomingCall, Refused
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall, Refused
+from trypact._enums import Kind, Operation
 
 from tests.support.calls import answer_one
 from tests.support.language_services import SECRET

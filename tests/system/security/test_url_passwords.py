@@ -16,12 +16,12 @@ import trypact
 from click.testing import CliRunner
 from sqlalchemy import MetaData
 from structlog.testing import capture_logs
+from trypact._participant.cli import serve
+from trypact._protocol.urls import hide_secrets, url_problem
 from trypact.fence import postgresql_engine, sqlite_engine
-from trypact.inbox.cli import inbox
+from trypact.inbox._cli import inbox
 from trypact.outbox import KafkaPublisher, connect_nats, connect_rabbitmq
-from trypact.outbox.cli import outbox
-from trypact.participant.cli import serve
-from trypact.protocol.urls import hide_secrets, url_problem
+from trypact.outbox._cli import outbox
 from trypact_coordinator.journal import maintenance
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.settings import load_settings

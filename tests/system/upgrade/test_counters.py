@@ -18,7 +18,10 @@ pytestmark = pytest.mark.processes
 INSTANCE = """
 import dataclasses, inspect, sys
 from trypact import Kind, Operation, Participant, counter
-from trypact.call import IncomingCall, Ok
+try:
+    from trypact._call import IncomingCall, Ok
+except ModuleNotFoundError:  # in 0.4
+    from trypact.call import IncomingCall, Ok
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 fence = SqlAlchemyFence(sqlite_engine("bank.db"))

@@ -15,7 +15,7 @@ from tests.system.upgrade.openapi_changes import incompatible_changes
 pytestmark = pytest.mark.reads_repository
 
 DJANGO = "sdk/trypact/django/migrations/0001_initial.py"
-ROUTINES = "sdk/trypact/fence/routines"
+ROUTINES = "sdk/trypact/fence/_routines"
 FORMATS = "tests/system/upgrade/formats"
 OPENAPI = (ROOT / "proto/openapi.yaml").read_text()
 # libyaml is ten times as fast, which matters for so many cases.

@@ -107,7 +107,7 @@ def test_released_sdk_works_with_the_new_coordinator(release: Path, tmp_path: Pa
 
 @pytest.mark.soak
 def test_quick_start_fails_when_the_sdk_calls_a_removed_method(other: Path, tmp_path: Path) -> None:
-    for file in ("v1/initiator_pb2_grpc.py", "client/_execute_stream.py"):
+    for file in ("v1/initiator_pb2_grpc.py", "_client/execute_stream.py"):
         path = other / "sdk/trypact" / file
         path.write_text(path.read_text().replace("Service/Execute", "Service/Run"))
 

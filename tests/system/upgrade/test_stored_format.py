@@ -12,8 +12,9 @@ import pytest
 import sqlalchemy as sa
 from msgspec import msgpack
 from sqlalchemy.schema import CreateIndex, CreateTable
-from trypact.fence import fence_table, redis
-from trypact.fence.rules import FenceRow
+from trypact.fence import _redis as redis
+from trypact.fence import fence_table
+from trypact.fence._rules import FenceRow
 from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 from trypact_coordinator.audit import AuditEntry, hash_of

@@ -6,9 +6,9 @@ from threading import Event
 from typing import Any
 
 import click
-from trypact.protocol.command_group import CommandGroup
-from trypact.protocol.durations import write_ms
-from trypact.protocol.limits import PAGE_SIZE_MAX
+from trypact._protocol.command_group import CommandGroup
+from trypact._protocol.durations import write_ms
+from trypact._protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.admin_client import AdminClient

@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 from rich.text import Text
-from trypact.protocol import tables
+from trypact._protocol import tables
 
 from trypact_coordinator.cli.output import ago, ahead, print_prose, print_table, style_of
 from trypact_coordinator.durations import briefly

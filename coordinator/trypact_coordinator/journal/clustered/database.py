@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 from weakref import WeakSet
 
 import structlog
-from trypact.protocol.urls import hide_secrets, url_problem
+from trypact._protocol.urls import hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.schema import Migration, SchemaSteps

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, NoReturn, TypeVar
 
 import structlog
 from msgspec.structs import asdict
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost, RowLocked
 from trypact_coordinator.journal.clustered.database import (

@@ -13,14 +13,14 @@ from contextlib import asynccontextmanager
 
 import structlog
 from msgspec.structs import replace
-from trypact.protocol.limits import (
+from trypact._protocol.limits import (
     AUDIT_ADDRESSES_MAX,
     AUDIT_TARGETS_MAX,
     AUDITED_CALLS_MAX,
     AUDITED_CALLS_WITHOUT_EFFECT_MAX,
     REMAINING_COUNT_MAX,
 )
-from trypact.protocol.text import shorten
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.audit import (
     NO_EFFECT,

@@ -12,7 +12,7 @@ from itertools import chain
 
 import structlog
 from msgspec.structs import replace
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (

@@ -10,8 +10,8 @@ from functools import cache
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
-from trypact.protocol.text import shorten
+from trypact._protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
+from trypact._protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from trypact.protocol.limits import (
+from trypact._protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
     REASON_BYTES_MAX,

@@ -6,8 +6,8 @@ from functools import partial
 import msgspec
 import structlog
 from msgspec.structs import replace
-from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
-from trypact.protocol.ids import PING_BRANCH
+from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
+from trypact._protocol.ids import PING_BRANCH
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.ports import Cluster, Health, Member, Term

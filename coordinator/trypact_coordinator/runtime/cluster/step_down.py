@@ -12,7 +12,7 @@ and its credential causes a limited number of handovers.
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from trypact.protocol.limits import HANDOVERS_PER_HOUR_MAX
+from trypact._protocol.limits import HANDOVERS_PER_HOUR_MAX
 
 from trypact_coordinator.ports import Health, Member
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import structlog
 from msgspec.structs import replace
-from trypact.protocol.limits import INSPECTED_BRANCHES_MAX, INSPECTED_ROWS_MAX, ORPHANED_XIDS_MAX
+from trypact._protocol.limits import INSPECTED_BRANCHES_MAX, INSPECTED_ROWS_MAX, ORPHANED_XIDS_MAX
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND

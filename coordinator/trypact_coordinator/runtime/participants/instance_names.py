@@ -6,7 +6,7 @@ deregister both. A restarted process keeps its name, and replaces its predecesso
 
 import structlog
 from msgspec.structs import replace
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import Endpoint, Instance, Transport

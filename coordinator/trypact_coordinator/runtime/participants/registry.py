@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import structlog
 from msgspec.structs import replace
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
+from trypact._protocol.limits import INSPECTED_BRANCHES_MAX
 
 from trypact_coordinator.core.dependencies import shared_results
 from trypact_coordinator.core.events import Answer, Unknown

@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import Any, TypeVar
 
 import grpc
-from trypact.protocol import health
+from trypact._protocol import health
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.core.errors import JournalError

@@ -7,7 +7,7 @@ happens next and when, and which commands are safe. `trypact tx explain` and `tx
 import shlex
 from collections.abc import Container, Iterator
 
-from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
+from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.reconciliation import final_status, proven_decision, shows_end

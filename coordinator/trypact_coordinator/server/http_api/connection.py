@@ -23,7 +23,7 @@ from urllib.parse import unquote
 import httptools
 import structlog
 from starlette.types import ASGIApp, Message, Scope
-from trypact.protocol import limits
+from trypact._protocol import limits
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.server.http_api.responses import Problem

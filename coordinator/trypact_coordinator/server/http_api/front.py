@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import structlog
-from trypact.protocol.limits import HTTP_BODY_BYTES_MAX
+from trypact._protocol.limits import HTTP_BODY_BYTES_MAX
 from trypact.v1 import initiator_pb2
 
 from trypact_coordinator.core.errors import (

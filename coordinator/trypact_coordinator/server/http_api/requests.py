@@ -10,9 +10,9 @@ from typing import Annotated, Any
 
 import msgspec
 from google.protobuf.message import DecodeError
-from trypact.protocol.ids import default_branch_id
-from trypact.protocol.limits import ACTIONS_MAX, BRANCHES_MAX, INSTANCE_BYTES_MAX
-from trypact.protocol.version_guard import guarded
+from trypact._protocol.ids import default_branch_id
+from trypact._protocol.limits import ACTIONS_MAX, BRANCHES_MAX, INSTANCE_BYTES_MAX
+from trypact._protocol.version_guard import guarded
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded

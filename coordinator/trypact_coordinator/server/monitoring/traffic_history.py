@@ -11,7 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 
 import structlog
-from trypact.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
+from trypact._protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 
 from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND

@@ -14,7 +14,7 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from trypact.protocol.signatures import key_of, signed_headers
+from trypact._protocol.signatures import key_of, signed_headers
 
 _TIMEOUT_S = 5.0
 _RESPONSE_BYTES_MAX = 300

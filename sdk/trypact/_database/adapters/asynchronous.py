@@ -23,8 +23,8 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only
 
+from trypact._call import NEVER_AWAITED
 from trypact._database.running_handler import running_transaction
-from trypact.call import NEVER_AWAITED
 
 ResultT = TypeVar("ResultT")
 CoroutineT = TypeVar("CoroutineT", bound="CoroutineType[object, object, object]")

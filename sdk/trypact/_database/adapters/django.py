@@ -17,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from sqlalchemy import Table
 
+from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import (
     SqlDatabase,
@@ -37,7 +38,6 @@ from trypact._database.errors import (
 )
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits
-from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:
@@ -228,7 +228,7 @@ class DjangoTransaction(SqlTransaction):
     def has_commit_hooks(self) -> bool:
         """Whether the handler has registered `on_commit` callbacks, apart from the outbox's."""
         hooks = (hook for _, hook, *_ in self.handle.run_on_commit[self._callbacks :])
-        return any(getattr(hook, "__module__", "") != "trypact.outbox.outbox" for hook in hooks)
+        return any(getattr(hook, "__module__", "") != "trypact.outbox._outbox" for hook in hooks)
 
     @contextmanager
     def _watched(self) -> Iterator[None]:

@@ -23,6 +23,11 @@ from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Executable, Table
 
+from trypact._call import (
+    ENDED_TRANSACTION,
+    HID_DATABASE_ERROR,
+    require_finished,
+)
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
@@ -30,11 +35,6 @@ from trypact._database.errors import ErrorClass, driver_message, error_code, is_
 from trypact._database.queries import Result, result_of
 from trypact._database.running_handler import others_allowed, running_handler
 from trypact._database.time_limits import TimeLimits
-from trypact.call import (
-    ENDED_TRANSACTION,
-    HID_DATABASE_ERROR,
-    require_finished,
-)
 from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError, RetryLater
 
 logger = logging.getLogger("trypact.fence")

@@ -11,6 +11,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy import Table
 
+from trypact._call import HID_DATABASE_ERROR
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.adapters.psycopg_driver import SYNC_PSYCOPG, checked_cursor
 from trypact._database.compiled import dialect_named
@@ -27,7 +28,6 @@ from trypact._database.errors import (
 from trypact._database.running_handler import running_transaction
 from trypact._database.schema import complete_table
 from trypact._database.time_limits import TimeLimits
-from trypact.call import HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from psycopg import Copy, Cursor, Error, sql
 from psycopg.abc import Query
 from psycopg.pq import TransactionStatus
 
+from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._database.adapters.guard import BoundText, Driver, SqlConnection, SqlTransaction
 from trypact._database.adapters.psycopg_pipeline import replace_once, run_directly, run_pipeline
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
 from trypact._database.running_handler import running_transaction
-from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 
 
 class Psycopg(Driver):

@@ -10,6 +10,7 @@ from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
+from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._database.adapters.covered_engines import CoveredEngines
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
@@ -31,7 +32,6 @@ from trypact._database.running_handler import running_transaction
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits
 from trypact._database.transactions import is_autocommit, schemas_of
-from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 if TYPE_CHECKING:

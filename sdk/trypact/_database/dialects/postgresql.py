@@ -12,7 +12,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from trypact._database.dialects.backend import SET_READ_COMMITTED, Backend, Send, send
 from trypact._database.time_limits import TimeLimits
-from trypact.protocol.ids import uuid7
+from trypact._protocol.ids import uuid7
 
 if TYPE_CHECKING:
     import psycopg

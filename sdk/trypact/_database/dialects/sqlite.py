@@ -23,8 +23,8 @@ from sqlalchemy.util import await_only
 
 from trypact._database.dialects.backend import READ_ONLY, Backend, send
 from trypact._database.running_handler import running_transaction
+from trypact._protocol.private_files import create_private
 from trypact.errors import FenceUnavailable
-from trypact.protocol.private_files import create_private
 
 # In the `info` of a connection of `sqlite_engine`, which is durable and takes the write lock.
 _IS_PREPARED = "trypact.is_prepared"

@@ -14,10 +14,10 @@ import httpx
 import pytest
 import trypact
 from trypact import message, notice, saga, tcc
-from trypact.clock import now_us
+from trypact._clock import now_us
+from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
+from trypact._protocol.signatures import key_of, signed_headers
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
-from trypact.protocol.signatures import key_of, signed_headers
 
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
 from tests.sdk.languages.abilities.table import read_table

@@ -14,8 +14,8 @@ import pytest
 from confluent_kafka import Producer
 from nats.js.api import DiscardPolicy, StreamConfig
 from sqlalchemy import Connection
+from trypact._ids import new_xid
 from trypact.fence import sqlite_engine
-from trypact.ids import new_xid
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import (
     JetStreamPublisher,
@@ -32,10 +32,10 @@ from trypact.outbox import (
     RocketMqPublisher,
     RocketMqSubscription,
 )
-from trypact.outbox.brokers import rocketmq
-from trypact.outbox.brokers._rocketmq_client import definitions, service
-from trypact.outbox.brokers.redis_streams import stream_of
-from trypact.outbox.message import set_unchecked
+from trypact.outbox._brokers import rocketmq
+from trypact.outbox._brokers.redis_streams import stream_of
+from trypact.outbox._brokers.rocketmq_client import definitions, service
+from trypact.outbox._message import set_unchecked
 
 from tests.sdk.outbox.brokers.destinations import (
     DESTINATIONS,

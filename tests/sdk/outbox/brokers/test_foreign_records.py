@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from sqlalchemy import select, text
+from trypact._protocol.limits import PAYLOAD_BYTES_MAX
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
-from trypact.inbox.cli import inbox as inbox_command
+from trypact.inbox._cli import inbox as inbox_command
 from trypact.outbox import Message, Record
-from trypact.protocol.limits import PAYLOAD_BYTES_MAX
 
 from tests.sdk.outbox.brokers.destinations import BROKERS, TOPIC, WAIT_S_MAX, Broker
 from tests.support.waiting import wait_until

@@ -14,9 +14,11 @@ import pytest
 from click.testing import CliRunner
 from sqlalchemy import Connection, event, text
 from trypact.fence import sqlite_engine
-from trypact.inbox import Consumer, Inbox, stored
-from trypact.inbox.cli import inbox as inbox_command
-from trypact.outbox import Message, Outbox, Relay, RelayConfig, relay
+from trypact.inbox import Consumer, Inbox
+from trypact.inbox import _stored as stored
+from trypact.inbox._cli import inbox as inbox_command
+from trypact.outbox import Message, Outbox, Relay, RelayConfig
+from trypact.outbox import _relay as relay
 
 from tests.sdk.outbox.brokers.destinations import (
     BROKERS,

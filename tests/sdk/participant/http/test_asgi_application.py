@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 import trypact
+from trypact._protocol.limits import CALL_BODY_MS_MAX
 from trypact.errors import InvalidRequest
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.protocol.limits import CALL_BODY_MS_MAX
 
 from tests.sdk.participant.http.calls import SECRET, body_of, new_xid, signed
 from tests.support.virtual_loop import StandaloneLoop

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from django.db import connections
 from sqlalchemy import make_url
-from trypact.call import IncomingCall
-from trypact.enums import Kind, Operation
+from trypact._call import IncomingCall
+from trypact._enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import DjangoFence
 

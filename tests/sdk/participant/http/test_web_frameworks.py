@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from trypact.clock import now_us
+from trypact._clock import now_us
+from trypact._protocol.limits import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.protocol.limits import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Failure, FenceStatus
 from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery

@@ -14,9 +14,9 @@ from typing import Any
 import structlog
 import trypact
 from msgspec.structs import replace
+from trypact._participant.grpc.server import ParticipantServicer
+from trypact._protocol.certificate import ServerCertificate
 from trypact.fence import sqlite_engine
-from trypact.participant.grpc.server import ParticipantServicer
-from trypact.protocol.certificate import ServerCertificate
 from trypact.v1 import admin_pb2
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.cli.certificates import write_certificates

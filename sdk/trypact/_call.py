@@ -1,0 +1,354 @@
+"""The argument of handlers, and their answers.
+
+A fence stores bytes. Almost always these are the result itself. The result of a reservation that
+expires is framed with its expiry, so that a repeated call returns the same one.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
+from types import MappingProxyType
+from typing import Any, Final, Generic, NamedTuple, TypeVar, overload
+
+from trypact._clock import now_us
+from trypact._enums import Decision, Kind, Operation
+from trypact._protocol.limits import RESULT_BYTES_MAX
+from trypact._replays import derived_id
+from trypact.errors import ParticipantError, ResultTooLarge
+from trypact.payload._encoding import JSON_SYNTAX, decode, encode
+from trypact.payload._places import check_places
+
+RequestT = TypeVar("RequestT")
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class Call(Generic[RequestT]):
+    """The argument of a handler. All calls of a branch have the same request."""
+
+    xid: str
+    branch_id: str
+    # "participant.verb".
+    action: str
+    kind: Kind
+    operation: Operation
+    request: RequestT
+    # 1 for the first call of this operation.
+    attempt: int = 1
+    # For Deliver: the transaction's decision.
+    decision: Decision = Decision.UNDECIDED
+    # The initiator's W3C traceparent, or empty.
+    trace_parent: str = ""
+    # The transaction's metadata, for example the tenant; see `Client.execute`.
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    # For Confirm and Cancel: the result of the branch's Try, which `try_result` decodes.
+    encoded_try_result: bytes = b""
+    # The name of the token that started the transaction, even if a joined service has added this
+    # branch; empty if it was started without a token. The coordinator has authenticated it.
+    initiator: str = ""
+    # Whether `trypact reconcile` repeats the call, because a restore has removed its effect.
+    is_replay: bool = False
+    # The name of the call's database, if the participant has several.
+    database: str = ""
+    # The results of earlier steps by branch id, which `result_of` decodes.
+    shared_results: Mapping[str, bytes] = field(default_factory=dict, hash=False)
+
+    def derived_id(self, name: str) -> str:
+        """Return a UUID that is the same in each attempt and replay of this operation.
+
+        Use it instead of a random id or a sequence, with another `name` for each purpose. It is
+        no secret, because it is computed from the xid.
+        """
+        return derived_id("named", self.xid, self.branch_id, self.operation, name)
+
+    @overload
+    def try_result(self, as_type: type[ResultT]) -> ResultT: ...
+    @overload
+    def try_result(self, as_type: Any = Any) -> Any: ...
+    def try_result(self, as_type: Any = Any) -> Any:
+        """In a Confirm or Cancel, return the result of the branch's Try as the given type.
+
+        The result comes from the fence row, so a Cancel can read it even if the answer to the Try
+        was lost. Without a type, it is returned as a plain JSON value. It is None if the Try
+        returned nothing, or is still PENDING. Raises PayloadError if the result does not fit the
+        type.
+        """
+        return decode(self.encoded_try_result, as_type, places=False)
+
+    @overload
+    def result_of(self, branch_id: str, as_type: type[ResultT]) -> ResultT: ...
+    @overload
+    def result_of(self, branch_id: str, as_type: Any = Any) -> Any: ...
+    def result_of(self, branch_id: str, as_type: Any = Any) -> Any:
+        """Return the result of an earlier step as the given type, or as a plain JSON value.
+
+        All calls of a branch get the same results. A message or notice after a Cancel lacks those
+        of the steps that have not succeeded, so test `branch_id in call.shared_results` there.
+        Raises ParticipantError for a missing result, and PayloadError if it does not fit the type.
+        """
+        if branch_id not in self.shared_results:
+            raise ParticipantError(
+                f"{self.action} has not received a result of {branch_id!r}; that branch needs "
+                f"share_result, a place in the `after` of {self.branch_id!r}, and a successful Try "
+                "(over HTTP, with a result in JSON); to `conformance`, pass shared_results={...}"
+            )
+        # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
+        places = self.operation in (Operation.TRY, Operation.DELIVER)
+        return decode(self.shared_results[branch_id], as_type, places=places)
+
+
+class IncomingCall(NamedTuple):
+    """A call as it has arrived from the coordinator, with its undecoded payload."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: Kind
+    operation: Operation
+    # A Try is rejected after this time, in microseconds since 1970-01-01T00:00Z; 0 for no limit.
+    not_after_us: int = 0
+    # How long the caller waits for the answer, in milliseconds; 0 for no limit.
+    timeout_ms: int = 0
+    # How long the call may wait for each lock, in milliseconds; 0 for the default.
+    lock_wait_ms: int = 0
+    # Whether the operation has run before, although the fence has lost its row.
+    is_replay: bool = False
+    # For a Cancel: whether the Try has answered OK, so that its row must exist.
+    tried: bool = False
+    # For a Try: whether no Cancel undoes it, as for a pivot or a step without a compensation.
+    no_cancel: bool = False
+    # For a Try: the record that its row keeps for the Confirm or Cancel. The participant adds it.
+    effect: str = ""
+
+    # The fence does not read the remaining fields.
+    payload: bytes = b""
+    attempt: int = 1
+    decision: Decision = Decision.UNDECIDED
+    trace_parent: str = ""
+    metadata: Mapping[str, str] = MappingProxyType({})
+    # How far the coordinator's clock is ahead of this machine's.
+    coordinator_ahead_us: int = 0
+    initiator: str = ""
+    # Whether the result must be JSON, because the call has arrived over HTTP.
+    needs_json: bool = False
+    # Whether the fence must fail after the handler, for a test of atomicity.
+    rehearsal: bool = False
+    # The result that the handler of a replay must return again; None for any result.
+    first_result: bytes | None = None
+    # The id that the fence must have; empty for no check.
+    fence_id: str = ""
+    # The database that an earlier call of the branch has chosen.
+    database: str = ""
+    shared_results: Mapping[str, bytes] = MappingProxyType({})
+    # Whether the fence must wait between the handler and the commit, for a test of lost updates.
+    slow_commit: bool = False
+    slow_commit_ms: int = 0
+
+
+class PendingType(Enum):
+    """The type of PENDING.
+
+    >>> def approve(call, connection):
+    ...     return PENDING  # completed later with `client.report`
+    """
+
+    PENDING = "pending"
+
+
+# Returned by a handler that accepts a call and completes it later, with `Participant.completer`.
+PENDING: Final = PendingType.PENDING
+
+
+class Reserved(Generic[ResultT]):
+    """Returned by the Try of a tcc branch to limit how long the transaction stays undecided.
+
+        return Reserved(Held(seat), expires_in=15 * 60)
+
+    The coordinator decides before the reservation expires, as if that were the transaction's
+    timeout. Confirm or Cancel may arrive later, so keep the reservation until then.
+
+    Args:
+        result: the result of Try.
+        expires_in: seconds from now, by this service's clock.
+
+    Raises ValueError unless `expires_in` is positive and finite.
+
+        >>> def try_(call, connection):
+        ...     return Reserved({"number": 12}, expires_in=600.0)
+    """
+
+    __slots__ = ("expires_in", "result")
+
+    def __init__(self, result: ResultT, *, expires_in: float) -> None:
+        if not 0 < expires_in < math.inf:
+            raise ValueError(f"expires_in: {expires_in} s; allowed: a positive, finite number")
+        self.result = result
+        self.expires_in = expires_in
+
+
+class Ok(NamedTuple):
+    """The operation succeeded, now or in an earlier call, which has the result."""
+
+    result: bytes = b""
+
+
+class Refused(NamedTuple):
+    """The participant refused the operation, which has no effect."""
+
+    reason: str
+    # The reason is a technical one; see `Refuse`.
+    failed: bool = False
+
+
+class Pending(NamedTuple):
+    """The participant accepted the operation and completes it later."""
+
+
+Answer = Ok | Refused | Pending
+
+
+# ---------------------------------------------------------------- results in fence rows
+
+
+# Not the beginning of any JSON. A result in bytes that begins like this is framed too.
+_FRAME_PREFIX = b"\xff\x00trypact-expires"
+_INSTANT_BYTES = 8
+# Set in instants of the coordinator's clock.
+_COORDINATOR_TIME = 1 << 63
+
+
+class EncodedResult(NamedTuple):
+    """The bytes of a result, and the expiry of a reservation."""
+
+    result: bytes
+    # Microseconds since 1970-01-01T00:00Z; 0 for never.
+    expires_at_us: int = 0
+    # Whether the expiry is an instant of the coordinator's clock, not of this machine's.
+    is_coordinator_time: bool = False
+
+
+def encode_value(result: Any, source: str, *, is_try: bool, is_saga: bool = False) -> EncodedResult:
+    """Encode the result of a handler or a report.
+
+    Args:
+        result: any value that `trypact.payload` can encode, or a `Reserved`.
+        source: the handler or report, for the error.
+        is_try: whether the operation is a Try.
+        is_saga: whether the branch is known to be a saga step, which reserves nothing.
+
+    Raises ParticipantError for a result that the operation does not allow, and PayloadError.
+    """
+    if isinstance(result, EncodedResult):
+        return result
+    if is_try:
+        # Confirm and Cancel read the result without this check.
+        returned = result.result if isinstance(result, Reserved) else result
+        check_places(returned, type(returned))
+    if not isinstance(result, Reserved):
+        encoded = EncodedResult(encode(result))
+    elif is_try and not is_saga:
+        expires_at_us = now_us() + round(result.expires_in * 1_000_000)
+        encoded = EncodedResult(encode(result.result), expires_at_us)
+    else:
+        raise ParticipantError(
+            f"{source} returned Reserved; allowed: only for the Try of a tcc branch"
+        )
+    try:
+        value = JSON_SYNTAX.decode(encoded.result.decode()) if b"false" in encoded.result else None
+    except (ValueError, RecursionError):
+        value = None
+    reject_false(value, source, is_try=is_try)
+    return encoded
+
+
+def reject_false(result: object, source: str, *, is_try: bool = False) -> None:
+    """Raise ParticipantError for False or an `ok` that is False, with which other systems fail."""
+    if (result.get("ok") if isinstance(result, dict) else getattr(result, "ok", result)) is False:
+        remedy = (
+            "to refuse, raise trypact.Refuse(reason), or use `refuse` or `refused=` when pending"
+            if is_try
+            else "to be called again, raise trypact.RetryLater(), or leave a pending operation open"
+        )
+        raise ParticipantError(f"the result of {source} is false, which is no success; {remedy}")
+
+
+def encode_checked(
+    result: Any,
+    source: str,
+    *,
+    is_try: bool,
+    is_saga: bool = False,
+    coordinator_ahead_us: int | None = None,
+    needs_json: bool = False,
+) -> bytes:
+    """Encode a result for the fence.
+
+    Another instance, with another clock, may return the stored result. So the expiry is converted
+    to the coordinator's clock, if the difference to this machine's is known.
+
+    Raises the errors of `encode_value`, ResultTooLarge, and with `needs_json` the error of
+    `require_json`.
+    """
+    require_finished(result, source)
+    data, expires_at_us, _ = encode_value(result, source, is_try=is_try, is_saga=is_saga)
+    if len(data) > RESULT_BYTES_MAX:
+        raise ResultTooLarge(
+            f"the result of {source} has {len(data)} bytes; allowed: at most {RESULT_BYTES_MAX}"
+        )
+    if needs_json:
+        require_json(data, source)
+    if not expires_at_us or coordinator_ahead_us is None:
+        return encode_result(data, expires_at_us)
+    return encode_result(data, expires_at_us + coordinator_ahead_us, is_coordinator_time=True)
+
+
+def require_json(result: bytes, source: str) -> None:
+    """Raise ParticipantError unless a result is empty, or one JSON value in UTF-8."""
+    try:
+        JSON_SYNTAX.decode(result.decode() or "null")
+    except (ValueError, RecursionError):
+        raise ParticipantError(
+            f"the result of {source} is not JSON in UTF-8, which an answer over HTTP needs; "
+            "allowed: other bytes as text, for example in base64"
+        ) from None
+
+
+def encode_result(
+    result: bytes, expires_at_us: int = 0, *, is_coordinator_time: bool = False
+) -> bytes:
+    """Return the bytes that a fence stores."""
+    if not expires_at_us and not result.startswith(_FRAME_PREFIX):
+        return result
+    instant = expires_at_us | _COORDINATOR_TIME if is_coordinator_time else expires_at_us
+    return _FRAME_PREFIX + instant.to_bytes(_INSTANT_BYTES, "big") + result
+
+
+def decode_result(stored: bytes) -> EncodedResult:
+    """Return the arguments that `encode_result` had."""
+    if not stored.startswith(_FRAME_PREFIX):
+        return EncodedResult(stored)
+    start = len(_FRAME_PREFIX) + _INSTANT_BYTES
+    instant = int.from_bytes(stored[len(_FRAME_PREFIX) : start], "big")
+    return EncodedResult(
+        stored[start:], instant & ~_COORDINATOR_TIME, bool(instant & _COORDINATOR_TIME)
+    )
+
+
+# The ways in which a handler can return without a result that may be committed.
+ENDED_TRANSACTION = "ended its local transaction; its writes cannot be undone"
+HID_DATABASE_ERROR = "hid a database error, which rolled back its local transaction"
+NEVER_AWAITED = "that was never awaited, so its work is not done; add `await`"
+
+
+def require_finished(result: object, subject: str) -> None:
+    """Raise ParticipantError for a coroutine, future or generator that a handler has returned."""
+    if result is None or type(result) is list:
+        return
+    if isgenerator(result) or isasyncgen(result):
+        raise ParticipantError(f"{subject} returned a generator, whose body has not run")
+    if isawaitable(result):
+        if iscoroutine(result):
+            result.close()
+        raise ParticipantError(f"{subject} returned a {type(result).__name__} {NEVER_AWAITED}")

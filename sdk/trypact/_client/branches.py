@@ -1,0 +1,340 @@
+"""Functions that describe the four kinds of branches.
+
+[
+    tcc("inventory.reserve", Reserve(sku="sku-1", quantity=2), id="stock"),
+    message("member.add_points", {"points": 30}, after=["stock"]),
+    message(topic="order.paid", payload={"order": "17"}),
+    notice("notification.send", {"text": "paid"}, on="any", delay=5.0),
+]
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from trypact._action import Action
+from trypact._enums import DeliverOn, Kind
+from trypact._enums import from_wire as enum_from_wire
+from trypact._protocol.ids import default_branch_id
+from trypact._protocol.limits import (
+    ATTEMPTS_MAX,
+    DELAY_MS_MAX,
+    TIMEOUT_MS_MAX,
+)
+from trypact._validation import encode_payload, require_number, require_text
+from trypact.errors import InvalidRequest
+from trypact.v1 import transaction_pb2
+
+RequestT = TypeVar("RequestT")
+
+
+@dataclass(frozen=True, slots=True)
+class Branch:
+    """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`."""
+
+    kind: Kind
+    # "participant.verb".
+    action: str
+    payload: bytes = b""
+    # Unique in its transaction. If empty, the transaction derives one from the action's verb.
+    id: str = ""
+    # Ids of branches that must be tried (for a delivery: settled) first.
+    after: tuple[str, ...] = ()
+    on: DeliverOn = DeliverOn.CONFIRM
+    delay_ms: int = 0
+    pivot: bool = False
+    attempts_max: int = 0
+    retry_for_ms: int = 0
+    # For a message without an action: it is delivered to all subscribers.
+    topic: str = ""
+    share_result: bool = False
+
+    @property
+    def is_delivery(self) -> bool:
+        """Whether the branch is a message or notice, delivered after the decision."""
+        return self.kind in _DELIVERIES
+
+
+_DELIVERIES = (Kind.MESSAGE, Kind.NOTICE)
+
+
+def tcc(
+    action: Action[RequestT, Any] | str,
+    payload: RequestT | None = None,
+    *,
+    id: str = "",  # noqa: A002
+    after: Sequence[str] = (),
+    attempts: int = 0,
+    retry_for: float = 0.0,
+    share_result: bool = False,
+) -> Branch:
+    """Return a tcc branch: Try reserves, Confirm uses the reservation, Cancel releases it.
+
+    Args:
+        action: "participant.verb", or an Action, which has the payload's type.
+        payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
+            or None; at most 256 KiB as JSON.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
+        after: ids of branches whose Try must succeed first.
+        attempts: the number of failed Try calls after which the transaction is cancelled. PENDING
+            is not a failure.
+        retry_for: seconds from the first failed call until the transaction is cancelled. Without
+            either limit, the Try is retried until the deadline or its handler's fifth exception.
+        share_result: pass the result of the Try to the branches that name this one in `after`.
+            Their handlers read it with `Call.result_of`.
+
+    Raises PayloadError, LimitExceeded or InvalidRequest.
+
+        >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
+        >>> outcome.result("reserve")
+        {'pieces': 2}
+    """
+    return _branch(Kind.TCC, action, payload, id, after, attempts, retry_for, share_result)
+
+
+def saga(
+    action: Action[RequestT, Any] | str,
+    payload: RequestT | None = None,
+    *,
+    id: str = "",  # noqa: A002
+    after: Sequence[str] = (),
+    attempts: int = 0,
+    retry_for: float = 0.0,
+    pivot: bool = False,
+    share_result: bool = False,
+) -> Branch:
+    """Return a saga step: Try does the work, Cancel compensates it in reverse order of the steps.
+
+    With `pivot=True`, the step cannot be compensated, so its result decides the transaction. All
+    other tcc and saga branches must come before a pivot, or be saga steps after it, which are
+    retried until they succeed. Only `execute` accepts a pivot.
+
+    For the other arguments and the errors, see `tcc`.
+
+        >>> flight = saga("inventory.book", {"pieces": 1}, id="flight")
+        >>> hotel = saga("inventory.book", {"pieces": 1}, id="hotel", after=["flight"])
+        >>> str((await client.execute("trip", [flight, hotel])).state)
+        'confirmed'
+    """
+    return _branch(Kind.SAGA, action, payload, id, after, attempts, retry_for, share_result, pivot)
+
+
+def message(
+    action: Action[RequestT, Any] | str = "",
+    payload: RequestT | None = None,
+    *,
+    topic: str = "",
+    id: str = "",  # noqa: A002
+    after: Sequence[str] = (),
+    on: DeliverOn | str = DeliverOn.CONFIRM,
+    delay: float = 0.0,
+) -> Branch:
+    """Return a message, delivered after the decision and retried until it is acknowledged.
+
+    Args:
+        action: "participant.verb", or an Action, which has the payload's type. Give either an
+            action or a topic.
+        topic: for example "order.paid". The message is delivered to all participants that are
+            subscribed when the coordinator accepts the message.
+        payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
+            or None; at most 256 KiB as JSON.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
+        after: ids of branches that must be done first.
+        on: the decision after which it is delivered: "confirm", "cancel" or "any".
+        delay: seconds between the decision and the first delivery.
+
+    Raises PayloadError, LimitExceeded or InvalidRequest.
+
+        >>> stock = tcc("inventory.reserve", {"pieces": 2}, id="stock")
+        >>> points = message("member.add_points", {"points": 30}, after=["stock"])
+        >>> (await client.execute("order", [stock, points])).confirmed
+        True
+    """
+    if bool(topic) == bool(action):
+        raise InvalidRequest("message: needs either an action or a topic")
+    require_text("topic", topic)
+    branch = _branch(Kind.MESSAGE, action, payload, id, after, on=on, delay=delay)
+    return replace(branch, topic=topic) if topic else branch
+
+
+def notice(
+    action: Action[RequestT, Any] | str,
+    payload: RequestT | None = None,
+    *,
+    id: str = "",  # noqa: A002
+    after: Sequence[str] = (),
+    on: DeliverOn | str = DeliverOn.CONFIRM,
+    delay: float = 0.0,
+    attempts: int = 0,
+    retry_for: float = 0.0,
+) -> Branch:
+    """Return a notice, delivered after the decision with a limited number of retries.
+
+    For the other arguments and the errors, see `message`.
+
+    Args:
+        attempts: the maximum number of delivery attempts. With 0, only `retry_for` limits them, or
+            the coordinator's default if `retry_for` is 0 too.
+        retry_for: how many seconds after the first failure to keep retrying; 0 for no time limit.
+
+        >>> sorry = notice("notification.send", {"text": "sold out"}, on="cancel")
+        >>> (await client.execute("order", [sorry])).branch("send").state is BranchState.NOT_NEEDED
+        True
+    """
+    return _branch(Kind.NOTICE, action, payload, id, after, attempts, retry_for, on=on, delay=delay)
+
+
+def _branch(
+    kind: Kind,
+    action: Action[Any, Any] | str,
+    payload: Any,
+    id: str,  # noqa: A002
+    after: Sequence[str],
+    attempts: int = 0,
+    retry_for: float = 0.0,
+    share_result: bool = False,
+    pivot: bool = False,
+    on: DeliverOn | str = DeliverOn.CONFIRM,
+    delay: float = 0.0,
+) -> Branch:
+    """Return a branch of any kind; see the functions above for the arguments."""
+    name = action.name if isinstance(action, Action) else action
+    if isinstance(after, str):
+        raise InvalidRequest(f"after: {after!r} is one string; allowed: a list of branch ids")
+    for field, text in (("action", name), ("id", id), *(("after", one) for one in after)):
+        require_text(field, text)
+    if (delay, retry_for, attempts) != _NO_DELAY_NO_BUDGET:
+        _check_numbers(delay, retry_for, attempts)
+    data = encode_payload(payload, name or "a message")
+    return Branch(
+        kind=kind,
+        action=name,
+        payload=data,
+        id=id,
+        after=tuple(after),
+        on=on if type(on) is DeliverOn else parse_enum(DeliverOn, "on", on),
+        delay_ms=round(delay * 1000),
+        pivot=pivot,
+        share_result=share_result,
+        attempts_max=attempts,
+        retry_for_ms=math.ceil(retry_for * 1000),
+    )
+
+
+# The defaults of delay, retry_for and attempts, which need no check. (False equals 0 and passes.)
+_NO_DELAY_NO_BUDGET = (0, 0, 0)
+
+
+def _check_numbers(delay: float, retry_for: float, attempts: int) -> None:
+    require_number("delay", delay, 0, DELAY_MS_MAX / 1000, "seconds")
+    require_number("retry_for", retry_for, 0, TIMEOUT_MS_MAX / 1000, "seconds")
+    require_number("attempts", attempts, 0, ATTEMPTS_MAX)
+    if not isinstance(attempts, int):
+        raise InvalidRequest(f"attempts: is {attempts!r}; allowed: a whole number")
+
+
+def parse_enum(words: Any, field: str, value: Any) -> Any:
+    """Return the enum member with that value. Raises InvalidRequest."""
+    try:
+        return words(value)
+    except ValueError:
+        allowed = ", ".join(str(word) for word in words)
+        raise InvalidRequest(f"{field}: is {value!r}; allowed: {allowed}") from None
+
+
+def with_ids(
+    branches: Iterable[Branch], taken: Iterable[str] = (), prefix: str = ""
+) -> Sequence[Branch]:
+    """Return the branches with ids. A missing id becomes the verb, then "reserve-2", and so on.
+
+    The same branches in the same order always get the same ids. Raises InvalidRequest for an item
+    that is not a Branch.
+    """
+    listed = _as_tuple(branches)
+    used = {branch.id for branch in listed}
+    if "" not in used:
+        return listed
+    used.update(taken)
+    named = []
+    for branch in listed:
+        if not branch.id:
+            branch_id = default_branch_id(branch.action or branch.topic, used, prefix)
+            branch = replace(branch, id=branch_id)  # noqa: PLW2901
+            used.add(branch.id)
+        named.append(branch)
+    return named
+
+
+def _as_tuple(branches: Any) -> tuple[Branch, ...]:
+    made = "what tcc(), saga(), message() and notice() return"
+    if not isinstance(branches, list | tuple) and (
+        isinstance(branches, str | bytes | Mapping) or not isinstance(branches, Iterable)
+    ):
+        kind = type(branches).__name__
+        raise InvalidRequest(f"branches: is one {kind}; allowed: a list of {made}")
+    listed = tuple(branches)
+    for number, branch in enumerate(listed):
+        if not isinstance(branch, Branch):
+            kind = type(branch).__name__
+            raise InvalidRequest(f"branches: item {number} is a {kind}; allowed: {made}")
+    return listed
+
+
+def to_wire(branch: Branch) -> transaction_pb2.Branch:
+    """Return the branch as a protobuf message. Raises InvalidRequest."""
+    wire = transaction_pb2.Branch()
+    write_branch(branch, wire)
+    return wire
+
+
+def write_branch(branch: Branch, wire: transaction_pb2.Branch) -> None:
+    """Copy a branch to an empty protobuf message. Raises InvalidRequest."""
+    # Assigning only the fields that are set takes half the time of the constructor.
+    try:
+        wire.id = branch.id
+        wire.kind = branch.kind.wire
+        if branch.topic:
+            wire.topic = branch.topic
+        else:
+            wire.action = branch.action
+        if branch.payload:
+            wire.payload = branch.payload
+        if branch.after:
+            wire.after.extend(branch.after)
+        if branch.delay_ms:
+            wire.delay_ms = branch.delay_ms
+        if branch.pivot:
+            wire.pivot = True
+        if branch.share_result:
+            wire.share_result = True
+        if branch.attempts_max:
+            wire.attempts_max = branch.attempts_max
+        if branch.retry_for_ms:
+            wire.retry_for_ms = branch.retry_for_ms
+        if branch.is_delivery:
+            wire.on = branch.on.wire
+    except (TypeError, ValueError) as error:
+        # A value that is not a string, or has surrogates.
+        raise InvalidRequest(f"branch {branch.id!r} of {branch.action!r}: {error}") from None
+
+
+def from_wire(wire: transaction_pb2.Branch) -> Branch:
+    """Return the branch that `write_branch` has written. Raises InvalidRequest."""
+    kind, on = enum_from_wire(Kind, wire.kind), enum_from_wire(DeliverOn, wire.on)
+    if kind is None or (on is None and wire.on):
+        raise InvalidRequest(f"branch {wire.id!r} was written by a newer version of trypact")
+    return Branch(
+        kind=kind,
+        action=wire.action,
+        payload=wire.payload,
+        id=wire.id,
+        after=tuple(wire.after),
+        on=on or DeliverOn.CONFIRM,
+        delay_ms=wire.delay_ms,
+        pivot=wire.pivot,
+        attempts_max=wire.attempts_max,
+        retry_for_ms=wire.retry_for_ms,
+        topic=wire.topic,
+        share_result=wire.share_result,
+    )

@@ -1,0 +1,229 @@
+"""One function for each RPC of a client, without I/O. Interactive ones are in `interactive`."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from trypact import errors
+from trypact._call import encode_value
+from trypact._client import rpc
+from trypact._client.branches import Branch, parse_enum, with_ids, write_branch
+from trypact._client.open_transaction import warn_of_open_transaction
+from trypact._client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
+from trypact._client.rpc import RpcClient, RpcSteps
+from trypact._enums import Decision, Kind, Operation, WaitUntil
+from trypact._ids import new_xid
+from trypact._outcome import Outcome
+from trypact._protocol import health
+from trypact._protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
+from trypact._protocol.text import shorten
+from trypact._validation import require_number, require_text
+from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
+
+
+def parse_wait_until(value: WaitUntil | str | None) -> Any:
+    """Return the number on the wire of an argument `wait_until`. Raises InvalidRequest."""
+    return 0 if value is None else parse_enum(WaitUntil, "wait_until", value).number
+
+
+def build_begin(
+    name: str,
+    xid: str | None,
+    timeout: float | None,
+    labels: Mapping[str, str] | None,
+    trace_parent: str,
+    metadata: Mapping[str, str] | None = None,
+) -> initiator_pb2.Begin:
+    """Return the description of a transaction, with a new xid if None. Raises InvalidRequest."""
+    xid = new_xid() if xid is None else xid
+    for field, text in (("xid", xid), ("name", name), ("trace_parent", trace_parent)):
+        require_text(field, text)
+    if timeout is not None:
+        require_number("timeout", timeout, 0.001, TIMEOUT_MS_MAX / 1000, "seconds")
+    for field, texts in (("labels", labels), ("metadata", metadata)):
+        _require_texts(field, texts)
+    begin = initiator_pb2.Begin(xid=xid, name=name, trace_parent=trace_parent)
+    if timeout is not None:
+        begin.timeout_ms = round(timeout * 1000)
+    if labels:
+        begin.labels.update(labels)
+    if metadata:
+        begin.metadata.update(metadata)
+    return begin
+
+
+def _require_texts(field: str, texts: Any) -> None:
+    """Raise InvalidRequest unless the value is None or a dict of strings."""
+    if texts is not None and not isinstance(texts, Mapping):
+        raise errors.InvalidRequest(f"{field}: is {texts!r}; allowed: a dict of strings")
+    for key, value in (texts or {}).items():
+        if not isinstance(key, str) or not isinstance(value, str):
+            raise errors.InvalidRequest(f"{field}: {key!r}: {value!r}; allowed: strings")
+        require_text(field, key)
+        require_text(f"{field}[{key}]", value)
+
+
+def raise_if_cancelled(outcome: Outcome) -> Outcome:
+    """Return the outcome. Raises TransactionCancelled if the decision is Cancel."""
+    if outcome.cancelled:
+        raise cancellation_error(outcome)
+    return outcome
+
+
+def cancellation_error(outcome: Outcome) -> errors.TransactionCancelled:
+    """Return TransactionFailed if a branch failed, and otherwise TransactionCancelled."""
+    if outcome.failed_branch_id:
+        return errors.TransactionFailed(outcome)
+    return errors.TransactionCancelled(outcome)
+
+
+def execute(
+    rpc_client: RpcClient,
+    branches: Iterable[Branch],
+    begin: initiator_pb2.Begin,
+    wait_until: WaitUntil | str | None,
+    xid_is_new: bool,
+) -> RpcSteps[Outcome]:
+    """Run a one-shot transaction. `xid_is_new` if the xid was generated for this request."""
+    request = initiator_pb2.ExecuteRequest(
+        begin=begin, wait_until=parse_wait_until(wait_until), xid_is_new=xid_is_new
+    )
+    listed = with_ids(branches)
+    for branch in listed:
+        write_branch(branch, request.branches.add())
+    warn_of_open_transaction(begin.name)
+    outcome = yield from rpc_client.call_for_outcome(rpc.EXECUTE, request, begin.xid)
+    return raise_if_cancelled(outcome)
+
+
+def get(rpc_client: RpcClient, xid: str) -> RpcSteps[Outcome]:
+    """Return the current state of a transaction."""
+    require_text("xid", xid)
+    reply = yield from rpc_client.call(rpc.GET, initiator_pb2.GetRequest(xid=xid))
+    return outcome_of(reply.outcome)
+
+
+def wait_for(
+    rpc_client: RpcClient, xid: str, wait_until: WaitUntil | str, request_timeout: float | None
+) -> RpcSteps[Outcome]:
+    """Return the outcome of a transaction once it is settled or decided."""
+    require_text("xid", xid)
+    request = initiator_pb2.WaitRequest(xid=xid, wait_until=parse_wait_until(wait_until))
+    return (yield from rpc_client.call_for_outcome(rpc.WAIT, request, xid, request_timeout))
+
+
+def cancel_delivery(rpc_client: RpcClient, xid: str, branch_id: str) -> RpcSteps[bool]:
+    """Cancel a delayed message or notice; return False if it may have been sent."""
+    require_text("xid", xid)
+    require_text("branch_id", branch_id)
+    request = initiator_pb2.CancelDeliveryRequest(xid=xid, branch_id=branch_id)
+    return (yield from rpc_client.call(rpc.CANCEL_DELIVERY, request)).cancelled
+
+
+def decision(rpc_client: RpcClient, xid: str, cancel_if_unknown: bool) -> RpcSteps[DecisionStatus]:
+    """Return the decision for an xid, after cancelling it if unknown and requested."""
+    require_text("xid", xid)
+    request = initiator_pb2.GetDecisionRequest(xid=xid, cancel_if_unknown=cancel_if_unknown)
+    return _decision_status((yield from rpc_client.call(rpc.GET_DECISION, request)))
+
+
+def decisions(rpc_client: RpcClient, xids: Sequence[str]) -> RpcSteps[list[DecisionStatus]]:
+    """Return the decision for each xid."""
+    if isinstance(xids, str):
+        raise errors.InvalidRequest("xids: is a string; allowed: a list of strings")
+    for xid in xids:
+        require_text("xids", xid)
+    statuses: list[DecisionStatus] = []
+    for first in range(0, len(xids), PAGE_SIZE_MAX):
+        page = xids[first : first + PAGE_SIZE_MAX]
+        request = initiator_pb2.GetDecisionsRequest(xids=page)
+        reply = yield from rpc_client.call(rpc.GET_DECISIONS, request)
+        statuses += map(_decision_status, reply.decisions)
+    return statuses
+
+
+def _decision_status(reply: initiator_pb2.GetDecisionResponse) -> DecisionStatus:
+    return DecisionStatus(decision_of(reply.decision), reply.settled, reply.closed)
+
+
+def attempt(rpc_client: RpcClient, key: str) -> RpcSteps[Attempt]:
+    """Return the first attempt of an operation that is not cancelled.
+
+    An attempt begins only after the previous one was cancelled, so the cancelled attempts have no
+    gaps. A long outage can leave many of them, and an exponential search needs few requests.
+    """
+    require_text("key", key)
+    if re.search(r"~\d+$", key):
+        raise errors.InvalidRequest(
+            f"key: {key!r} is the xid of an attempt; allowed: a key that does not end in ~NUMBER"
+        )
+
+    def xid_of(number: int) -> str:
+        return key if number == 1 else f"{key}~{number}"
+
+    # The highest number that is cancelled, and the lowest one that is not; 0 before one is found.
+    cancelled, current, is_begun = 0, 0, False
+    while current != cancelled + 1:
+        number = (cancelled + current) // 2 if current else max(1, 2 * cancelled)
+        status = yield from decision(rpc_client, xid_of(number), cancel_if_unknown=False)
+        if status.decision is Decision.CANCEL:
+            cancelled = number
+        else:
+            current, is_begun = number, status.decision is not Decision.UNKNOWN
+    last = current if is_begun else cancelled
+    return Attempt(xid_of(current), xid_of(last) if last else "")
+
+
+def report(
+    rpc_client: RpcClient,
+    xid: str,
+    branch_id: str,
+    operation: Operation | str,
+    ok: Any,
+    refused: str | None,
+    *,
+    failed: bool = False,
+) -> RpcSteps[ReportResult]:
+    """Send the result of an operation that was answered with PENDING."""
+    require_text("xid", xid)
+    require_text("branch_id", branch_id)
+    reported: Operation = parse_enum(Operation, "operation", operation)
+    if refused is None:
+        result, expires_at_us, _ = encode_value(
+            ok, f"a report of {reported}", is_try=reported is Operation.TRY
+        )
+        answer = transaction_pb2.Answer(
+            ok=transaction_pb2.Answer.Ok(result=result, expires_at_us=expires_at_us)
+        )
+    elif ok is None:
+        answer = transaction_pb2.Answer(
+            refused=transaction_pb2.Answer.Refused(reason=shorten(refused), failed=failed)
+        )
+    else:
+        raise errors.InvalidRequest("ok, refused: both are given; allowed: one of them")
+    request = initiator_pb2.ReportBranchRequest(
+        xid=xid, branch_id=branch_id, operation=reported.wire, answer=answer
+    )
+    reply = yield from rpc_client.call(rpc.REPORT_BRANCH, request)
+    return ReportResult(decision_of(reply.decision), reply.accepted)
+
+
+def actions(rpc_client: RpcClient) -> RpcSteps[dict[str, set[Kind]]]:
+    """Return the kinds of each registered action."""
+    request = registry_pb2.ListParticipantsRequest()
+    reply = yield from rpc_client.call(rpc.LIST_PARTICIPANTS, request)
+    return {
+        f"{participant.name}.{action.verb}": {kind for kind in Kind if kind.number in action.kinds}
+        for participant in reply.participants
+        for action in participant.actions
+    }
+
+
+def ping(rpc_client: RpcClient) -> RpcSteps[float]:
+    """Return the seconds of one health check. Raises CoordinatorUnavailable if not SERVING."""
+    started_at = rpc_client.clock()
+    reply = yield from rpc_client.call(rpc.HEALTH, health.Request())
+    if reply.value != health.Status.SERVING:
+        status = health.Status(reply.value).name
+        raise errors.CoordinatorUnavailable(f"the coordinator at {rpc_client.endpoint} is {status}")
+    return rpc_client.clock() - started_at

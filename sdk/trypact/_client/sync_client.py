@@ -1,0 +1,314 @@
+"""The client for code without an event loop: the same RPC steps over synchronous gRPC."""
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Self, TypeVar, cast
+
+import grpc
+
+from trypact._client import requests
+from trypact._client.branches import Branch
+from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
+from trypact._client.propagation import Metadata, reject_nesting, require_incoming
+from trypact._client.routes import Route
+from trypact._client.rpc import (
+    CHANNEL_OPTIONS,
+    CLOSED,
+    CLOSED_IN_FLIGHT,
+    REQUEST_TIMEOUT_S,
+    RpcClient,
+    RpcSteps,
+    SendRequest,
+    Sleep,
+    connect,
+    failure_from_error,
+    logger,
+)
+from trypact._client.sync_transaction import SyncJoinedTransaction, SyncTransaction
+from trypact._enums import Kind, Operation, WaitUntil
+from trypact._outcome import Outcome
+from trypact._private_names import private_attribute
+from trypact._protocol.channels import Channel, Connector
+from trypact._protocol.metadata import token_metadata
+from trypact.errors import InvalidRequest
+from trypact.instrumentation import TransactionObserver, transaction_span
+
+ResultT = TypeVar("ResultT")
+
+
+class StandIn(NamedTuple):
+    """Replaces the clock and the network of all sync clients, which views create at import."""
+
+    # Receives the request timeout.
+    rpc_client: Callable[[float], RpcClient]
+    perform: Callable[[SendRequest | Sleep], Any]
+
+
+# One for each open `trypact.testing.SyncEnvironment`; the last applies.
+stand_ins: list[StandIn] = []
+
+
+class SyncClient:
+    """A client of one or several coordinators, for code without an event loop.
+
+    It has the same methods, arguments and errors as `Client`, without `await`. Any number of
+    threads can share a client. In a thread with a running event loop it raises InvalidRequest. With
+    gevent, call `grpc.experimental.gevent.init_gevent()` after `gevent.monkey.patch_all()`.
+
+        >>> with SyncClient("127.0.0.1:7000") as mine:
+        ...     outcome = mine.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
+        >>> str(outcome.state)
+        'confirmed'
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        *,
+        request_timeout: float = REQUEST_TIMEOUT_S,
+        observer: TransactionObserver | None = None,
+        installation: str = "",
+    ) -> None:
+        self._own_rpc_client = RpcClient(endpoint, request_timeout)
+        self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
+        self._observer = observer
+        self._lock = threading.Lock()
+        self._connections: dict[Route, _Connection] = {}
+        self._closed = threading.Event()
+
+    @property
+    def endpoint(self) -> str:
+        """The coordinators' addresses, as given."""
+        return self._own_rpc_client.endpoint
+
+    @property
+    def installation(self) -> str:
+        """The id of the installation; "" before the first response, and for a journal in memory."""
+        return self._connector.installation
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Disconnect. Calls in other threads fail with CoordinatorUnavailable."""
+        self._closed.set()
+        with self._lock:
+            connections, self._connections = self._connections, {}
+        for connection in connections.values():
+            connection.channel.close()
+
+    def execute(
+        self,
+        name: str,
+        branches: Sequence[Branch],
+        *,
+        xid: str | None = None,
+        timeout: float | None = None,
+        labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        wait_until: WaitUntil | str | None = None,
+        trace_parent: str = "",
+        independent: bool = False,
+    ) -> Outcome:
+        """Run a one-shot transaction; see `Client.execute`."""
+        if not independent:
+            reject_nesting()
+        begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+        steps = requests.execute(
+            self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
+        )
+        with transaction_span(self._observer, begin):
+            return self._run(steps)
+
+    def transaction(
+        self,
+        name: str,
+        *,
+        requires: Iterable[str] | None = None,
+        xid: str | None = None,
+        timeout: float | None = None,
+        labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        wait_until: WaitUntil | str | None = None,
+        trace_parent: str = "",
+        independent: bool = False,
+    ) -> SyncTransaction:
+        """Open an interactive transaction: `with client.transaction(...) as tx`."""
+        begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+        return SyncTransaction(
+            self._rpc_client,
+            begin,
+            xid is None,
+            wait_until,
+            self._observer,
+            independent,
+            requires,
+            run=self._run,
+        )
+
+    def joined(
+        self, metadata: Metadata | None = None, *, requires: Iterable[str] = ()
+    ) -> SyncJoinedTransaction:
+        """Join the transaction of an incoming call; see `Client.joined`."""
+        return SyncJoinedTransaction(
+            self._rpc_client, require_incoming(metadata), requires, run=self._run
+        )
+
+    def get(self, xid: str) -> Outcome:
+        """Return the current state of a transaction; see `Client.get`."""
+        return self._run(requests.get(self._rpc_client, xid))
+
+    def wait(
+        self,
+        xid: str,
+        wait_until: WaitUntil | str = WaitUntil.SETTLED,
+        *,
+        request_timeout: float | None = None,
+    ) -> Outcome:
+        """Wait until a transaction is settled, and return its outcome; see `Client.wait`."""
+        return self._run(requests.wait_for(self._rpc_client, xid, wait_until, request_timeout))
+
+    def decision(self, xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus:
+        """Return the decision for an xid; see `Client.decision`."""
+        return self._run(requests.decision(self._rpc_client, xid, cancel_if_unknown))
+
+    def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+        """Return the decision for each xid, in the same order; see `Client.decisions`."""
+        return self._run(requests.decisions(self._rpc_client, xids))
+
+    def cancel_delivery(self, xid: str, branch_id: str) -> bool:
+        """Cancel a message or notice with a `delay`; see `Client.cancel_delivery`."""
+        return self._run(requests.cancel_delivery(self._rpc_client, xid, branch_id))
+
+    def attempt(self, key: str) -> Attempt:
+        """Return the xid for an operation that may be tried again after it was cancelled."""
+        return self._run(requests.attempt(self._rpc_client, key))
+
+    def report(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        *,
+        ok: Any = None,
+        refused: str | None = None,
+        failed: bool = False,
+    ) -> ReportResult:
+        """Report the stored result of a pending operation; see `Client.report`."""
+        return self._run(
+            requests.report(self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed)
+        )
+
+    def actions(self) -> dict[str, set[Kind]]:
+        """Return the kinds of branches that each registered action serves; see `Client.actions`."""
+        return self._run(requests.actions(self._rpc_client))
+
+    def ping(self) -> float:
+        """Return the seconds of one round trip; see `Client.ping`."""
+        return self._run(requests.ping(self._rpc_client))
+
+    # ------------------------------------------------------------ I/O
+
+    @property
+    def _rpc_client(self) -> RpcClient:
+        own = self._own_rpc_client
+        return stand_ins[-1].rpc_client(own.request_timeout) if stand_ins else own
+
+    def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
+        _require_no_loop()
+        try:
+            step = next(steps)
+            while True:
+                if stand_ins and not self._closed.is_set():
+                    step = steps.send(stand_ins[-1].perform(step))
+                elif isinstance(step, Sleep):
+                    self._closed.wait(step.seconds)
+                    step = next(steps)
+                else:
+                    step = steps.send(self._send(step))
+        except StopIteration as done:
+            return cast("ResultT", done.value)
+
+    def _send(self, send: SendRequest) -> Any:
+        connection = self._connection(send.route)
+        if connection is None:
+            return CLOSED
+        try:
+            call = connection.channel.unary_unary(
+                send.rpc.path, type(send.request).SerializeToString, send.rpc.response.FromString
+            )
+            return call(send.request, timeout=send.timeout, metadata=token_metadata())
+        except grpc.RpcError as error:
+            if self._closed.is_set() and error.code() is grpc.StatusCode.CANCELLED:
+                return CLOSED_IN_FLIGHT
+            return failure_from_error(error)
+        except ValueError:
+            # Another thread has closed the channel.
+            return CLOSED
+        except Exception as error:
+            return failure_from_error(error)
+        finally:
+            with self._lock:
+                connection.calls_in_flight -= 1
+
+    def _connection(self, route: Route) -> "_Connection | None":
+        """Return the connection for one call; None if the client is closed."""
+        with self._lock:
+            if self._closed.is_set():
+                return None
+            connection = self._connections.get(route)
+            if connection is None:
+                _require_gevent_support()
+                self._close_retired()
+                connection = _Connection(connect(Channel, self._connector, route.address))
+                self._connections[route] = connection
+            connection.calls_in_flight += 1
+            return connection
+
+    def _close_retired(self) -> None:
+        for route, connection in list(self._connections.items()):
+            if route.retired and connection.calls_in_flight == 0:
+                del self._connections[route]
+                connection.channel.close()
+
+
+class _Connection:
+    """The channel of one route."""
+
+    def __init__(self, channel: Channel) -> None:
+        self.channel = channel
+        self.calls_in_flight = 0
+
+
+def _require_no_loop() -> None:
+    """Raise InvalidRequest if this thread runs an event loop, which the call would block."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise InvalidRequest(
+        "a SyncClient would block the running event loop; use trypact.Client in coroutines, or "
+        "call the SyncClient in a thread (asyncio.to_thread)"
+    )
+
+
+def _require_gevent_support() -> None:
+    """Raise InvalidRequest if gevent has patched this process but not gRPC.
+
+    Each call would block all greenlets of the process, because gRPC does not use Python's sockets.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("socket"):
+        return
+    # gRPC has no public flag for this.
+    core = sys.modules.get("grpc._cython.cygrpc", grpc)
+    if private_attribute(core, "g_gevent_activated", "init_gevent() is not checked") is False:
+        raise InvalidRequest(
+            "gevent has patched this process, so a call would block all greenlets; call "
+            "grpc.experimental.gevent.init_gevent() after gevent.monkey.patch_all()"
+        )

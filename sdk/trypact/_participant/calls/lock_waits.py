@@ -1,0 +1,74 @@
+"""Keeps the calls that wait for a locked row from occupying all workers and connections.
+
+Calls wait for locks for seconds, so that a hot row serves them in turn. Once such a wait has
+failed, waits are short, and the calls wait in the coordinator instead. See
+docs/decisions/0046-short-waits-while-a-row-is-locked.md.
+"""
+
+import math
+import random
+from collections.abc import Container
+
+from trypact._call import IncomingCall
+from trypact._database.time_limits import LONG_LOCK_WAIT_MS, SHORT_LOCK_WAIT_MS
+from trypact._enums import Operation
+from trypact.errors import RetryLater
+from trypact.fence._rules import Key, key_of
+
+# Waits are short for this long after a long wait has failed.
+SHORT_WAITS_S = 15.0
+# Meanwhile one waiter gets a long wait at this interval, to find out whether the lock remains.
+PROBE_INTERVAL_S = 5.0
+# The part of a call's remaining time for one lock. PostgreSQL can wait twice for a row: for the
+# first place in its queue, and then for its holder.
+_LOCK_SHARE = 0.45
+_WAITERS_MAX = 50_000
+# With the coordinator's own back-off, a lock of 10 s would make a Confirm stuck.
+_DELAYS_S = (1, 2, 4, 8, 10)
+
+
+def retry_of_waiter(attempt: int) -> RetryLater:
+    """Return the answer to a waiter. After an outage, the coordinator would slow all calls down."""
+    delay_s = _DELAYS_S[min(attempt, len(_DELAYS_S)) - 1] * random.uniform(0.5, 1.5)  # noqa: S311
+    return RetryLater(delay_s, "the call needs a lock that another local transaction holds")
+
+
+class LockWaits:
+    """The waiters of one database, which are the calls that have had a lock timeout."""
+
+    def __init__(self) -> None:
+        self._waiters: dict[Key, Operation] = {}
+        self._admitted: set[Key] = set()
+        self.short_until = self._probe_at = -math.inf
+
+    def is_waiter(self, call: IncomingCall, now: float) -> bool:
+        """Whether a call has failed to get a lock that is probably still held."""
+        return now < self.short_until and self._waiters.get(key_of(call)) is call.operation
+
+    def admit(self, waiter: IncomingCall, unanswered: Container[Key], workers: int) -> bool:
+        """Return whether a waiter may run again; waiters get half of the workers."""
+        self._admitted = {key for key in self._admitted if key in unanswered}
+        if len(self._admitted) < workers / 2:
+            self._admitted.add(key_of(waiter))
+        return key_of(waiter) in self._admitted
+
+    def limit_ms(self, call: IncomingCall, now: float, remaining_s: float) -> int:
+        """Return how long a call that starts now may wait for a lock. Any thread may call it."""
+        if now < self.short_until:
+            if now < self._probe_at or not self.is_waiter(call, now):
+                return SHORT_LOCK_WAIT_MS
+            self._probe_at = now + PROBE_INTERVAL_S
+        return math.ceil(min(remaining_s * _LOCK_SHARE * 1_000, LONG_LOCK_WAIT_MS))
+
+    def note_failed_batch(self, started_at: float, now: float) -> None:
+        """Record a failed batch on MySQL, whose shortest wait of a second counts as a long one."""
+        if now - started_at >= 1:
+            self.short_until = now + SHORT_WAITS_S
+
+    def note_timeout(self, call: IncomingCall, now: float) -> None:
+        """Record that a call has not got a lock within its limit."""
+        if now >= self.short_until or len(self._waiters) >= _WAITERS_MAX:
+            self._waiters.clear()
+        self._waiters[key_of(call)] = call.operation
+        if call.lock_wait_ms > SHORT_LOCK_WAIT_MS:
+            self.short_until = now + SHORT_WAITS_S

@@ -1,0 +1,558 @@
+"""Runs a participant's calls on a limited number of workers.
+
+A worker is a thread, or for async handlers a greenlet in a task of the event loop. So no code below
+the scheduler is async. It owns the tasks, and a client that disconnects cancels none of them.
+
+Calls of one branch run one after another. A repeated call joins the running one and gets its
+answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
+has not started in time is returned to the coordinator, which calls again after its back-off.
+
+The calls of each handler wait in a queue of their own, and a free worker goes to the queue with the
+fewest running calls. While the calls of a queue have stalled, a queue without a running call may
+use a spare worker. So a slow handler delays neither other actions nor its own Confirms.
+
+Calls that may share a local transaction wait in one queue, and a batch contains all calls that
+arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
+`BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
+With a `batch_delay`, the next batch also collects calls for as long as the previous one took
+(docs/decisions/0025-one-path-for-a-call.md). The `BatchKey` of a queue limits the size of its
+batches, and decides whether the other calls leave a batch in which one call hangs.
+
+The calls that a batch has not started form the next batch. No newer call joins them, because a
+sorted batch could otherwise leave out the same calls each time.
+
+Several databases share the workers, and each has queues of its own. The calls to a database that
+has stalled no longer count as workers of the others, so that it does not stop them.
+"""
+
+import asyncio
+import logging
+import math
+import threading
+from asyncio import AbstractEventLoop, TimerHandle
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple, TypeVarTuple
+
+from trypact._call import Answer, IncomingCall
+from trypact._database.errors import causes, is_lock_timeout
+from trypact._database.time_limits import TURN_MAX_MS
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.databases import DatabaseChosen, OtherFence
+from trypact._participant.calls.forms import BatchKey
+from trypact._participant.calls.lock_waits import LockWaits, retry_of_waiter
+from trypact._participant.calls.runner import Runner
+from trypact._threads import in_own_thread
+from trypact.errors import FenceUnavailable, RetryLater
+from trypact.fence._rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY, CallResult, Key, key_of
+
+logger = logging.getLogger("trypact.participant")
+
+# Maximum number of unanswered calls of a stream, of all unary RPCs, or of a route. A stream pauses
+# above it; other calls are rejected, and the coordinator retries them.
+CALLS_MAX = 1024
+# How long queued calls wait for the running batch before the next one starts beside it.
+BATCH_WAIT_MAX_S = 0.2
+# While the worker threads are busy, the event loop collects their results at this interval. Waking
+# it for each call would cost two switches between threads.
+COLLECT_INTERVAL_S = 0.005
+
+# Timeouts of queued and running calls are checked at this interval.
+TIMEOUT_CHECK_INTERVAL_S = 0.5
+# A database has stalled if it has running calls, and none has succeeded for this long.
+STALL_S = 0.5
+# A queue has stalled if none of its running calls has ended for this part of that time.
+_QUEUE_STALL_SHARE = 0.2
+# A handler that still runs in its batch after this time hangs. A wait for a lock ends earlier.
+_HANGING_S = 1.25 * TURN_MAX_MS / 1_000
+
+
+class Overloaded(RetryLater):
+    """No worker was free in time to start the call."""
+
+    def __init__(self) -> None:
+        super().__init__(0.0, "the participant is busy and has not started the call")
+
+
+# Receives the answer to a call, or its error. Called on the event loop's thread.
+ResultCallback = Callable[[Answer | BaseException], None]
+ContextFactory = Callable[[], AbstractContextManager[object]]
+ArgumentsT = TypeVarTuple("ArgumentsT")
+
+
+# The part of its timeout that a call can wait. The rest is for the handler and the answer.
+# Otherwise a busy participant would answer each call just after its timeout.
+WAITING_SHARE = 0.5
+
+
+class _QueuedCall(NamedTuple):
+    call: IncomingCall
+    on_result: ResultCallback
+    # When to return it to the coordinator unless it has started, by the event loop's clock.
+    start_before: float
+    # Whether an earlier batch has ended without starting it.
+    is_left_over: bool = False
+
+
+_Finished = tuple[_QueuedCall, CallResult | BaseException]
+
+
+class _Database:
+    """The local transactions that run in one database."""
+
+    def __init__(self) -> None:
+        self.running = 0
+        # The last success, or else the start of the first running call.
+        self.progressed_at = 0.0
+        self.lock_waits = LockWaits()
+
+
+class _Queue:
+    """The calls of one database with one batch key, or the individual calls of one handler."""
+
+    def __init__(self, database: _Database, batch_key: BatchKey | None, batch_size: int) -> None:
+        self.database = database
+        self.batch_key = batch_key
+        # The largest number of calls that a worker takes at once.
+        self.size = min(batch_size, batch_key.calls_max) if batch_key else 1
+        self.running = 0
+        # The last end of a call, or else the start of the first running call.
+        self.progressed_at = 0.0
+        self.calls: deque[_QueuedCall] = deque()
+        # While it is set, the next batch waits for more calls, unless it is full.
+        self.delay: TimerHandle | None = None
+        # The running batch that the next one waits for.
+        self.blocking: _Batch | None = None
+
+    def next_size(self) -> int:
+        """Return the number of calls that the next worker takes."""
+        size = min(self.size, len(self.calls))
+        if self.batch_key and size > 1:
+            free_bytes = self.batch_key.payload_bytes_max
+            # An iterator would fail on a worker's thread when the event loop appends a call.
+            for n in range(size):
+                queued = self.calls[n]
+                free_bytes -= len(queued.call.payload)
+                if free_bytes < 0 or queued.is_left_over != self.calls[0].is_left_over:
+                    return max(n, 1)
+        return size
+
+    def has_full_batch(self) -> bool:
+        return len(self.calls) >= self.size or self.next_size() < len(self.calls)
+
+    def end_delay(self) -> None:
+        if self.delay is not None:
+            self.delay.cancel()
+            self.delay = None
+
+
+class _Batch(NamedTuple):
+    """A running batch."""
+
+    queue: _Queue
+    # The calls that wait for its results.
+    queued: list[_QueuedCall]
+    started_at: float
+
+
+class Scheduler:
+    """The worker threads or tasks of one participant, and its queued calls.
+
+    Args:
+        runner: runs the calls.
+        loop: the event loop; all methods run on its thread, except for the handlers.
+        threads: runs blocking handlers; by default, a pool with the participant's workers.
+        context: returns the context manager that surrounds a call or a batch.
+    """
+
+    def __init__(
+        self,
+        runner: Runner,
+        loop: AbstractEventLoop,
+        threads: Executor | None = None,
+        context: ContextFactory = nullcontext,
+    ) -> None:
+        self._context = context
+        self._runner = runner
+        self._loop = loop
+        self._has_long_waits = not runner.databases.first.has_short_lock_waits
+        self._name = runner.actions.participant
+        self._spare_workers = runner.workers // 2
+        size = runner.databases.threads(runner.workers + self._spare_workers)
+        self._threads = threads or ThreadPoolExecutor(size, f"{self._name}-handler")
+        self._on_loop = loop.call_soon if runner.is_async else loop.call_soon_threadsafe
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._databases: defaultdict[str, _Database] = defaultdict(_Database)
+        self._stalled: set[_Database] = set()
+        # By database, and batch key or handler. Equally busy queues take turns, in this order.
+        self._queues: dict[tuple[str, Hashable], _Queue] = {}
+        # Worker threads take their next individual call themselves, so removals need this lock.
+        self._removal = threading.Lock()
+        # The results of worker threads, and whether the event loop is about to collect them.
+        self._finished: deque[_Finished] = deque()
+        self._collects = False
+        # For each branch with a queued or running call: its later calls, which wait for that one.
+        self._branches: dict[Key, deque[_QueuedCall]] = {}
+        # The running batches that have an `on_hanging`, by their `id`.
+        self._watched: dict[int, tuple[_Batch, Callable[[IncomingCall], None]]] = {}
+        self._timeout_check: TimerHandle | None = None
+        # Running local transactions.
+        self._running = 0
+        self._start_scheduled = False
+        self._closed = False
+
+    def submit(self, call: IncomingCall, on_result: ResultCallback) -> None:
+        """Queue a call. `on_result` receives its answer."""
+        timeout_ms = call.timeout_ms
+        waits_s = timeout_ms / 1000 * WAITING_SHARE if timeout_ms else math.inf
+        self._add(_QueuedCall(call, on_result, self._loop.time() + waits_s))
+        self._schedule_start()
+        self._schedule_timeout_check()
+
+    async def close(self, grace: float = 0.0) -> None:
+        """Start no further calls, and wait for the running ones. Repeated calls have no effect.
+
+        Threads cannot be interrupted, so this waits until they end. Async handlers that still run
+        after `grace` seconds are cancelled, which rolls back their local transactions. The
+        coordinator retries their calls.
+        """
+        self._closed = True
+        for queue in self._queues.values():
+            queue.end_delay()
+        if self._timeout_check is not None:
+            self._timeout_check.cancel()
+        if self._tasks:
+            _, late = await asyncio.wait(self._tasks, timeout=grace)
+            if late:
+                logger.warning(
+                    "%s is stopping: cancelling %d handlers after %s s",
+                    self._name,
+                    len(late),
+                    grace,
+                )
+                for task in late:
+                    task.cancel()
+                await asyncio.wait(late)
+        await in_own_thread(self._threads.shutdown)
+
+    def _add(self, queued: _QueuedCall) -> None:
+        """Queue a call, or have it wait for an earlier call of its branch."""
+        call = queued.call
+        lock_waits = self._databases[queued.call.database].lock_waits
+        key = key_of(call)
+        now = self._loop.time()
+        is_waiter = lock_waits.is_waiter(call, now)
+        if key in self._branches:
+            self._branches[key].append(queued)
+        elif is_waiter and not lock_waits.admit(call, self._branches, self._runner.workers):
+            _notify(queued, retry_of_waiter(queued.call.attempt))
+        else:
+            self._branches[key] = deque()
+            # On MySQL, a batch with a new waiter would keep its other rows locked for a second.
+            alone = is_waiter or (now < lock_waits.short_until and self._has_long_waits)
+            batch_key = None if alone else self._runner.batch_key(queued.call)
+            self._queue_for(queued, batch_key).calls.append(queued)
+
+    def _end(self, queued: _QueuedCall) -> list[_QueuedCall]:
+        """Return the calls that the result of a call answers: it and its repetitions."""
+        answered = [queued]
+        for other in self._branches.pop(key_of(queued.call)):
+            if _operation_of(other) == _operation_of(queued):
+                answered.append(other)
+            else:
+                self._add(other)
+        return answered
+
+    def _drop(self, queued: _QueuedCall) -> None:
+        """Return a queued call to the coordinator, because it has waited too long."""
+        for other in self._branches.pop(key_of(queued.call)):
+            self._add(other)
+        _notify(queued, Overloaded())
+
+    def _queue_for(self, queued: _QueuedCall, batch_key: BatchKey | None) -> _Queue:
+        call = queued.call
+        database = queued.call.database
+        key = (database, (call.action, call.operation) if batch_key is None else batch_key)
+        if key not in self._queues:
+            self._queues[key] = _Queue(
+                self._databases[database], batch_key, self._runner.batch_size
+            )
+        return self._queues[key]
+
+    def _schedule_start(self) -> None:
+        # In the next iteration of the loop, so that all calls of one message form one batch.
+        if not self._start_scheduled:
+            self._start_scheduled = True
+            self._loop.call_soon(self._start)
+
+    def _start(self) -> None:
+        """Start queued calls while there are free workers."""
+        self._start_scheduled = False
+        while not self._closed and (queue := self._next_queue()):
+            queued = self._take(queue)
+            if not queued:
+                continue
+            self._running += 1
+            for each in (queue, queue.database):
+                each.running += 1
+                if each.running == 1:
+                    each.progressed_at = self._loop.time()
+            if queue.batch_key:
+                self._start_batch(_Batch(queue, queued, self._loop.time()), queue.batch_key)
+            else:
+                self._start_worker(self._run_individually, queue, queued[0])
+
+    def _next_queue(self) -> _Queue | None:
+        """Return the queue whose turn it is, if a worker is free for it."""
+        busy = self._running - sum(database.running for database in self._stalled)
+        stalled_at = self._loop.time() - STALL_S * _QUEUE_STALL_SHARE
+        has_stall = any(q.running and q.progressed_at <= stalled_at for q in self._queues.values())
+        ready = [(key, queue) for key, queue in self._queues.items() if self._is_ready(queue)]
+        for key, queue in sorted(ready, key=lambda each: each[1].running):
+            spare = self._spare_workers if has_stall and not queue.running else 0
+            # A slow server with many databases must not get all connections for each of them.
+            is_waiting = queue.database.running and queue.database in self._stalled
+            if (self._running if is_waiting else busy) < self._runner.workers + spare:
+                self._queues[key] = self._queues.pop(key)
+                return queue
+        return None
+
+    def _is_ready(self, queue: _Queue) -> bool:
+        if not queue.calls or queue.blocking is not None:
+            return False
+        return queue.delay is None or queue.has_full_batch()
+
+    def _take(self, queue: _Queue) -> list[_QueuedCall]:
+        """Remove and return the first calls of a queue; drop those that have waited too long."""
+        with self._removal:
+            first = [queue.calls.popleft() for _ in range(queue.next_size())]
+        now = self._loop.time()
+        for queued in first:
+            if queued.start_before <= now:
+                self._drop(queued)
+        taken = [queued for queued in first if queued.start_before > now]
+        # Several calls together have a limit of their own.
+        return [self._limit_waits(taken[0], now)] if len(taken) == 1 else taken
+
+    def _limit_waits(self, queued: _QueuedCall, now: float) -> _QueuedCall:
+        """Return a starting call with its limit for lock waits, which end before its timeout."""
+        call = queued.call
+        remaining_s = queued.start_before - now + call.timeout_ms / 1000 * (1 - WAITING_SHARE)
+        limit_ms = self._databases[call.database].lock_waits.limit_ms(call, now, remaining_s)
+        return queued._replace(call=call._replace(lock_wait_ms=limit_ms))
+
+    def _start_batch(self, batch: _Batch, key: BatchKey) -> None:
+        batch.queue.end_delay()
+        if self._runner.batch_size > 1:
+            batch.queue.blocking = batch
+        if key.sorts_payloads:
+            batch.queued.sort(key=lambda one: one.call.payload)
+        if key.on_hanging and len(batch.queued) > 1:
+            self._watched[id(batch)] = batch, key.on_hanging
+        wait_s = key.duration_s + BATCH_WAIT_MAX_S
+        timer = self._loop.call_later(wait_s, self._on_slow_batch, batch.queue)
+        self._start_worker(self._run_batch, batch, timer)
+
+    def _start_worker(self, work: Callable[[*ArgumentsT], None], *arguments: *ArgumentsT) -> None:
+        """Run a blocking function on a thread, or for an async fence in the greenlet of a task."""
+        if not self._runner.is_async:
+            self._threads.submit(work, *arguments)
+            return
+        from sqlalchemy.util import greenlet_spawn
+
+        task = self._loop.create_task(greenlet_spawn(work, *arguments))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _after_delay(self, queue: _Queue) -> None:
+        queue.delay = None
+        self._start()
+
+    def _on_slow_batch(self, queue: _Queue) -> None:
+        queue.blocking = None
+        self._start()
+
+    # ------------------------------------------------------------ on a worker
+
+    def _run_individually(self, queue: _Queue, queued: _QueuedCall | None) -> None:
+        """Run a call, and further ones of its queue until a less busy queue waits."""
+        while queued is not None:
+            self._finished += self._run([queued], is_batch=False)
+            # A task would pass its context variables on to the next call.
+            queued = None if self._runner.is_async else self._next_individual(queue)
+            if queued is not None and not self._collects:
+                self._collects = True
+                loop = self._loop
+                loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, None)
+        self._on_loop(self._collect, queue)
+
+    def _next_individual(self, queue: _Queue) -> _QueuedCall | None:
+        with self._removal:
+            calls = queue.calls
+            now = self._loop.time()
+            queue.progressed_at = now
+            if self._closed or not calls or calls[0].start_before <= now:
+                return None
+            for other in list(self._queues.values()):
+                if other.running < queue.running and self._is_ready(other):
+                    return None
+            return self._limit_waits(calls.popleft(), now)
+
+    def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
+        finished = self._run(batch.queued.copy(), is_batch=True)
+        self._on_loop(self._on_batch_done, batch, timer, finished)
+
+    def _run(self, queued: Sequence[_QueuedCall], *, is_batch: bool) -> list[_Finished]:
+        try:
+            with self._context():
+                results = self._runner.run([one.call for one in queued], is_batch=is_batch)
+            return list(zip(queued, results, strict=True))
+        except BaseException as error:  # without a result the coordinator would wait
+            if len(queued) == 1 or isinstance(error, FenceUnavailable | OtherFence):
+                return [(one, error) for one in queued]
+            message = "a batch of %d calls failed; they run individually: %r"
+            logger.error(message, len(queued), error)
+            return [(one, RUN_INDIVIDUALLY) for one in queued]
+
+    # ------------------------------------------------------------ on the event loop
+
+    def _collect(self, ended: _Queue | None) -> None:
+        if ended is None:
+            self._collects = False
+        finished = [self._finished.popleft() for _ in range(len(self._finished))]
+        self._on_results(finished, ended)
+
+    def _on_batch_done(self, batch: _Batch, timer: TimerHandle, finished: list[_Finished]) -> None:
+        timer.cancel()
+        queue, queued, started_at = batch
+        self._watched.pop(id(batch), None)
+        if len(queued) < len(finished):
+            finished = [(one, result) for one, result in finished if one is queued[0]]
+        has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
+        if has_failed and self._has_long_waits:
+            queue.database.lock_waits.note_failed_batch(started_at, self._loop.time())
+        if queue.blocking is batch:
+            queue.blocking = None
+            accumulates = self._runner.batch_delay and not self._closed
+            # With concurrent transactions, more calls arrive soon.
+            if accumulates and len({one.call.xid for one in queued}) > 1:
+                # A long batch shows a high load.
+                delay_s = min(self._loop.time() - started_at, self._runner.batch_delay)
+                queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
+        self._on_results(finished, queue)
+
+    def _queue_first(self, left_over: Sequence[_QueuedCall]) -> None:
+        """Put the calls that a batch has not started before all other calls, in their order."""
+        for queued in reversed(left_over):
+            # The batch may have shown that the call's handler cannot share a transaction.
+            queue = self._queue_for(queued, self._runner.batch_key(queued.call))
+            queue.end_delay()
+            with self._removal:
+                queue.calls.appendleft(queued._replace(is_left_over=True))
+
+    def _on_results(self, results: Iterable[_Finished], ended: _Queue | None) -> None:
+        """Start the next calls, and answer these calls and the repeated ones that joined them.
+
+        `ended` is the queue whose worker has become free, if one has.
+        """
+        now = self._loop.time()
+        if ended is not None:
+            self._running -= 1
+            ended.running -= 1
+            ended.database.running -= 1
+            ended.progressed_at = now
+        answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
+        left_over = []
+        for queued, result in results:
+            if result is RUN_IN_NEXT_BATCH:
+                left_over.append(queued)
+                continue
+            if result is RUN_INDIVIDUALLY:
+                self._queue_for(queued, None).calls.append(queued)
+                continue
+            database = self._databases[queued.call.database]
+            answer = result
+            if not isinstance(result, BaseException) or isinstance(result, DatabaseChosen):
+                database.progressed_at = now
+                self._stalled.discard(database)
+            elif any(map(is_lock_timeout, causes(result))):
+                database.lock_waits.note_timeout(queued.call, now)
+                if not isinstance(result, RetryLater):
+                    answer = retry_of_waiter(queued.call.attempt)
+            answers += [(answered, answer) for answered in self._end(queued)]
+        self._queue_first(left_over)
+        # The next calls run while the answers are sent.
+        self._start()
+        for queued, answer in answers:
+            _notify(queued, answer)
+
+    # ------------------------------------------------------------ timeouts
+
+    def _schedule_timeout_check(self) -> None:
+        # One timer for all calls costs less than a timer for each.
+        if self._timeout_check is None and not self._closed:
+            self._timeout_check = self._loop.call_later(
+                TIMEOUT_CHECK_INTERVAL_S, self._check_timeouts
+            )
+
+    def _check_timeouts(self) -> None:
+        """Drop the calls that have waited too long, and report overdue handlers."""
+        self._timeout_check = None
+        self._runner.running.report_overdue()
+        self._leave_hanging_batches()
+        now = self._loop.time()
+        running = (each for each in self._databases.values() if each.running)
+        self._stalled.update(each for each in running if now - each.progressed_at >= STALL_S)
+        for waiting in self._branches.values():
+            for queued in _remove_late(waiting, now):
+                _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
+        for key, queue in list(self._queues.items()):
+            if not (queue.calls or queue.running or queue.delay):
+                del self._queues[key]
+            with self._removal:
+                late = _remove_late(queue.calls, now)
+            for queued in late:
+                self._drop(queued)
+        self._start()
+        if self._branches:
+            self._schedule_timeout_check()
+
+    def _leave_hanging_batches(self) -> None:
+        """Queue the calls that share a batch with a hanging handler again, as individual calls."""
+        if not self._watched:
+            return
+        hanging = self._runner.running.running_for(_HANGING_S)
+        for batch, on_hanging in list(self._watched.values()):
+            cause = next((one for one in batch.queued if key_of(one.call) in hanging), None)
+            if cause is None:
+                continue
+            on_hanging(cause.call)
+            for queued in batch.queued:
+                if queued is not cause:
+                    self._queue_for(queued, None).calls.append(queued)
+            batch.queued[:] = [cause]
+            del self._watched[id(batch)]
+
+
+def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
+    """Remove and return the calls that have waited too long."""
+    late = [queued for queued in calls if queued.start_before <= now]
+    if late:
+        others = [queued for queued in calls if queued.start_before > now]
+        calls.clear()
+        calls.extend(others)
+    return late
+
+
+def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str]:
+    call = queued.call
+    return call.action, call.kind, call.operation, call.rehearsal, call.database
+
+
+def _notify(queued: _QueuedCall, result: Answer | BaseException) -> None:
+    try:
+        queued.on_result(result)
+    except Exception:  # the other calls of the batch still need their answers
+        logger.exception("the answer to a call of %s was not sent", queued.call.xid)

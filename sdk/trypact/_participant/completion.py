@@ -1,0 +1,269 @@
+"""Completes PENDING operations, from any process that has the fence's database.
+
+    completer = payments.completer(client)
+
+    completer.complete(xid, branch_id, "try", Paid(receipt))  # with a result only
+    completer.refuse(xid, branch_id, "try", "CARD_DECLINED")  # as refused
+    completer.run(xid, branch_id, "try", lambda connection: ...)  # with further writes
+
+Each method writes the effect and the fence row in one local transaction, and then reports the
+result to the coordinator. The report only saves time: if it is lost, the coordinator calls the
+participant again, and the fence returns the result.
+"""
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from trypact._call import PENDING, Ok, Refused, decode_result, encode_checked
+from trypact._client.outcome import ReportResult
+from trypact._enums import Decision, Operation
+from trypact._participant.handlers.sessions import blocking_handler
+from trypact._participant.handlers.signatures import is_async_def
+from trypact._replays import handling
+from trypact._threads import in_own_thread
+from trypact.errors import (
+    CancelledBeforeCompletion,
+    CoordinatorUnavailable,
+    OutcomeUnknown,
+    ParticipantError,
+    Refuse,
+    UnknownTransaction,
+)
+from trypact.fence._fence import Fence
+from trypact.fence._store import HandleT
+
+if TYPE_CHECKING:
+    from trypact._client.async_client import Client
+    from trypact._client.sync_client import SyncClient
+
+logger = logging.getLogger("trypact.participant")
+
+# Writes the effect of a pending operation with the fence's open connection. Returns the result, or
+# raises Refuse.
+Effect = Callable[[Any], Any]
+
+# These errors of a report are only logged, because the completion has committed. The transaction
+# is unknown in a run of `trypact conformance`.
+_REPORT_ERRORS = (CoordinatorUnavailable, OutcomeUnknown, UnknownTransaction)
+
+
+class CompletionResult(NamedTuple):
+    """The result of completing a PENDING operation in the service's own database."""
+
+    operation: Operation
+    # The coordinator's reply to the report. None if the report was lost; the coordinator then calls
+    # the participant again.
+    reported: ReportResult | None
+
+
+class PendingCompleter:
+    """Completes PENDING operations and reports them; see `Participant.completer`.
+
+    If the operation is not pending, all methods raise one of three errors:
+
+    * CompletionTooEarly: its handler has not committed yet. Repeat the completion later.
+    * AlreadyCompleted: an earlier completion has succeeded. Do not repeat it.
+    * CancelledBeforeCompletion: the decision is Cancel. Do not repeat it. The error's `completed`
+      is True if the effect has been written, so that the Cancel undoes it.
+
+    They raise FenceUnavailable if the database does not respond. An unavailable coordinator is not
+    an error; the result's `reported` is then None.
+
+    >>> try:
+    ...     inventory.completer(sync_client).refuse("order-17", "charge", "try", "CARD_DECLINED")
+    ... except errors.CompletionTooEarly:
+    ...     print("503, so that the provider repeats its webhook")
+    503, so that the provider repeats its webhook
+    """
+
+    def __init__(self, fence: Fence, client: "SyncClient") -> None:
+        self._fence = fence
+        self._client = client
+
+    def complete(
+        self, xid: str, branch_id: str, operation: Operation | str, result: object = None
+    ) -> CompletionResult:
+        """Complete an operation with a result, without further writes."""
+        return self.run(xid, branch_id, operation, lambda connection: result)
+
+    def refuse(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        reason: str,
+        text: str | None = None,
+        *,
+        undo: Effect | None = None,
+    ) -> CompletionResult:
+        """Complete an operation as refused; `reason` and `text` are those of `Refuse`.
+
+        The Cancel of a refused Try then undoes its writes. Where no Cancel follows, `undo` runs
+        instead, with the fence's open connection: for a pivot, a step after it, a step without a
+        compensation, and any operation but Try. Such a Try cannot be refused without `undo`, and
+        stays pending after the ParticipantError.
+        """
+        pending = _Pending(xid, branch_id, Operation(operation))
+        return self._complete(pending, _refusing(Refuse(reason, text)), undo)
+
+    def run(
+        self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
+    ) -> CompletionResult:
+        """Run an effect, and complete the operation with its result.
+
+        Args:
+            xid: the transaction.
+            branch_id: the branch.
+            operation: the pending operation: "try", "confirm", "cancel" or "deliver". A late
+                completion of a Try never completes its Cancel.
+            effect: a function of the fence's open connection. Its writes are committed together
+                with the completion. It returns the result, which may be Reserved for the Try of a
+                tcc branch, or raises Refuse. A refusal rolls these writes back if a Cancel follows,
+                and commits them otherwise: for a pivot, a step without a compensation, and any
+                operation but Try. For such a Try they must undo its writes, so a refusal without
+                any write raises ParticipantError. Any other exception is raised here too, and the
+                operation stays PENDING.
+        """
+        return self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+
+    def _complete(
+        self, pending: "_Pending", effect: Effect, undo: Effect | None = None
+    ) -> CompletionResult:
+        outcome = pending.commit(self._fence, effect, undo)
+        try:
+            return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
+        except _REPORT_ERRORS as error:
+            return pending.unreported(error)
+
+
+class AsyncPendingCompleter:
+    """The async version of `PendingCompleter`, with the same methods and errors.
+
+    If the fence is not async, the local transaction runs on a thread.
+
+    >>> rows = fence.SqlAlchemyFence(engine)
+    >>> rows.create_tables()
+    >>> office = Participant("office", fence=rows)
+    >>> @office.message("approve")
+    ... def approve(call, connection):
+    ...     return PENDING  # until a person has decided
+    >>> async with trypact.testing.Environment([office]) as env:
+    ...     _ = await env.execute("loan", [message("office.approve")], xid="loan-1")
+    ...     await env.advance(seconds=1)
+    ...     done = await office.completer(env).complete("loan-1", "approve", "deliver")
+    >>> done.operation
+    <Operation.DELIVER: 'deliver'>
+    """
+
+    def __init__(self, fence: Fence, client: "Client") -> None:
+        self._fence = fence
+        self._client = client
+
+    async def complete(
+        self, xid: str, branch_id: str, operation: Operation | str, result: object = None
+    ) -> CompletionResult:
+        """Complete an operation with a result, without further writes."""
+        return await self.run(xid, branch_id, operation, lambda connection: result)
+
+    async def refuse(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        reason: str,
+        text: str | None = None,
+        *,
+        undo: Effect | None = None,
+    ) -> CompletionResult:
+        """Complete an operation as refused; see `PendingCompleter.refuse`."""
+        pending = _Pending(xid, branch_id, Operation(operation))
+        return await self._complete(pending, _refusing(Refuse(reason, text)), undo)
+
+    async def run(
+        self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
+    ) -> CompletionResult:
+        """Run an effect, and complete the operation with its result; see `PendingCompleter.run`.
+
+        With an async fence, the effect is an `async def`.
+        """
+        return await self._complete(_Pending(xid, branch_id, Operation(operation)), effect)
+
+    async def _complete(
+        self, pending: "_Pending", effect: Effect, undo: Effect | None = None
+    ) -> CompletionResult:
+        with self._client._paused():  # noqa: SLF001 (own class)
+            if self._fence.is_async:
+                from sqlalchemy.util import greenlet_spawn
+
+                outcome = await greenlet_spawn(pending.commit, self._fence, effect, undo)
+            else:
+                outcome = await in_own_thread(lambda: pending.commit(self._fence, effect, undo))
+        try:
+            reported = await self._client.report(*pending, **_report_of(outcome))
+        except _REPORT_ERRORS as error:
+            return pending.unreported(error)
+        return pending.reported(outcome, reported)
+
+
+def _refusing(refusal: Refuse) -> Effect:
+    def refuse(connection: object) -> object:
+        raise refusal
+
+    return refuse
+
+
+class _Pending(NamedTuple):
+    """The operation to complete, and the steps that both completers share."""
+
+    xid: str
+    branch_id: str
+    operation: Operation
+
+    def commit(self, fence: Fence[HandleT], effect: Effect, undo: Effect | None) -> Ok | Refused:
+        """Run the effect, and complete the operation. Raises TypeError for a wrong function."""
+        run = self._blocking(fence, effect)
+
+        def encoded(connection: HandleT) -> bytes:
+            return _encode(run(connection), self.operation)
+
+        return fence.run_and_complete(*self, encoded, undo and self._blocking(fence, undo))
+
+    def _blocking(self, fence: Fence[HandleT], effect: Effect) -> Callable[[HandleT], object]:
+        """Return a function that runs an effect as a handler runs."""
+        if is_async_def(effect) and not fence.is_async:
+            raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
+        call = blocking_handler("the completer", effect, 0, is_async=fence.is_async)
+
+        def run(connection: HandleT) -> object:
+            with handling("completion", *self):
+                return call(connection)
+
+        return run
+
+    def reported(self, outcome: Ok | Refused, reply: ReportResult) -> CompletionResult:
+        tried = self.operation is Operation.TRY and isinstance(outcome, Ok)
+        if tried and reply.decision is Decision.CANCEL:
+            raise CancelledBeforeCompletion(self.xid, self.branch_id, completed=True)
+        return CompletionResult(self.operation, reply)
+
+    def unreported(self, error: Exception) -> CompletionResult:
+        subject = f"{self.operation} of branch {self.branch_id} of {self.xid}"
+        logger.warning(
+            "%s is complete, but not reported; the coordinator will call again: %s", subject, error
+        )
+        return CompletionResult(self.operation, None)
+
+
+def _encode(result: object, operation: Operation) -> bytes:
+    """Encode an effect's result for the fence."""
+    if result is PENDING:
+        raise ParticipantError("an effect returned PENDING; allowed: a result, or raising Refuse")
+    return encode_checked(result, f"an effect of {operation}", is_try=operation is Operation.TRY)
+
+
+def _report_of(outcome: Ok | Refused) -> dict[str, Any]:
+    """Return the arguments of `client.report` for an outcome."""
+    if isinstance(outcome, Ok):
+        return {"ok": decode_result(outcome.result)}
+    return {"refused": outcome.reason, "failed": outcome.failed}

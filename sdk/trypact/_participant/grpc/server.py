@@ -1,0 +1,495 @@
+"""The gRPC server of a participant, with its health service and its registration."""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any, Self
+
+import grpc
+import grpc.aio
+
+from trypact._call import IncomingCall
+from trypact._client.routes import split_endpoint
+from trypact._database.outage_log import OutageLog
+from trypact._enums import Decision, Kind, Operation, from_wire
+from trypact._participant.calls.answers import error_answer, to_wire
+from trypact._participant.calls.coordinator_clock import CoordinatorClock
+from trypact._participant.calls.inspection import FenceInspector
+from trypact._participant.calls.runner import Runner
+from trypact._participant.calls.scheduler import CALLS_MAX, Scheduler
+from trypact._participant.grpc.call_key import CallKey, RpcContext
+from trypact._participant.grpc.call_stream import CallStreamHandler, Reply
+from trypact._participant.registration import Registration, registration_request
+from trypact._protocol import health
+from trypact._protocol.certificate import ServerCertificate
+from trypact._protocol.channels import ACCEPTED_PINGS
+from trypact._protocol.metadata import PING, TLS_PREFIX
+from trypact._validation import require_target
+from trypact.errors import (
+    EndpointTaken,
+    InvalidRequest,
+    ParticipantError,
+)
+from trypact.v1 import participant_pb2_grpc, transaction_pb2
+from trypact.v1.participant_pb2 import (
+    BranchCall,
+    CallStreamRequest,
+    CallStreamResponse,
+    CancelRequest,
+    CancelResponse,
+    ConfirmRequest,
+    ConfirmResponse,
+    DeliverRequest,
+    DeliverResponse,
+    InspectRequest,
+    InspectResponse,
+    TryRequest,
+    TryResponse,
+)
+
+logger = logging.getLogger("trypact.participant")
+
+# Adds a service's own gRPC services to the participant's server.
+AddServices = Callable[[grpc.aio.Server], None]
+
+SERVICE = "trypact.v1.ParticipantService"
+# The PEM files of the participant's certificate and its key. Without them, its port has no TLS.
+CERTIFICATE_VARIABLES = ("TRYPACT_PARTICIPANT_CERT", "TRYPACT_PARTICIPANT_KEY")
+
+# A server on "[::]" accepts IPv4 connections too.
+_FAMILY_OF_ALL_ADDRESSES = {
+    "0.0.0.0": socket.AF_INET,  # noqa: S104
+    "[::]": socket.AF_UNSPEC,
+}
+
+SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
+    # Otherwise two processes could listen on one port, and each would get a part of the calls.
+    ("grpc.so_reuseport", 0),
+    *ACCEPTED_PINGS,
+)
+
+
+class _HealthServicer:
+    """The health service, which reports the checks of a coordinator.
+
+    A check of SERVICE also reads the fence. A check without a name does not, because liveness
+    probes use it, and a restart cannot repair a database.
+    """
+
+    def __init__(self, on_ping: Callable[[], None], inspector: FenceInspector) -> None:
+        self._inspector = inspector
+        self._on_ping = on_ping
+        self._stopping = asyncio.Event()
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Serve the methods `Check` and `Watch`."""
+        codec = health.Request.FromString, health.Response.SerializeToString
+        methods: dict[str, Any] = {
+            "Check": grpc.unary_unary_rpc_method_handler(self._check, *codec),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._watch, *codec),
+        }
+        handler = grpc.method_handlers_generic_handler(health.SERVICE, methods)
+        server.add_generic_rpc_handlers([handler])
+
+    def stop(self) -> None:
+        """Report NOT_SERVING from now on."""
+        self._stopping.set()
+
+    def _status_of(self, service: str) -> health.Status:
+        if service not in ("", SERVICE):
+            return health.Status.SERVICE_UNKNOWN
+        return health.Status.NOT_SERVING if self._stopping.is_set() else health.Status.SERVING
+
+    async def _check(self, request: health.Request, context: RpcContext) -> health.Response:
+        if any(key == PING for key, _ in context.invocation_metadata() or ()):
+            self._on_ping()
+        status = self._status_of(request.value)
+        if status is health.Status.SERVICE_UNKNOWN:
+            await context.abort(grpc.StatusCode.NOT_FOUND)
+        checks_fence = request.value == SERVICE and status is health.Status.SERVING
+        if checks_fence and not await self._inspector.passes_ping():
+            status = health.Status.NOT_SERVING
+        return health.Response(value=status)
+
+    async def _watch(self, request: health.Request, context: RpcContext) -> None:
+        """Send the status and its only change. An open stream would then delay the stop."""
+        status = self._status_of(request.value)
+        await context.write(health.Response(value=status))
+        await self._stopping.wait()
+        if status is health.Status.SERVING:
+            await context.write(health.Response(value=health.Status.NOT_SERVING))
+
+
+class ParticipantServer:
+    """A running participant, inside `async with participant.serve(...)`.
+
+    >>> async with inventory.serve() as server:
+    ...     print(server.endpoint)
+    127.0.0.1:...
+    """
+
+    def __init__(
+        self,
+        runner: Runner,
+        listen: str,
+        coordinator: str | None,
+        instance: str | None,
+        advertise: str | None,
+        grace: float,
+        services: AddServices | None = None,
+    ) -> None:
+        require_target(listen, "listen", port_min=0)
+        if advertise is not None:
+            require_target(advertise, "advertise")
+        if coordinator is not None:
+            split_endpoint(coordinator, "coordinator")
+        self._runner = runner
+        self._name = runner.actions.participant
+        self._listen = listen
+        self._coordinator = coordinator
+        self._instance = instance
+        self._advertise = advertise
+        self._grace = grace
+        self._add_services = services
+        self._endpoint = ""
+        self._certificate = _certificate(self._name)
+        self._scheduler: Scheduler | None = None
+        self._inspector = FenceInspector(runner)
+        self._health = _HealthServicer(self._on_ping, self._inspector)
+        self._server: grpc.aio.Server | None = None
+        self._servicer: ParticipantServicer | None = None
+        self._registration: Registration | None = None
+        self._stopping: asyncio.Task[None] | None = None
+        self._closed = asyncio.Event()
+
+    @property
+    def endpoint(self) -> str:
+        """The gRPC target that is registered with the coordinator, like "127.0.0.1:50123"."""
+        return self._registration.endpoint if self._registration else self._endpoint
+
+    @property
+    def instance(self) -> str:
+        """The name of this instance, unique within the participant."""
+        if self._registration is not None:
+            return self._registration.instance
+        return self._instance or self._endpoint
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start()
+        except InvalidRequest:
+            # The TLS files for the coordinator are read when the server already listens.
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Listen, serve and register.
+
+        Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
+        """
+        await self._inspector.check_database()
+        if self._coordinator is not None:
+            await self._inspector.create_identity()
+        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
+        loop = asyncio.get_running_loop()
+        self._scheduler = Scheduler(self._runner, loop)
+        clock = CoordinatorClock()
+        call_key = CallKey(is_registering=self._coordinator is not None)
+        self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._inspector)
+        participant_pb2_grpc.add_ParticipantServiceServicer_to_server(self._servicer, server)
+        self._health.add_to(server)
+        if self._add_services is not None:
+            self._add_services(server)
+        bound = self._bind(server)
+        self._endpoint = self._advertise or bound
+        await server.start()
+        self._server = server
+        if self._coordinator is not None:
+            request = registration_request(
+                self._name,
+                self.instance,
+                f"{TLS_PREFIX if self._certificate else ''}{self._endpoint}",
+                self._runner.actions.kinds,
+                self._runner.actions.topics,
+                self._runner.actions.call_timeouts,
+            )
+            host = self._listen.rpartition(":")[0]
+            family = None if self._advertise else _FAMILY_OF_ALL_ADDRESSES.get(host)
+            self._registration = Registration(
+                self._coordinator,
+                request,
+                local_family=family,
+                clock=clock,
+                on_call_key=self._servicer.set_call_key,
+            )
+            self._registration.start()
+
+    def _on_ping(self) -> None:
+        if self._registration is not None:
+            self._registration.on_ping()
+
+    def _bind(self, server: grpc.aio.Server) -> str:
+        host, _, port = self._listen.rpartition(":")
+        has_port = host not in ("", "unix") and port.isdecimal()
+        try:
+            if has_port:
+                _require_free(host.strip("[]"), int(port))
+            if self._certificate is None:
+                bound = server.add_insecure_port(self._listen)
+            else:
+                bound = server.add_secure_port(self._listen, self._certificate.credentials())
+        except (OSError, RuntimeError) as error:
+            reason = getattr(error, "strerror", None) or str(error)
+            raise EndpointTaken(
+                f"{self._name} cannot listen on {self._listen}: {reason}; allowed: an "
+                "unused address of this machine"
+            ) from error
+        if not has_port:
+            return self._listen
+        if host in _FAMILY_OF_ALL_ADDRESSES:
+            # Names the instance. The registration replaces it in the endpoint.
+            host = socket.gethostname()
+        return f"{host}:{bound}"
+
+    async def wait_registered(self) -> None:
+        """Wait until the instance is registered, without a timeout."""
+        if self._registration is not None:
+            await self._registration.registered.wait()
+
+    async def wait_closed(self) -> None:
+        """Wait until the server has stopped."""
+        await self._closed.wait()
+
+    async def stop(self) -> None:
+        """Deregister, wait for running calls, and stop. Repeated calls have no effect."""
+        if self._stopping is None:
+            self._stopping = asyncio.create_task(self._stop())
+        await asyncio.shield(self._stopping)
+
+    async def _stop(self) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._grace
+        self._health.stop()
+        if self._registration is not None:
+            await self._registration.stop()
+        if self._servicer is not None:
+            self._servicer.drain()
+        if self._server is not None:
+            await self._server.stop(self._grace)
+        if self._scheduler is not None:
+            await self._scheduler.close(max(0.0, deadline - loop.time()))
+        await self._inspector.close()
+        self._closed.set()
+
+
+def _certificate(participant: str) -> ServerCertificate | None:
+    """Return the certificate that the environment names. Raises InvalidRequest."""
+    certificate, key = (os.environ.get(name, "") for name in CERTIFICATE_VARIABLES)
+    if not certificate and not key:
+        return None
+    try:
+        return ServerCertificate(Path(certificate), Path(key), logger.warning)
+    except (OSError, ValueError) as error:
+        names = " and ".join(CERTIFICATE_VARIABLES)
+        raise InvalidRequest(
+            f"{names}: {participant} cannot use them: {error}; allowed: PEM files that belong "
+            "together"
+        ) from error
+
+
+def _require_free(host: str, port: int) -> None:
+    """Raise OSError if a port cannot be bound, since gRPC only logs the reason."""
+    for family, kind, protocol, _, address in socket.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    ):
+        with socket.socket(family, kind, protocol) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
+
+
+def run(
+    server: ParticipantServer, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
+) -> None:
+    """Serve until SIGTERM or SIGINT. Exits with an error message if the server cannot start."""
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        try:
+            runner.run(_serve_until_signal(server))
+        except ParticipantError as error:
+            raise SystemExit(str(error)) from None
+
+
+async def _serve_until_signal(server: ParticipantServer) -> None:
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    async with server:
+        logger.info("%s is served at %s", server.instance, server.endpoint)
+        await stop.wait()
+
+
+class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
+    """Converts RPCs to calls for the scheduler, and their results to replies."""
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        clock: CoordinatorClock | None = None,
+        call_key: CallKey | None = None,
+        inspector: FenceInspector | None = None,
+    ) -> None:
+        self._inspector = inspector
+        self._scheduler = scheduler
+        # Without a coordinator, the clocks count as equal.
+        self._clock = clock or CoordinatorClock()
+        self._outage_log = OutageLog(logger)
+        self._call_key = call_key or CallKey(is_registering=False)
+        # Each stream with the key that its caller has sent.
+        self._streams: dict[CallStreamHandler, bytes] = {}
+        self._draining = False
+
+    def set_call_key(self, key: str) -> None:
+        """Accept only calls with this key from now on, and end the streams with another one."""
+        self._call_key.set(key)
+        for stream, presented in self._streams.items():
+            if not self._call_key.matches(presented):
+                stream.drain()
+
+    def drain(self) -> None:
+        """End each stream once its running calls are answered; otherwise streams stay open."""
+        self._draining = True
+        for stream in self._streams:
+            stream.drain()
+
+    async def Try(self, request: TryRequest, context: RpcContext) -> TryResponse:  # noqa: N802
+        """Serve Try."""
+        answer = await self._answer(request.call, Operation.TRY, context)
+        return TryResponse(answer=answer)
+
+    async def Confirm(self, request: ConfirmRequest, context: RpcContext) -> ConfirmResponse:  # noqa: N802
+        """Serve Confirm."""
+        answer = await self._answer(request.call, Operation.CONFIRM, context)
+        return ConfirmResponse(answer=answer)
+
+    async def Cancel(self, request: CancelRequest, context: RpcContext) -> CancelResponse:  # noqa: N802
+        """Serve Cancel."""
+        answer = await self._answer(request.call, Operation.CANCEL, context)
+        return CancelResponse(answer=answer)
+
+    async def Deliver(self, request: DeliverRequest, context: RpcContext) -> DeliverResponse:  # noqa: N802
+        """Serve Deliver."""
+        answer = await self._answer(request.call, Operation.DELIVER, context, request.decision)
+        return DeliverResponse(answer=answer)
+
+    async def CallStream(  # noqa: N802
+        self, request_iterator: AsyncIterator[CallStreamRequest], context: RpcContext
+    ) -> AsyncIterator[CallStreamResponse]:
+        """Serve all four operations for many branches over one stream."""
+        presented = await self._call_key.authenticate(context, request_iterator)
+        stream = CallStreamHandler(self.handle_call)
+        if self._draining:
+            stream.drain()
+        self._streams[stream] = presented
+        try:
+            async for response in stream.serve(request_iterator):
+                yield response
+        finally:
+            del self._streams[stream]
+
+    async def Inspect(self, request: InspectRequest, context: RpcContext) -> InspectResponse:  # noqa: N802
+        """Serve Inspect."""
+        await self._call_key.authenticate(context)
+        if self._inspector is None:
+            return await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Inspect is not served")
+        return await self._inspector.answer(request)
+
+    async def _answer(
+        self,
+        call: BranchCall,
+        operation: Operation,
+        context: RpcContext,
+        decision: int = 0,
+    ) -> transaction_pb2.Answer:
+        await self._call_key.authenticate(context)
+        result: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
+
+        def reply(answer: transaction_pb2.Answer) -> None:
+            if not result.done():  # it is cancelled if the caller has disconnected
+                result.set_result(answer)
+
+        # None if the caller waits without a limit.
+        remaining_s = context.time_remaining()
+        timeout_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
+        self.handle_call(call, operation, decision, reply, timeout_ms)
+        return await result
+
+    def handle_call(
+        self,
+        call: BranchCall,
+        operation: Operation,
+        decision: int,
+        reply: Reply,
+        timeout_ms: int = 0,
+    ) -> None:
+        """Submit one call to the scheduler; `reply` receives the answer.
+
+        The caller waits `timeout_ms` for it; 0 for no limit.
+        """
+        incoming = _from_wire(call, operation, decision, max(0, timeout_ms), self._clock)
+        if incoming is None:
+            missing = "xid, branch_id, kind or action is missing"
+            reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
+        else:
+            clock = self._clock
+            log = self._outage_log
+            self._scheduler.submit(
+                incoming, lambda done: reply(to_wire(done, incoming, clock, log))
+            )
+
+
+def _from_wire(
+    call: BranchCall,
+    operation: Operation,
+    decision: int,
+    timeout_ms: int,
+    clock: CoordinatorClock,
+) -> IncomingCall | None:
+    """Return a call; None if a required field is missing."""
+    kind = from_wire(Kind, call.kind)
+    if not call.xid or not call.branch_id or not call.action or kind is None:
+        return None
+    return IncomingCall(
+        call.xid,
+        call.branch_id,
+        call.action,
+        kind,
+        operation,
+        clock.to_local(call.not_after_us),
+        timeout_ms,
+        is_replay=call.HasField("replay"),
+        tried=call.tried,
+        no_cancel=call.no_cancel,
+        payload=call.payload,
+        attempt=call.attempt,
+        decision=from_wire(Decision, decision) or Decision.UNDECIDED,
+        trace_parent=call.trace_parent,
+        # Copying an empty map takes 3 us.
+        metadata=dict(metadata) if (metadata := call.metadata) else {},
+        coordinator_ahead_us=clock.ahead_us,
+        initiator=call.initiator,
+        rehearsal=call.rehearsal,
+        slow_commit=call.slow_commit,
+        slow_commit_ms=call.slow_commit_ms,
+        fence_id=call.fence_id,
+        database=call.database,
+        shared_results=dict(results) if (results := call.shared_results) else {},
+        first_result=call.replay.result if call.replay.HasField("result") else None,
+    )

@@ -1,0 +1,228 @@
+"""Decodes calls, passes them to a service's handler, and encodes its results for the fence."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from trypact._call import (
+    Call,
+    IncomingCall,
+    PendingType,
+    decode_result,
+    encode_checked,
+)
+from trypact._database.running_handler import running_transaction
+from trypact._enums import Kind, Operation
+from trypact._participant.handlers.running import RunningHandlers
+from trypact._participant.sql.problems import UnfitTable
+from trypact._protocol.results import result_difference
+from trypact._replays import forbid_replay, handling
+from trypact.errors import (
+    HandlerAnswer,
+    ParticipantError,
+    PayloadError,
+    Refuse,
+    ResultTooLarge,
+    RetryLater,
+)
+from trypact.fence._external import Effect
+from trypact.fence._rules import WITH_RESULT, Claim, HandlerResult, Rerun
+from trypact.payload import decode
+
+if TYPE_CHECKING:
+    from trypact._database.adapters.guard import SqlConnection
+    from trypact._participant.sql.action import SqlAction
+
+Handler = Callable[..., object]
+
+# A function of a request's type, which receives the valid payload of each Try or message.
+ON_NEW_PAYLOAD = "__trypact_on_new_payload__"
+
+
+def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:
+    origin = (calls[0].xid, calls[0].branch_id, calls[0].operation) if len(calls) == 1 else ()
+    if calls and calls[0].database and (transaction := running_transaction()):
+        transaction.is_tenant = True
+    return handling(*origin, is_replay=any(call.is_replay for call in calls))
+
+
+class BoundHandler:
+    """The handler of one operation of one action.
+
+    Args:
+        request: the type to which payloads are decoded.
+        function: a blocking function of (call, connection) or (calls, connection); None if the
+            operation is a part of `sql`.
+        strict: whether unknown fields of payloads are rejected.
+        sql: the statements or the counter of its action.
+        no_cancel: whether the function belongs to an action without a compensation.
+        declared_by: the user's handler and its action's class, which may have marks.
+    """
+
+    def __init__(
+        self,
+        request: object,
+        function: Handler | None,
+        *,
+        strict: bool = False,
+        sql: "SqlAction | None" = None,
+        no_cancel: bool = False,
+        declared_by: Sequence[object] = (),
+    ) -> None:
+        self.function = function
+        self.sql = sql
+        self.declared_by = declared_by
+        self._request = request
+        self._strict = strict
+        self._no_cancel = no_cancel
+
+    def amend(self, call: IncomingCall) -> IncomingCall:
+        """Add the facts that the fence stores when it claims a call."""
+        return call._replace(no_cancel=True) if self._no_cancel else call
+
+    def decode(self, claim: Claim, handle: Any) -> Call[object]:
+        """Return the handler's argument. Raises Refuse for an invalid payload or table."""
+        call = self.argument(claim.call, claim.try_result)
+        if self.sql and call.operation in WITH_RESULT:
+            try:
+                self.sql.check_request(call, self._connection(handle))
+            except UnfitTable as error:
+                raise error.as_failure() from None
+        return call
+
+    def _connection(self, handle: Any) -> "SqlConnection":
+        """Return the local transaction, which only a statement receives as its handle."""
+        return cast("SqlConnection", running_transaction() if self.function else handle)
+
+    def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
+        """Do the same as `decode` without the checks of statements."""
+        # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
+        places = call.operation in WITH_RESULT
+        try:
+            request = decode(call.payload, self._request, strict=self._strict, places=places)
+        except PayloadError as error:
+            # A retry would have the same payload, so this is a refusal.
+            raise Refuse(f"invalid payload: {error}", failed=True) from error
+        if places and (on_new_payload := getattr(self._request, ON_NEW_PAYLOAD, None)):
+            on_new_payload(call.payload)
+        return Call(
+            xid=call.xid,
+            branch_id=call.branch_id,
+            action=call.action,
+            kind=call.kind,
+            operation=call.operation,
+            request=request,
+            attempt=call.attempt,
+            decision=call.decision,
+            trace_parent=call.trace_parent,
+            metadata=call.metadata,
+            initiator=call.initiator,
+            is_replay=call.is_replay,
+            encoded_try_result=try_result and decode_result(try_result).result,
+            database=call.database,
+            shared_results=call.shared_results,
+        )
+
+    def encode(
+        self, incoming: IncomingCall, call: Call[object], result: object, handle: Any
+    ) -> HandlerResult:
+        """Return the handler's result for the fence."""
+        if isinstance(result, HandlerAnswer | Rerun):
+            return result
+        try:
+            encoded = _encode(call, result, incoming)
+        except ResultTooLarge as error:
+            if call.operation not in WITH_RESULT:
+                # The fence discards the result of a Confirm or Cancel.
+                return b""
+            if _may_fail_for_good(incoming, handle):
+                raise Refuse(str(error), failed=True) from error
+            raise
+        if self.sql and call.operation is Operation.TRY and isinstance(encoded, bytes):
+            try:
+                self.sql.check_result(call, result, encoded, self._connection(handle))
+            except UnfitTable as error:
+                raise error.as_failure() from None
+        if incoming.first_result is not None and isinstance(encoded, bytes):
+            _require_same_result(incoming.first_result, decode_result(encoded).result)
+        return encoded
+
+
+class Job(NamedTuple):
+    """A claimed call with a valid payload."""
+
+    handler: BoundHandler
+    claim: Claim
+    call: Call[object]
+
+
+# Receives jobs and the connection. Returns a result for each job.
+Invoke = Callable[[Sequence[Job], Any], Sequence[object]]
+
+
+def run_handler(
+    claims: Sequence[tuple[BoundHandler, Claim]],
+    handle: Any,
+    running: RunningHandlers,
+    invoke: Invoke,
+) -> list[HandlerResult]:
+    """Return a result for each claimed call. Raises the errors of the handler.
+
+    Args:
+        claims: the calls with their handlers.
+        handle: the open connection.
+        running: surrounds the handler.
+        invoke: runs the user's code for the calls with a valid payload.
+    """
+    results: dict[int, HandlerResult] = {}
+    jobs: dict[int, Job] = {}
+    for n, (handler, claim) in enumerate(claims):
+        try:
+            jobs[n] = Job(handler, claim, handler.decode(claim, handle))
+        except Refuse as refusal:
+            results[n] = refusal
+    if calls := [job.call for job in jobs.values()]:
+        with running.context(calls, claims[0][1].call.timeout_ms), _handling(calls):
+            returned = invoke(list(jobs.values()), handle)
+            for (n, job), result in zip(jobs.items(), returned, strict=True):
+                results[n] = job.handler.encode(job.claim.call, job.call, result, handle)
+    return [results[n] for n in range(len(claims))]
+
+
+def _may_fail_for_good(call: IncomingCall, handle: object) -> bool:
+    """Whether a call may be refused after its handler has succeeded.
+
+    The fence keeps the refusal of a Try, which would block a step after the pivot even when its
+    handler is corrected. An external effect is not rolled back, and needs the Cancel of an error.
+    """
+    return call.operation is Operation.TRY and not call.no_cancel and not isinstance(handle, Effect)
+
+
+def _require_same_result(first: bytes, replayed: bytes) -> None:
+    if difference := result_difference(first, replayed):
+        # Unlike an error, this answer has a text over HTTP too. The long delay ends the repair.
+        raise RetryLater(60, reason=f"{difference}, which was not committed")
+
+
+def _encode(call: Call[object], result: object, incoming: IncomingCall) -> bytes | PendingType:
+    """Return a handler's result as bytes, or PENDING."""
+    if isinstance(result, PendingType):
+        forbid_replay("starts pending work")
+        return result
+    if call.is_replay and getattr(running_transaction(), "has_commit_hooks", False):
+        forbid_replay("registers an `on_commit` callback")
+    subject = f"{call.action} {call.operation}"
+    try:
+        return encode_checked(
+            result,
+            subject,
+            is_try=call.operation is Operation.TRY,
+            is_saga=call.kind is Kind.SAGA,
+            coordinator_ahead_us=incoming.coordinator_ahead_us,
+            needs_json=incoming.needs_json and call.operation in WITH_RESULT,
+        )
+    except PayloadError as error:
+        raise ParticipantError(
+            f"the handler of {subject} returned an invalid result: {error}; fix the handler, since "
+            "a retry returns the same"
+        ) from error

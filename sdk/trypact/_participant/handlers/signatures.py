@@ -1,0 +1,197 @@
+"""Checks the signatures and annotations of handlers at registration."""
+
+import inspect
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+
+from trypact._call import Call
+from trypact._participant.handlers.marks import is_batch_handler, is_statement
+from trypact.fence._fence import Fence
+
+logger = logging.getLogger("trypact.participant")
+
+
+def handler_name(handler: object) -> str:
+    """Return a handler's name for error messages."""
+    return getattr(handler, "__qualname__", None) or type(handler).__name__
+
+
+def is_async_def(function: object) -> bool:
+    """Whether a function is `async def`."""
+    return any(inspect.iscoroutinefunction(form) for form in _forms(function))
+
+
+def is_or_wraps_async_def(function: Callable[..., object]) -> bool:
+    """Do the same as `is_async_def`, also below decorators, which may pass its coroutine on."""
+    return is_async_def(inspect.unwrap(function, stop=is_async_def))
+
+
+def require_sql(action: str, fence: Fence) -> None:
+    """Raise TypeError for a fence that can run neither a statement nor a counter."""
+    if not fence.dialect:
+        raise TypeError(
+            f"{action}: {type(fence).__name__} cannot run a statement; allowed: a function, or a "
+            "fence in a SQL database"
+        )
+
+
+def require_handler(action: str, handler: object, fence: Fence) -> None:
+    """Raise TypeError for an object that the fence cannot call as a handler."""
+    async_fence = fence.is_async
+    if is_statement(handler):
+        require_sql(action, fence)
+        return
+    name = handler_name(handler)
+    argument = "calls" if is_batch_handler(handler) else "call"
+    form = "an `async def`" if async_fence else "a plain function"
+    allowed = f"allowed: {form} of ({argument}, connection)"
+    if not callable(handler) or isinstance(handler, type):
+        raise TypeError(f"{action}: {name} is not a function; {allowed}")
+    fence_name = type(fence).__name__
+    forms = _forms(handler)
+    if any(map(inspect.isasyncgenfunction, forms)) or (is_async_def(handler) and not async_fence):
+        raise TypeError(
+            f"{action}: {name} is async, but {fence_name} runs handlers on threads; {allowed}, or "
+            "an async fence"
+        )
+    if any(map(inspect.isgeneratorfunction, forms)):
+        raise TypeError(f"{action}: {name} is a generator, whose body would not run; {allowed}")
+    if async_fence and not is_or_wraps_async_def(handler):
+        raise TypeError(
+            f"{action}: {name} is not async, but {fence_name} awaits handlers; {allowed}, or a "
+            "fence that is not async"
+        )
+    if async_fence and is_batch_handler(handler):
+        raise TypeError(
+            f"{action}: {name} is a batch handler, but {fence_name} runs one call at a time; "
+            "allowed: an `async def` of (call, connection)"
+        )
+    try:
+        signature = inspect.signature(handler)
+    except (TypeError, ValueError):
+        return  # implemented in C, without a signature
+    try:
+        signature.bind(None, None)
+    except TypeError:
+        raise TypeError(f"{action}: {name} takes {signature}; {allowed}") from None
+    if list(signature.parameters)[1:2] == [argument]:
+        logger.warning("%s: %s names its second argument %r; %s", action, name, argument, allowed)
+
+
+def _forms(handler: object) -> tuple[object, object]:
+    """Return the object and its `__call__`; either one may be the function."""
+    return handler, type(handler).__call__
+
+
+def request_type(action: str, declared: object, handlers: Sequence[Callable[..., object]]) -> Any:
+    """Return the type to which payloads of an action are decoded.
+
+    It is the declared type, or that of the handlers' annotations: `Reserve` for
+    `call: Call[Reserve]`. Without any, it is Any: the value of the JSON text.
+
+    Raises TypeError if two of them differ, if an annotation names an undefined type, and if it is
+    not a `Call`.
+    """
+    found = {} if declared is None else {"the action": declared}
+    for handler in handlers:
+        annotated = _annotated(action, handler, required=declared is None)
+        if annotated is not None:
+            found[handler_name(handler)] = annotated
+    names = list(found)
+    for name in names[1:]:
+        if _bare(found[name]) != _bare(found[names[0]]):
+            raise TypeError(
+                f"{action}: {names[0]} takes {_shown(found[names[0]])}, and {name} takes "
+                f"{_shown(found[name])}; allowed: `Call[...]` of the same type in all handlers"
+            )
+    return found[names[0]] if names else Any
+
+
+def _annotated(action: str, handler: Callable[..., object], *, required: bool) -> object:
+    """Return the request type in the annotation of a handler's first parameter; None if absent."""
+    try:
+        annotation = annotated_type(handler, 0)
+    except NameError as error:
+        if not required:
+            return None
+        raise TypeError(
+            f"{action}: {handler_name(handler)} takes a {annotation_of(handler, 0)}, but {error}; "
+            "allowed: a class of the handler's module, or the decorator's argument request=..."
+        ) from None
+    if annotation is None:
+        return None
+    whole = annotation
+    given = list if is_batch_handler(handler) else Call
+    fits = _may_be(annotation, given)
+    if is_batch_handler(handler):
+        (annotation, *_) = get_args(annotation) or (Any,)
+        fits = fits and _may_be(annotation, Call)
+    if not fits:
+        allowed = "calls: Sequence[Call[...]]" if is_batch_handler(handler) else "call: Call[...]"
+        raise TypeError(
+            f"{action}: the first argument of {handler_name(handler)} is a {_shown(whole)}; "
+            f"allowed: {allowed}"
+        )
+    if get_origin(annotation) is not Call:
+        return None
+    (request,) = get_args(annotation)
+    return None if request is Any or isinstance(request, TypeVar) else request
+
+
+def annotated_type(handler: Callable[..., object], position: int) -> object:
+    """Return the annotated type of a parameter; None if it has none. Raises NameError.
+
+    The other annotations are not evaluated, since they may be imported under TYPE_CHECKING only.
+    """
+    annotation = annotation_of(handler, position)
+    if annotation is inspect.Parameter.empty:
+        return None
+    names = getattr(_function(handler), "__globals__", {})
+    alone = SimpleNamespace(__annotations__={"parameter": annotation})
+    # The request's type keeps its `Places`.
+    hint = get_type_hints(alone, dict(names), include_extras=True)["parameter"]
+    return get_args(hint)[0] if get_origin(hint) is Annotated else hint
+
+
+def annotation_of(handler: Callable[..., object], position: int) -> object:
+    """Return the unevaluated annotation of a parameter; `Parameter.empty` if it has none."""
+    try:
+        parameters = list(inspect.signature(handler).parameters.values())
+    except (TypeError, ValueError):
+        return inspect.Parameter.empty
+    if position >= len(parameters):
+        return inspect.Parameter.empty
+    return parameters[position].annotation
+
+
+def _may_be(annotation: object, given: type) -> bool:
+    """Whether an annotation accepts a class. Annotations that are not plain classes accept any."""
+    wanted = get_origin(annotation) or annotation
+    if wanted is Any or not isinstance(wanted, type) or getattr(wanted, "_is_protocol", False):
+        return True
+    return issubclass(given, wanted)
+
+
+def _function(handler: Callable[..., object]) -> object:
+    """Return the function below partials, decorators and callable objects."""
+    while isinstance(handler, partial):
+        handler = handler.func
+    handler = inspect.unwrap(handler)
+    if inspect.isroutine(handler):
+        return getattr(handler, "__func__", handler)
+    return type(handler).__call__
+
+
+def _bare(request: object) -> object:
+    """Return a type without its parameters, for example dict for dict[str, int]."""
+    origin = get_origin(request)
+    return _bare(get_args(request)[0]) if origin is Annotated else origin or request
+
+
+def _shown(request: object) -> str:
+    name = getattr(request, "__name__", None) or str(request)
+    inside = ", ".join(map(_shown, get_args(request)))
+    return f"{name}[{inside}]" if inside and "[" not in name else name

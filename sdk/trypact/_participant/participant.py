@@ -1,0 +1,601 @@
+"""Participants: the actions that a service offers to transactions, with their handlers.
+
+    inventory = trypact.Participant("inventory", fence=SqlAlchemyFence(engine))
+
+    @inventory.tcc("reserve")
+    class Reserves:
+        def try_(self, call: Call[Reserve], connection: Connection) -> Held: ...
+        def confirm(self, call: Call[Reserve], connection: Connection) -> None: ...
+        def cancel(self, call: Call[Reserve], connection: Connection) -> None: ...
+
+    inventory.run("127.0.0.1:7010", coordinator="127.0.0.1:7000")
+
+Instead of `run`, `asgi`, `wsgi` and `django_view` serve the same handlers inside a web application.
+
+A handler is a function of the call, with its decoded request, and the open connection of the
+fence's local transaction, or an ORM session if it is annotated so. Its writes are committed
+together with the fence row. It must not commit or roll back. It returns its result (Try, message,
+notice) or PENDING, or raises Refuse or RetryLater. Any other exception rolls back its writes, and
+the coordinator retries the call. A Try without a retry budget is given up at its fifth exception,
+not counting the temporary errors that the guide "Write a participant" lists. Handlers run on
+threads. With an async fence, they are `async def` and run on the event loop.
+
+Each call of such a handler has a local transaction of its own. A handler marked with
+`@batch_handler` receives many calls at once. `statement` makes a handler of one SQL statement.
+"""
+
+import re
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from trypact._action import Action
+from trypact._call import RequestT, ResultT
+from trypact._enums import Kind, Operation
+from trypact._participant.calls.databases import Choose, Databases
+from trypact._participant.calls.runner import Runner
+from trypact._participant.completion import AsyncPendingCompleter, PendingCompleter
+from trypact._participant.handlers.actions import Actions
+from trypact._participant.handlers.bound import BoundHandler, Handler
+from trypact._participant.handlers.classes import (
+    FunctionDecorator,
+    FunctionTarget,
+    SagaDecorator,
+    SagaTarget,
+    SessionT,
+    TccDecorator,
+    TccTarget,
+    TryTarget,
+    find_handlers,
+)
+from trypact._participant.handlers.marks import is_counter, is_statement
+from trypact._participant.handlers.sessions import blocking_handler
+from trypact._participant.handlers.signatures import (
+    handler_name,
+    request_type,
+    require_handler,
+    require_sql,
+)
+from trypact._participant.http.call_key import RegisteredKey
+from trypact._protocol.limits import CALL_TIMEOUT_MS_MAX, CALL_TIMEOUT_MS_MIN, TOPIC_BYTES_MAX
+from trypact.fence._fence import Fence
+from trypact.fence._store import HandleT
+from trypact.instrumentation import HandlerObserver
+
+if TYPE_CHECKING:
+    from wsgiref.types import WSGIApplication
+
+    from trypact._client.async_client import Client
+    from trypact._client.sync_client import SyncClient
+    from trypact._participant.grpc.server import AddServices, ParticipantServer
+    from trypact._participant.http.instance import HttpInstance
+
+TargetT = TypeVar("TargetT")
+
+_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
+_WORD = "a lower-case word of a to z, 0 to 9 and _, at most 64 characters, a letter first"
+_TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
+
+# Default size of a batch. Larger ones are hardly faster, and a failure repeats more calls.
+BATCH_SIZE = 64
+BATCH_DELAY_MAX_S = 1.0
+
+
+class ActionOptions(TypedDict, total=False):
+    """The keyword arguments of `Participant.tcc`, which all other decorators have too."""
+
+    request: object
+    strict: bool
+    call_timeout: float | None
+
+
+class Participant(Generic[HandleT]):
+    """A participant and its actions.
+
+    Args:
+        name: the first part of its action names, for example "inventory".
+        fence: makes its calls idempotent, in the service's own database. With an async fence,
+            handlers are `async def`. For a database for each tenant or shard: a mapping from their
+            names to fences of one class, to which entries can be added at any time.
+        database: with such a mapping, returns the name for the first call of a branch. If it
+            returns an unknown name or None, or raises KeyError or Refuse, the call is refused.
+        workers: maximum number of concurrent local transactions, each on its own thread or task.
+            While a slow handler occupies them, other handlers get up to half as many spare workers.
+        batch_size: maximum number of calls that share a local transaction, for statements, batch
+            handlers and handlers with `shares_commit`; 1 gives each call its own commit.
+        batch_delay: under load, the next batch collects calls for as long as the previous batch
+            took, but for at most this many seconds (0 to 1). That saves CPU time and adds latency.
+        observer: surrounds handlers, for example `trypact.contrib.otel.HandlerSpans()`. If it
+            is also an `OverdueObserver` or a `LockWaitObserver`, it is notified of handlers that do
+            not return, or do not get a lock.
+
+    Raises TypeError for an invalid fence, and ValueError for a name that is not a lower-case word
+    and for numbers out of range.
+
+        >>> from trypact.fence import SqlAlchemyFence, sqlite_engine
+        >>> gate = Participant("gate", fence=SqlAlchemyFence(sqlite_engine("gate.db")))
+        >>> @gate.message("open")
+        ... def open_gate(call, connection):
+        ...     print("opened for", call.request["name"])
+        >>> gate.actions["open"] == (Kind.MESSAGE,)
+        True
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        fence: Fence[HandleT] | Mapping[str, Fence[HandleT]],
+        database: Choose | None = None,
+        workers: int = 8,
+        batch_size: int = BATCH_SIZE,
+        batch_delay: float = 0.0,
+        observer: HandlerObserver | None = None,
+    ) -> None:
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise ValueError(f"{name!r} is not a participant's name; allowed: {_WORD}")
+        databases = Databases(fence, database)
+        for argument, number in {"workers": workers, "batch_size": batch_size}.items():
+            if type(number) is not int or number < 1:
+                raise ValueError(f"{argument}: {number!r}; allowed: a whole number, at least 1")
+        if not isinstance(batch_delay, int | float) or not 0 <= batch_delay <= BATCH_DELAY_MAX_S:
+            raise ValueError(f"batch_delay: {batch_delay!r}; allowed: 0 to 1 second")
+        self.name = name
+        # The first one, if there are several.
+        self.fence = databases.first
+        # That of the latest `wsgi` route, in which `trypact.testing` runs the handlers too.
+        self.route_context: Callable[[], AbstractContextManager[object]] = nullcontext
+        self._declared = Actions(name)
+        self._call_key = RegisteredKey()
+        self.topics = self._declared.topics
+        self.call_timeouts = self._declared.call_timeouts
+        self.runner = Runner(self._declared, databases, workers, batch_size, batch_delay, observer)
+
+    # ------------------------------------------------------------ decorators
+
+    def tcc(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        handler: TccTarget[HandleT] | TccTarget[SessionT] | None = None,
+        request: object = None,
+        strict: bool = False,
+        call_timeout: float | None = None,
+    ) -> TccDecorator[HandleT]:
+        """Register a class with `try_`, `confirm` and `cancel` for the tcc branches of an action.
+
+        Args:
+            action: an Action, or the second part of its name, for example "reserve".
+            handler: registers this class at once, instead of a decorated class.
+            request: the type to which payloads are decoded: a dataclass, `dict`, `bytes`. By
+                default, the type comes from the Action or from the handlers' annotations: `Reserve`
+                for `call: Call[Reserve]`. Without a type, the request is the decoded JSON value, or
+                None for an empty payload.
+            strict: whether a payload with unknown fields fails the transaction. By default they are
+                ignored, so that initiators can add fields first.
+            call_timeout: seconds until the coordinator repeats a call, from 0.1 to 3600. Default:
+                the coordinator's `--call-timeout`. It must be the same for all kinds of an action.
+
+        The class is instantiated once, without arguments. An instance works too:
+        `p.tcc("reserve", handler=instance)`. A `statement` can take the place of any method.
+
+        Raises TypeError for a missing handler, for handlers with a wrong signature or annotation,
+        for async handlers with a sync fence and vice versa, and for different request types.
+        Raises ValueError for an invalid name or `call_timeout`, and for an action that already has
+        a handler for this kind.
+        """
+        return self._decorator(
+            Kind.TCC,
+            action,
+            handler=handler,
+            request=request,
+            strict=strict,
+            call_timeout=call_timeout,
+        )
+
+    @overload
+    def saga(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        compensation: Literal[True] = True,
+        handler: SagaTarget[HandleT] | SagaTarget[SessionT] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> SagaDecorator[HandleT]: ...
+    @overload
+    def saga(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        compensation: Literal[False],
+        handler: TryTarget[HandleT] | TryTarget[SessionT] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> Callable[[TargetT], TargetT]: ...
+    def saga(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        compensation: bool = True,
+        handler: object = None,
+        **options: Unpack[ActionOptions],
+    ) -> Callable[[Any], Any]:
+        """Register a class with `try_` and `cancel` for the saga steps of an action.
+
+        With `compensation=False` the action has only a Try, whose effect stays if the transaction
+        is cancelled; a check or a log entry is such a step. It can then be a function or a
+        `statement` instead of a class. For the other arguments, see `tcc`.
+        """
+        return self._decorator(Kind.SAGA, action, compensation, handler=handler, **options)
+
+    def message(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        handler: FunctionTarget[HandleT] | FunctionTarget[SessionT] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> FunctionDecorator[HandleT]:
+        """Register a function of (call, connection) for the messages of an action; see `tcc`."""
+        return self._decorator(Kind.MESSAGE, action, handler=handler, **options)
+
+    def notice(
+        self,
+        action: str | Action[RequestT, ResultT],
+        *,
+        handler: FunctionTarget[HandleT] | FunctionTarget[SessionT] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> FunctionDecorator[HandleT]:
+        """Register a function of (call, connection) for the notices of an action; see `tcc`."""
+        return self._decorator(Kind.NOTICE, action, handler=handler, **options)
+
+    def subscribe(
+        self,
+        *topics: str,
+        verb: str = "",
+        handler: FunctionTarget[HandleT] | FunctionTarget[SessionT] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> FunctionDecorator[HandleT]:
+        """Register a function of (call, connection) for the messages to topics.
+
+            @points.subscribe("order.paid")
+            def add_points(call: Call[Paid], connection: Connection) -> None: ...
+
+        The function is also an action: "points.add_points". It receives the messages of all
+        transactions that begin after its registration with the coordinator.
+
+        Args:
+            topics: lower-case words separated by dots, at most 128 characters.
+            verb: the second part of the action's name. Default: the function's name.
+
+        For the other arguments and their errors, see `tcc`. Raises ValueError for an invalid topic,
+        and for a topic to which another action of this participant subscribes.
+        """
+        for topic in topics:
+            if not _TOPIC.fullmatch(topic) or len(topic) > TOPIC_BYTES_MAX:
+                raise ValueError(
+                    f"{topic!r} is not a topic; allowed: lower-case words separated by dots, at "
+                    f"most {TOPIC_BYTES_MAX} characters"
+                )
+            if topic in self.topics or topics.count(topic) > 1:
+                raise ValueError(f"{self.name} already subscribes to {topic}")
+        if not topics:
+            raise ValueError("subscribe: no topics; allowed: at least one")
+
+        def decorate(target: TargetT) -> TargetT:
+            name = verb or handler_name(target).rpartition(".")[2]
+            registered = self._decorator(Kind.MESSAGE, name, **options)(target)
+            self.topics.update(dict.fromkeys(topics, name))
+            return registered
+
+        if handler is not None:
+            decorate(handler)
+        return decorate
+
+    def _decorator(
+        self,
+        kind: Kind,
+        action: str | Action[RequestT, ResultT],
+        compensation: bool = True,
+        /,
+        *,
+        handler: object = None,
+        request: object = None,
+        strict: bool = False,
+        call_timeout: float | None = None,
+    ) -> Callable[[TargetT], TargetT]:
+        """Return the decorator for the handlers of an action."""
+        if isinstance(action, Action):
+            if action.participant != self.name or request is not None:
+                raise ValueError(
+                    f"{action.name} is an Action of {action.participant} with its own request "
+                    f"type; allowed: an Action of {self.name}, without the argument `request`"
+                )
+            verb = action.verb
+            request = action.request
+        else:
+            verb = action
+        if not isinstance(verb, str):
+            raise TypeError(
+                f"action: is {verb!r}; allowed: a name, as in @{self.name}.{kind}('reserve')"
+            )
+        if not _NAME.fullmatch(verb):
+            raise ValueError(f"{verb!r} is not an action's verb; allowed: {_WORD}")
+        name = f"{self.name}.{verb}"
+        if call_timeout is not None:
+            self._set_call_timeout(verb, call_timeout)
+
+        def decorate(target: TargetT) -> TargetT:
+            if (verb, kind) in self._declared.handlers:
+                raise ValueError(f"{name} already has a handler for {kind} branches")
+            if is_counter(target):
+                require_sql(name, self.fence)
+                sql = target.action(
+                    name, kind, request_type(name, request, ()), compensation=compensation
+                )
+                bound = dict.fromkeys(
+                    sql.operations, BoundHandler(request, None, strict=strict, sql=sql)
+                )
+            else:
+                handlers = find_handlers(name, kind, target, compensation=compensation)
+                bound = self._bind(name, target, handlers, request, strict)
+            if not compensation:
+                bound[Operation.CANCEL] = BoundHandler(bytes, lambda call, connection: None)
+            self._declared.handlers[verb, kind] = bound
+            return target
+
+        if handler is not None:
+            decorate(handler)
+        return decorate
+
+    def _set_call_timeout(self, verb: str, seconds: float) -> None:
+        least = CALL_TIMEOUT_MS_MIN / 1000
+        most = CALL_TIMEOUT_MS_MAX / 1000
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+            raise TypeError(f"call_timeout: {seconds!r}; allowed: a number of seconds")
+        if not least <= seconds <= most:
+            raise ValueError(f"call_timeout: {seconds}; allowed: {least} to {most:g} seconds")
+        if self.call_timeouts.setdefault(verb, seconds) != seconds:
+            raise ValueError(
+                f"call_timeout: {seconds}, and {self.name}.{verb} already has "
+                f"{self.call_timeouts[verb]}; allowed: the same for all kinds of an action"
+            )
+
+    def _bind(
+        self,
+        name: str,
+        target: object,
+        handlers: Mapping[Operation, Handler],
+        declared: object,
+        strict: bool,
+    ) -> dict[Operation, BoundHandler]:
+        for each in handlers.values():
+            require_handler(name, each, self.fence)
+        request = request_type(name, declared, list(handlers.values()))
+        statements = {key: each for key, each in handlers.items() if is_statement(each)}
+        sql = None
+        if statements:
+            from trypact._participant.sql.statement_action import statement_action
+
+            sql = statement_action(name, statements, request, self.fence.dialect)
+            for fence in self.runner.databases.fences.values():
+                sql.require_translated(fence.schemas)
+        return {
+            operation: BoundHandler(
+                request,
+                None
+                if operation in statements
+                else blocking_handler(name, handler, 1, is_async=self.fence.is_async),
+                strict=strict,
+                sql=sql,
+                no_cancel=Operation.CANCEL not in handlers and operation not in statements,
+                declared_by=(handler, target),
+            )
+            for operation, handler in handlers.items()
+        }
+
+    # ------------------------------------------------------------ serving
+
+    @property
+    def actions(self) -> Mapping[str, tuple[Kind, ...]]:
+        """The verbs that the participant serves, each with its kinds."""
+        return self._declared.kinds
+
+    def serve(
+        self,
+        listen: str = "127.0.0.1:0",
+        *,
+        coordinator: str | None = None,
+        instance: str | None = None,
+        advertise: str | None = None,
+        grace: float = 5.0,
+        services: "AddServices | None" = None,
+    ) -> "ParticipantServer":
+        """Return a server for the actions: `async with participant.serve(...) as server`.
+
+        Args:
+            listen: the address to listen on. Port 0 selects a free port; see `server.endpoint`.
+            coordinator: the address of the coordinator with which to register, or several
+                addresses, as for `Client`. By default, the participant does not register.
+            instance: the unique name of this instance, which should stay the same after a restart.
+                Default: the advertised endpoint.
+            advertise: HOST:PORT at which the coordinator reaches the participant, if it
+                differs from `listen`. Default for a server that listens on all addresses: the
+                address from which this machine reaches the coordinator.
+            grace: seconds to wait for running calls when the server stops.
+            services: adds the service's own gRPC services to the same server.
+
+        Raises ValueError for a participant without actions, InvalidRequest for an invalid address,
+        and, inside `async with`, EndpointTaken if the address cannot be listened on.
+        """
+        # Imported here to keep `import trypact` fast.
+        from trypact._participant.grpc.server import ParticipantServer
+
+        self._check_actions()
+        return ParticipantServer(
+            self.runner, listen, coordinator, instance, advertise, grace, services
+        )
+
+    def run(
+        self,
+        listen: str,
+        *,
+        coordinator: str | None = None,
+        instance: str | None = None,
+        advertise: str | None = None,
+        grace: float = 5.0,
+        services: "AddServices | None" = None,
+        loop_factory: Callable[[], AbstractEventLoop] | None = None,
+    ) -> None:
+        """Serve until SIGTERM or SIGINT, then stop gracefully; the entry point of a process.
+
+        Takes the same arguments as `serve`. `loop_factory` creates the event loop, for example
+        `uvloop.new_event_loop`. Exits with an error message if the server cannot start.
+        """
+        from trypact._participant.grpc.server import ParticipantServer, run
+
+        self._check_actions()
+        server = ParticipantServer(
+            self.runner, listen, coordinator, instance, advertise, grace, services
+        )
+        run(server, loop_factory)
+
+    # The result is `Any`, because the type hints of Starlette allow only functions as routes.
+    def asgi(self, *, secret: str | Sequence[str] | None = None) -> Any:
+        """Return an ASGI application that serves the actions over HTTP, in your web application.
+
+            app.add_route("/trypact", fees.asgi())
+
+        It answers on any path, and needs no lifespan events. Async handlers run on the server's
+        event loop, and others on the participant's threads. They do not see the context variables
+        of the request, and continue if the request is cancelled. Results must be JSON. Each
+        process registers its URL with `http_instance`. For a fixed URL, such as that of a gateway,
+        run the command that `add_command` returns instead.
+
+        Args:
+            secret: for a fixed URL, the signing secret that `trypact participant add` has printed,
+                or several during a rotation. Default: those in TRYPACT_SIGNING_SECRET, separated by
+                spaces.
+
+        Raises ValueError for a participant without actions, and InvalidRequest for a malformed
+        secret.
+        """
+        from trypact._participant.http.mounted import AsgiApplication, MountedParticipant
+
+        self._check_actions()
+        return AsgiApplication(MountedParticipant(self.runner, secret, self._call_key))
+
+    def django_view(self, *, secret: str | Sequence[str] | None = None) -> Callable[..., Any]:
+        """Return a Django view that serves the actions over HTTP, under WSGI or ASGI.
+
+            urlpatterns = [path("trypact", fees.django_view())]
+
+        The view is exempt from the CSRF check, from `LoginRequiredMiddleware` and from
+        `ATOMIC_REQUESTS`. Handlers run on the participant's threads, each with database connections
+        of its own, so the view responds after their commit. Under WSGI, your views should not wait
+        for a tcc or saga branch of this participant, because they could occupy all web workers.
+
+        For the arguments and errors, see `asgi`. Also raises InvalidRequest under gevent.
+        """
+        from trypact._participant.http.mounted import MountedParticipant, django_view
+
+        self._check_actions()
+        return django_view(MountedParticipant(self.runner, secret, self._call_key))
+
+    def wsgi(
+        self,
+        *,
+        secret: str | Sequence[str] | None = None,
+        context: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> "WSGIApplication":
+        """Return a WSGI application that serves the actions over HTTP, for example in Flask.
+
+            route = fees.wsgi(context=app.app_context)
+            app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/trypact": route})
+
+        Handlers run on the participant's threads, which each worker process starts at its first
+        call. The errors and the rule for views are those of `django_view`.
+
+        Args:
+            secret: as for `asgi`.
+            context: returns a context manager that surrounds a call and its local transaction.
+                With Flask's `app.app_context`, handlers can use `current_app` and extensions.
+        """
+        from trypact._participant.http.mounted import MountedParticipant, wsgi_application
+
+        self._check_actions()
+        self.route_context = context
+        return wsgi_application(MountedParticipant(self.runner, secret, self._call_key, context))
+
+    def http_instance(self, url: str, *, coordinator: str) -> "HttpInstance":
+        """Return the registration of this process, whose web application has the route.
+
+            async with fees.http_instance("https://10.0.0.7:8000/trypact", coordinator=address):
+                yield  # in the lifespan of the application
+
+        While it runs, the process sends heartbeats and gets its share of the calls, which the
+        routes of `asgi`, `wsgi` and `django_view` verify without a signing secret. It uses the
+        token in TRYPACT_TOKEN or TRYPACT_TOKEN_FILE. A failed registration is logged and repeated.
+
+        Args:
+            url: at which the coordinator reaches the route of this process.
+            coordinator: its gRPC address, or several addresses, as for `Client`.
+
+        Raises ValueError for a participant without actions, and InvalidRequest for an invalid URL
+        or address.
+        """
+        from trypact._participant.http.instance import HttpInstance
+
+        self._check_actions()
+        return HttpInstance(self._declared, self._call_key, url, coordinator)
+
+    def add_command(self, url: str) -> str:
+        """Return the shell command that registers the actions at a fixed URL.
+
+        Run it again when the actions change.
+
+            >>> print(inventory.add_command("https://inventory.internal/trypact"))
+            trypact participant add inventory --url https://inventory.internal/trypact --action ...
+        """
+        return self._declared.add_command(url)
+
+    def _check_actions(self) -> None:
+        if not self.actions:
+            raise ValueError(f"{self.name} has no actions; allowed: at least one")
+        self.runner.forms.check_marks(self.fence, self.runner.batch_size)
+
+    @overload
+    def completer(self, client: "Client", database: str = "") -> AsyncPendingCompleter: ...
+    @overload
+    def completer(self, client: "SyncClient", database: str = "") -> PendingCompleter: ...
+    def completer(
+        self, client: "Client | SyncClient", database: str = ""
+    ) -> AsyncPendingCompleter | PendingCompleter:
+        """Return an object that completes operations whose handlers have returned PENDING.
+
+        Any process with access to the fence's database can use it. With a `Client` its methods are
+        async, with a `SyncClient` they block. If the participant has several databases, pass the
+        `call.database` of the pending operation.
+
+        Raises TypeError for an async fence with a `SyncClient`, and ValueError for an unknown
+        database.
+        """
+        from trypact._client.sync_client import SyncClient
+
+        if database not in self.runner.databases.fences:
+            raise ValueError(f"database: {database!r}; allowed: the handler's `call.database`")
+        fence = self.runner.databases.fence(database)
+        if not isinstance(client, SyncClient):
+            return AsyncPendingCompleter(fence, client)
+        if fence.is_async:
+            name = type(fence).__name__
+            raise TypeError(f"{name} is async, but the SyncClient is not; allowed: a Client")
+        return PendingCompleter(fence, client)

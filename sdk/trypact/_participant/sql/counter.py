@@ -1,0 +1,236 @@
+"""The counter of an action, whose Confirm and Cancel follow the declaration of their Try.
+
+A deploy can change a declaration while branches are open, and instances of both releases then serve
+the same action. So each Try stores its *effect* in its fence row: a checksum of its keys and
+amounts, and the record of its declaration. Confirm and Cancel get their plan from that record. The
+checksum shows that they have read the same values from the payload, which a changed default or
+property of the request would prevent.
+"""
+
+import zlib
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from decimal import Decimal
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trypact._call import Call
+from trypact._database.adapters.guard import SqlConnection
+from trypact._enums import Kind, Operation
+from trypact._participant.sql.columns import Catalog, Planner, Read, read_on
+from trypact._participant.sql.counter_columns import (
+    UNKNOWN_FIELDS,
+    CounterColumns,
+    RequestFields,
+    request_fields,
+)
+from trypact._participant.sql.counter_declaration import CounterDeclaration, Meaning
+from trypact._participant.sql.counter_plan import CounterPlan, lines_of, may_need_trial
+from trypact._participant.sql.counter_sql import CounterSql
+from trypact._participant.sql.execution import AFTER_TRY, Execution
+from trypact._participant.sql.problems import FirstWarnings, Problem, UnfitTable
+from trypact.errors import Refuse, RetryLater
+from trypact.fence._store import LoneStatement
+from trypact.payload._places import Annotation
+
+if TYPE_CHECKING:
+    from trypact.fence._sql.fence import SqlFence
+
+
+class Counter:
+    """The handler that `counter.take` and `counter.add` return."""
+
+    def __init__(self, declared: CounterDeclaration) -> None:
+        self.declared = declared
+
+    @property
+    def sql(self) -> dict[str, str]:
+        """The statement of each operation that has one: "try", "confirm", "cancel" or "deliver".
+
+        The first three are those of a tcc action. Each database receives them with its own quotes.
+        `:ceiling` is the largest number that the column can hold, minus the amount.
+        """
+        texts = CounterSql(self.declared, Kind.TCC).texts()
+        if self.declared.meaning is Meaning.ADD:
+            texts |= CounterSql(self.declared, Kind.MESSAGE).texts()
+        return texts
+
+    def action(
+        self, name: str, kind: Kind, request: Annotation, *, compensation: bool
+    ) -> "CounterAction":
+        """Return the counter of one action. Raises TypeError for an unsafe kind or request."""
+        if problem := self._kind_problem(kind, compensation):
+            raise TypeError(problem.about(f"{name}:"))
+        return CounterAction(
+            name, self.declared, kind, request_fields(name, self.declared, request)
+        )
+
+    def _kind_problem(self, kind: Kind, compensation: bool) -> Problem | None:
+        meaning = self.declared.meaning
+        takes = meaning is not Meaning.ADD
+        too_late = f"a {kind} arrives after the decision, when a counter can no longer refuse"
+        if takes and kind in (Kind.MESSAGE, Kind.NOTICE):
+            return Problem(f"{too_late} to take an amount", "a tcc or saga action")
+        if takes and not compensation:
+            return Problem(
+                "without a compensation, a cancelled transaction would keep the amount",
+                "no compensation=False, or a statement if you intend that",
+            )
+        if kind is Kind.SAGA and meaning is Meaning.FREE:
+            return Problem(
+                "a saga step has no Confirm, so the amount would stay reserved",
+                "a tcc action, or `column` instead of `free` and `reserved`",
+            )
+        if kind is Kind.SAGA and not takes:
+            return Problem(
+                "a saga step would add the amount before the decision, so it could be spent before "
+                "its Cancel",
+                "a tcc action, or a message, which can follow saga steps",
+            )
+        if kind is Kind.NOTICE:
+            return Problem("a notice can be given up, which would lose the amount", "a message")
+        if kind is Kind.MESSAGE and self.declared.where:
+            return Problem(f"{too_late} a row", "a tcc action, or a counter without `where`")
+        return None
+
+
+class CounterAction:
+    """A counter in one action; implements `SqlAction`."""
+
+    records_effect = True
+
+    def __init__(
+        self, name: str, declared: CounterDeclaration, kind: Kind, fields: RequestFields
+    ) -> None:
+        self.sql = CounterSql(declared, kind)
+        self._name = name
+        self._declared = declared
+        self._kind = kind
+        self._fields = fields
+        self._warnings = FirstWarnings()
+        query = partial(Catalog, tables=[declared.table_name], with_rules=True)
+        self._planner = Planner(query, self._plan)
+        # The counters whose branches this one has finished, by their records. A record has no
+        # `where`, so a migration that removes such a column blocks no Confirm or Cancel.
+        self._by_record = {} if declared.where else {declared.record: self}
+
+    @property
+    def operations(self) -> Collection[Operation]:
+        return self.sql.changes.keys()
+
+    @property
+    def is_counter(self) -> bool:
+        return True
+
+    def writes(self, operation: Operation) -> bool:
+        return self.sql.changes[operation].writes
+
+    def check_database(self, database: str, read: Read) -> None:
+        self._planner.current(database, read)
+
+    def _plan(self, catalog: Catalog) -> Mapping[Operation, CounterPlan]:
+        columns = CounterColumns(self._name, self.sql, self._fields, catalog)
+        if version := columns.possible_version:
+            message = (
+                "%s: the column %s.%s may be the version of an ORM's optimistic locking, and that "
+                'ORM would overwrite the counter\'s changes; declare version="%s" to increment it, '
+                "or set `version` to false if it has another purpose"
+            )
+            self._warnings.warn(
+                version, message, self._name, self._declared.table, version, version
+            )
+        return {one: CounterPlan(self.sql, one, columns, self._warnings) for one in self.operations}
+
+    # ------------------------------------------------------------ calls
+
+    def check_request(self, call: Call[object], connection: SqlConnection) -> None:
+        """Leave the check to `execution`, because all operations have the same values."""
+
+    def check_result(
+        self, call: Call[object], result: object, encoded: bytes, connection: SqlConnection
+    ) -> None:
+        """Accept the result, which no operation reads."""
+
+    def execution(self, call: Call[object], effect: str, connection: SqlConnection) -> Execution:
+        """Raise RetryLater for a Confirm or Cancel that cannot follow its Try."""
+        if call.is_replay and call.operation is Operation.TRY:
+            # The Try has passed `where` before, and the restore may have reset these columns too.
+            plan = self._counter_of(self._declared.record).current_plan(call, connection)
+        elif call.operation not in AFTER_TRY:
+            plan = self.current_plan(call, connection)
+        elif effect:
+            plan = self._recorded_plan(call, effect, connection)
+        elif self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
+            # A counter of 0.4 has already decreased the column, but a statement may have not.
+            raise _wait(call, "its Try has left no record, so it was no counter with `total`")
+        else:
+            plan = self.current_plan(call, connection)
+        return plan.execution(call, connection)
+
+    def has_lines(self, operation: Operation) -> bool:
+        return bool(self._declared.each)
+
+    def is_one_statement(self, operation: Operation) -> bool:
+        return not self._declared.each
+
+    def lone(self, call: Call[object], fence: "SqlFence[object]") -> LoneStatement | None:
+        """Give it no reason for a refusal, because the cause needs a second statement."""
+        # Any other statement meets a new rule of the table by itself.
+        needs_rules = may_need_trial(self.sql, call.operation)
+        find = self._planner.current if needs_rules else self._planner.latest
+        run = find(call.database, fence.read)[call.operation].only_run(call)
+        effect = "" if call.operation is Operation.DELIVER else self.effect(call)
+        return LoneStatement(run.sql, run.values, "", effect) if run else None
+
+    def current_plan(self, call: Call[object], connection: SqlConnection) -> CounterPlan:
+        """Return the plan of this declaration for a call. Raises UnfitTable."""
+        return self._planner.current(call.database, read_on(connection))[call.operation]
+
+    # ------------------------------------------------------------ effects
+
+    def effect(self, call: Call[object]) -> str:
+        return f"{self.checksum(call)} {self._declared.record}"
+
+    def checksum(self, call: Call[object]) -> str:
+        """Return the checksum of a call's keys and amounts. This is a stored format.
+
+        It depends neither on the types of the values nor on the order of the lines.
+        """
+        lines = sorted(
+            "\0".join(map(str, (*line.key.values(), float(Decimal(line.amount)))))
+            for line in lines_of(self._declared, call.request)
+        )
+        text = "\n".join(lines).encode(errors="backslashreplace")
+        return f"{zlib.crc32(text):08x}"
+
+    def _recorded_plan(
+        self, call: Call[object], effect: str, connection: SqlConnection
+    ) -> CounterPlan:
+        checksum, _, record = effect.partition(" ")
+        try:
+            tried = self._counter_of(record)
+            if tried.writes(call.operation) and tried.checksum(call) != checksum:
+                raise _wait(call, "the request now gives other keys or amounts than in its Try")
+            return tried.current_plan(call, connection)
+        except (Refuse, UnfitTable, ValueError) as error:
+            if record == self._declared.record:
+                raise
+            raise _wait(call, f"its Try was declared as {record}, which fails ({error})") from None
+
+    def _counter_of(self, record: str) -> "CounterAction":
+        if record not in self._by_record:
+            declared = CounterDeclaration.from_record(record)
+            if declared.table == self._declared.table:
+                # The version belongs to the table as it is now, and not to the effect of the Try.
+                declared = replace(declared, version=self._declared.version or False)
+            fields = self._fields if record == self._declared.record else UNKNOWN_FIELDS
+            self._by_record[record] = CounterAction(self._name, declared, self._kind, fields)
+        return self._by_record[record]
+
+
+def _wait(call: Call[object], why: str) -> RetryLater:
+    return RetryLater(
+        0.0,
+        f"{call.action} {call.operation} has changed nothing, because {why}; serve the action as "
+        "it was declared for that Try until its open branches have finished",
+    )

@@ -1,0 +1,398 @@
+"""Reads the text of a statement with sqlglot, in the dialect of its database.
+
+Comments, strings and quoted names differ between the databases, so a reader without a dialect can
+miss a part of a statement, which then escapes all checks. For the same reason, a statement is
+rejected unless it was understood completely.
+
+Only this module imports sqlglot, so that a service without statements does not load it.
+"""
+
+import re
+from collections.abc import Collection, Iterator
+from typing import Any, TypeAlias
+
+import sqlglot
+from sqlglot import exp
+from sqlglot.errors import ParseError, SqlglotError
+from sqlglot.tokens import Token, TokenType  # type: ignore[attr-defined]
+
+from trypact._database.adapters.sql_text import reads_clock
+from trypact._participant.sql.expressions import (
+    Assignment,
+    Expression,
+    Form,
+    NotUnderstood,
+    ParsedStatement,
+    TableName,
+    pairs_of,
+)
+
+# A node of sqlglot's tree, whose children have no static types.
+_Node: TypeAlias = Any
+
+# SQLAlchemy's name of a dialect -> sqlglot's.
+_DIALECTS = {"postgresql": "postgres", "mysql": "mysql", "sqlite": "sqlite"}
+
+# A parameter, or the form in which SQLAlchemy prints one that is a list.
+_PARAMETER = re.compile(r"(?<![:\w]):(\w+)|__\[POSTCOMPILE_(\w+)\]")
+# Parameters get this prefix, because sqlglot rejects those that are keywords, such as `:from`.
+_PREFIX = "trypact_"
+# sqlglot rejects these words, or takes them for a table. They change no value.
+_MODIFIERS = (
+    ("LOW_PRIORITY",),
+    ("HIGH_PRIORITY",),
+    ("OVERRIDING", "SYSTEM", "VALUE"),
+    ("OVERRIDING", "USER", "VALUE"),
+)
+_OPERATORS: dict[type, str] = {
+    exp.Or: "OR",
+    exp.And: "AND",
+    exp.EQ: "=",
+    exp.NEQ: "<>",
+    exp.Is: "IS",
+    exp.NullSafeEQ: "IS",
+    exp.NullSafeNEQ: "IS",
+    exp.Like: "LIKE",
+    exp.ILike: "ILIKE",
+    exp.LT: "<",
+    exp.GT: ">",
+    exp.LTE: "<=",
+    exp.GTE: ">=",
+    exp.Add: "+",
+    exp.Sub: "-",
+    exp.DPipe: "||",
+    exp.BitwiseOr: "|",
+    exp.BitwiseAnd: "&",
+    exp.Mul: "*",
+    exp.Div: "/",
+    exp.Mod: "%",
+    exp.IntDiv: "DIV",
+}
+_NOTHING = Expression(Form.OTHER)
+
+
+def read_statement(sql: str, parameters: Collection[str], dialect: str) -> ParsedStatement:
+    """Return the facts of one INSERT, UPDATE or DELETE.
+
+    Args:
+        sql: the text, with parameters such as `:sku`.
+        parameters: the names that SQLAlchemy will replace with the values of a call.
+        dialect: "postgresql", "mysql" or "sqlite".
+
+    Raises ValueError for any other text, and for a statement that was not understood.
+    """
+    text = _PARAMETER.sub(rf":{_PREFIX}\1\2", sql)
+    language = sqlglot.Dialect.get_or_raise(_DIALECTS[dialect])
+    try:
+        tokens = _without_modifiers(language.tokenize(text))
+        _check_words(tokens, sql)
+        _check_strings(tokens, parameters)
+        if dialect == "mysql":
+            _prepare_for_mysql(tokens, text)
+        else:
+            _mark_interval_columns(tokens)
+        root = language.parser().parse(tokens, text)[0]
+    except SqlglotError as error:
+        found = error.errors if isinstance(error, ParseError) else ()
+        place = found[0]["highlight"] if found else sql
+        raise NotUnderstood(repr(place.replace(_PREFIX, "")[:60])) from None
+    if not isinstance(root, exp.Insert | exp.Update | exp.Delete):
+        raise NotUnderstood(repr(sql[:60]))
+    parsed = _Reader(root, dialect).read()
+    # These words have no comments or strings left, in which the dialects differ.
+    parsed.reads_clock = reads_clock(" ".join(map(_word, tokens)))
+    seen = {name for one in (*parsed.expressions(), *parsed.returned) for name in one.parameters()}
+    if unseen := sorted(set(parameters) - seen):
+        raise NotUnderstood(f"the use of :{unseen[0]}, which may be within a comment,")
+    return parsed
+
+
+# ---------------------------------------------------------------- tokens
+
+
+def _is_quoted(token: Token) -> bool:
+    return token.token_type is TokenType.IDENTIFIER or token.token_type.name.endswith("STRING")
+
+
+def _word(token: Token) -> str:
+    return "?" if _is_quoted(token) else token.text.upper()
+
+
+def _without_modifiers(tokens: list[Token]) -> list[Token]:
+    words = tuple(map(_word, tokens))
+    for at in range(len(words)):
+        for modifier in _MODIFIERS:
+            # Elsewhere than after the verb, a single word can be a column.
+            if words[at : at + len(modifier)] == modifier and (at == 1 or len(modifier) > 1):
+                return tokens[:at] + tokens[at + len(modifier) :]
+    return tokens
+
+
+def _check_words(tokens: list[Token], sql: str) -> None:
+    words = [_word(token) for token in tokens if token.token_type is not TokenType.HINT]
+    has_verb = words[:1] in (["INSERT"], ["UPDATE"], ["DELETE"])
+    if not has_verb or ";" in words:
+        why = "has several statements" if has_verb else "begins with another word"
+        raise ValueError(f"sql: {sql[:60]!r} {why}; allowed: one INSERT, UPDATE or DELETE")
+    if words[:2] in (["INSERT", "IGNORE"], ["UPDATE", "IGNORE"]):
+        raise ValueError(
+            "sql: IGNORE alters the values that do not fit their columns; allowed: the "
+            "statement without it, whose Try is refused for a duplicate key"
+        )
+
+
+def _check_strings(tokens: list[Token], parameters: Collection[str]) -> None:
+    """Reject a parameter within quotes, because a server would store its placeholder."""
+    for token in filter(_is_quoted, tokens):
+        for name in re.findall(rf":{_PREFIX}(\w+)", token.text):
+            if name in parameters:
+                raise ValueError(
+                    f"sql: has a parameter within quotes; allowed: :{name} without quotes"
+                )
+
+
+def _prepare_for_mysql(tokens: list[Token], text: str) -> None:
+    """Reject comments that the server executes, and adapt tokens that sqlglot would misread."""
+    for token in tokens:
+        if any(re.match("M?!", comment) and f"/*{comment}" in text for comment in token.comments):
+            raise NotUnderstood("a comment that begins with /*!")
+        # For the mode ANSI_QUOTES. A string in double quotes merely looks like an unknown column.
+        if text[token.start] == '"' and re.fullmatch(r"\w[\w ]*", token.text):
+            token.token_type = TokenType.IDENTIFIER
+        # In an UPDATE, sqlglot accepts FORCE INDEX but not USE INDEX.
+        if token.token_type is TokenType.USE:
+            token.token_type = TokenType.FORCE
+
+
+def _mark_interval_columns(tokens: list[Token]) -> None:
+    """Keep sqlglot from reading `interval + :days` as an interval with a sign, as in MySQL."""
+    for before, token, after in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if _word(token) == "INTERVAL" and _word(before) != "::" and _word(after) in ("+", "-"):
+            token.token_type = TokenType.IDENTIFIER
+
+
+# ---------------------------------------------------------------- the tree
+
+
+class _Reader:
+    """Converts the tree of one statement."""
+
+    def __init__(self, root: _Node, dialect: str) -> None:
+        self._root = root
+        self._dialect = dialect
+        self._parsed = ParsedStatement(root.key.upper(), has_where=bool(root.find(exp.Where)))
+        # The ids of the nodes that were read as stored or returned values.
+        self._taken: set[int] = set()
+
+    def read(self) -> ParsedStatement:
+        root, parsed = self._root, self._parsed
+        target = root.this.this if isinstance(root.this, exp.Schema) else root.this
+        if not _is_named_table(target):
+            raise NotUnderstood("its table")
+        parsed.tables = list(dict.fromkeys(map(self._table, [target, *_tables_in(root)])))
+        if isinstance(root, exp.Insert):
+            self._read_insert(target)
+        else:
+            self._read_assignments(root.expressions)
+        if returning := root.args.get("returning"):
+            parsed.returned = list(map(self._take, returning.expressions))
+        # Every remaining node, so that no unusual clause escapes the checks.
+        parsed.conditions = list(map(self._expression, _children(root)))
+        variables = (each.this for each in root.find_all(exp.Parameter))
+        parsed.variables = [each.sql() for each in variables]
+        return parsed
+
+    def _read_insert(self, target: _Node) -> None:
+        root, parsed = self._root, self._parsed
+        names = [each.name for each in root.this.expressions] or target.alias_column_names
+        rows = list(_rows_of(root.expression))
+        for row in rows:
+            for position, value in enumerate(row.expressions):
+                if value.is_star:
+                    # After `*` or `table.*`, the position of a value does not show its column.
+                    break
+                name = names[position].lower() if position < len(names) else ""
+                column = Expression(Form.NAME, name, (), (parsed.tables[0],))
+                parsed.assignments.append(Assignment(column, self._take(value), position))
+        if conflict := root.args.get("conflict"):
+            self._read_assignments(conflict.expressions)
+            parsed.updates_duplicates = bool(conflict.args.get("duplicate"))
+            is_one_row = len(rows) == 1 and not rows[0].args.get("from_")
+            parsed.upserts_one_row = parsed.updates_duplicates and is_one_row
+
+    def _read_assignments(self, equations: list[_Node]) -> None:
+        for equation in equations:
+            if not isinstance(equation, exp.EQ):
+                raise NotUnderstood("an assignment")
+            pairs = pairs_of(self._expression(equation.this), self._expression(equation.expression))
+            self._parsed.assignments += [Assignment(*pair) for pair in pairs]
+            self._taken.add(id(equation.this))
+            # In `(a, b) = (SELECT ...)`, the subquery has further clauses.
+            if not isinstance(equation.this, exp.Tuple):
+                self._taken.add(id(equation.expression))
+
+    def _take(self, node: _Node) -> Expression:
+        expression = self._expression(node)
+        self._taken.add(id(node))
+        return expression
+
+    def _table(self, table: _Node) -> TableName:
+        def name_of(identifier: _Node) -> str:
+            is_folded = self._dialect == "postgresql" and not identifier.quoted
+            return str(identifier.name.lower() if is_folded else identifier.name)
+
+        schema = table.args.get("db")
+        return TableName(
+            schema and name_of(schema), name_of(table.this), table.alias_or_name.lower()
+        )
+
+    def _expression(self, node: _Node) -> Expression:
+        if node is None or id(node) in self._taken:
+            return _NOTHING
+        if isinstance(node, exp.Paren | exp.Alias | exp.Where | exp.Not):
+            return self._expression(node.this)
+        return self._leaf(node) or self._operator(node) or self._call(node) or self._other(node)
+
+    def _of(self, form: Form, text: str, *arguments: _Node) -> Expression:
+        return Expression(form, text, tuple(map(self._expression, arguments)))
+
+    def _leaf(self, node: _Node) -> Expression | None:
+        match node:
+            case exp.Placeholder() if node.name.startswith(_PREFIX):
+                return Expression(Form.PARAMETER, node.name.removeprefix(_PREFIX))
+            case exp.Placeholder():
+                raise ValueError(
+                    "sql: has ? or another placeholder; allowed: parameters such as :sku"
+                )
+            case exp.Literal() if node.is_number:
+                return Expression(Form.NUMBER, node.name)
+            case exp.Column() if isinstance(node.this, exp.Identifier):
+                return self._column(node)
+            case exp.Var() | exp.Identifier():
+                return Expression(Form.NAME, node.name.lower())
+        return None
+
+    def _operator(self, node: _Node) -> Expression | None:
+        match node:
+            case exp.Neg():
+                return self._of(Form.OPERATOR, "-", None, node.this)
+            case exp.In():
+                left, *values = map(self._expression, _children(node))
+                right = values[0] if len(values) == 1 else Expression(Form.ROW, "", tuple(values))
+                return Expression(Form.OPERATOR, "IN", (left, right))
+            case exp.Between():
+                low = self._of(Form.OPERATOR, ">=", node.this, node.args["low"])
+                high = self._of(Form.OPERATOR, "<=", node.this, node.args["high"])
+                return Expression(Form.OPERATOR, "AND", (low, high))
+            case exp.NullSafeEQ() if self._dialect == "mysql":
+                return self._of(Form.OPERATOR, "<=>", node.this, node.expression)
+            case _ if type(node) in _OPERATORS:
+                return self._of(Form.OPERATOR, _OPERATORS[type(node)], node.this, node.expression)
+        return None
+
+    def _call(self, node: _Node) -> Expression | None:
+        match node:
+            case exp.Case():
+                return Expression(Form.CALL, "CASE", tuple(self._branches(node)))
+            case exp.Select():
+                clauses = (each for each in _children(node) if each.arg_key != "expressions")
+                return self._of(Form.CALL, "SELECT", *node.expressions, *clauses)
+            case exp.Anonymous() if node.name.upper() == "VALUES" and node.expressions:
+                return self._inserted(node.expressions[0].name.lower())
+            case exp.Anonymous():
+                return self._of(Form.CALL, node.name.upper(), *node.expressions)
+            case exp.Func():
+                return self._of(Form.CALL, node.sql_name(), *_children(node))
+        return None
+
+    def _other(self, node: _Node) -> Expression:
+        children = _children(node)
+        match node:
+            case exp.Tuple():
+                return self._of(Form.ROW, "", *children)
+            case exp.DataType() if self._dialect == "mysql" and node.sql() == "CHAR":
+                # Unlike the standard's CHAR, that of MySQL's CAST has no limit.
+                return Expression(Form.NAME, "text")
+            case exp.DataType() if node.expressions:
+                return self._of(Form.CALL, node.this.name, *node.expressions)
+            case exp.DataType() if isinstance(node.this, exp.DataType.Type) and not children:
+                return Expression(Form.NAME, node.this.name.lower())
+            case exp.Subquery() | exp.DataTypeParam() if len(children) == 1:
+                return self._expression(node.this)
+        return self._of(Form.OTHER, "", *children)
+
+    def _branches(self, case: _Node) -> Iterator[Expression]:
+        """Yield each condition of a CASE, followed by its result."""
+        for branch in case.args["ifs"]:
+            # `CASE a WHEN b` tests `a = b`, and an ELSE tests nothing.
+            if case.this:
+                yield self._of(Form.OPERATOR, "=", case.this, branch.this)
+            else:
+                yield self._expression(branch.this)
+            yield self._expression(branch.args["true"])
+        if default := case.args.get("default"):
+            yield from (_NOTHING, self._expression(default))
+
+    def _column(self, column: _Node) -> Expression:
+        owner, name = column.table.lower(), column.name.lower()
+        scope = dict.fromkeys(self._scope_of(column))
+        tables = tuple(one for one in scope if owner in ("", one.alias, one.name.lower()))
+        # In an upsert, another qualifier means the row that was not inserted.
+        if not tables and column.find_ancestor(exp.OnConflict):
+            return self._inserted(name)
+        return Expression(Form.NAME, name, (), tables)
+
+    def _scope_of(self, column: _Node) -> Iterator[TableName]:
+        """Yield the tables to which a column can belong, from the innermost query outwards."""
+        query = column
+        while query := query.parent_select:
+            yield from (self._table(one) for one in _tables_in(query) if one.parent_select is query)
+        if column.find_ancestor(exp.OnConflict):
+            # In MySQL, that includes the tables of the inserted SELECT.
+            yield from self._parsed.tables
+        else:
+            yield self._parsed.tables[0]
+            yield from (self._table(one) for one in _tables_in(self._root) if not one.parent_select)
+
+    def _inserted(self, column: str) -> Expression:
+        """Return the value that an upsert has tried to insert, or else all that it can be."""
+        assignments = self._parsed.assignments
+        if named := [one.value for one in assignments if one.column.text == column]:
+            return named[0]
+        unnamed = [one.value for one in assignments if not one.column.text]
+        return Expression(Form.CALL, "VALUES", tuple(unnamed))
+
+
+def _children(node: _Node) -> list[_Node]:
+    """Return the children of a node in the order in which its class declares them."""
+    keys = [*node.arg_types, *node.args]
+    return sorted(node.iter_expressions(), key=lambda child: keys.index(child.arg_key))
+
+
+def _is_named_table(node: _Node) -> bool:
+    """Whether a node is a table, and not a function that returns rows."""
+    return isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier)
+
+
+def _tables_in(node: _Node) -> list[_Node]:
+    # The list in `DELETE a FROM account a` has only aliases.
+    tables = (each for each in node.find_all(exp.Table) if each.arg_key != "tables")
+    return list(filter(_is_named_table, tables))
+
+
+def _rows_of(source: _Node) -> Iterator[_Node]:
+    """Yield each row of VALUES, and each SELECT, whose `expressions` an INSERT stores."""
+    match source:
+        case exp.Values():
+            for row in source.expressions:
+                # MySQL's `VALUES ROW(a, b)` looks like a row with a single call.
+                match row.expressions:
+                    case [exp.Anonymous() as call] if call.name.upper() == "ROW":
+                        yield call
+                    case _:
+                        yield row
+        case exp.Select():
+            yield source
+        case exp.SetOperation() | exp.Subquery():
+            yield from _rows_of(source.this)
+            yield from _rows_of(source.expression)

@@ -1,0 +1,37 @@
+"""Fresh ids, and the default ids of branches."""
+
+import os
+import time
+from collections.abc import Container
+
+from trypact._protocol.limits import BRANCH_ID_BYTES_MAX
+
+# The xid and the branch id that the Inspect of `trypact participant ping` looks up.
+PING_BRANCH = ("ping", "ping")
+
+
+def uuid7() -> str:
+    """Return a UUID of version 7 (RFC 9562): 48 bits of milliseconds, 74 random bits."""
+    milliseconds = time.time_ns() // 1_000_000
+    random = int.from_bytes(os.urandom(10), "big")
+    value = (milliseconds & 0xFFFF_FFFF_FFFF) << 80 | random
+    value = value & ~(0xF << 76) | 0x7 << 76
+    value = value & ~(0x3 << 62) | 0x2 << 62
+    digits = f"{value:032x}"
+    return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
+
+
+def default_branch_id(name: str, used: Container[str], prefix: str = "") -> str:
+    """Return the id of a branch without one: the last word of its action or topic."""
+    return free_id(prefix + (name.rpartition(".")[2] or "branch"), used)
+
+
+def free_id(wanted: str, used: Container[str]) -> str:
+    """Return `wanted`, with a number appended if it is used."""
+    # Leaves room for a number. The coordinator rejects an invalid id.
+    wanted = wanted[: BRANCH_ID_BYTES_MAX - 4]
+    number, candidate = 1, wanted
+    while candidate in used:
+        number += 1
+        candidate = f"{wanted}-{number}"
+    return candidate

@@ -1,0 +1,28 @@
+"""The encoding of a refusal's code and text in the field `reason`.
+
+Fences, the wire and the journal pass the field on unchanged; see
+docs/decisions/0040-code-and-text-of-a-refusal.md.
+"""
+
+import re
+
+from trypact._protocol.limits import REFUSAL_CODE_CHARACTERS_MAX
+
+_CODE = re.compile(rf"[A-Za-z0-9_.-]{{1,{REFUSAL_CODE_CHARACTERS_MAX}}}")
+_SEPARATOR = ": "
+
+
+def encode_reason(code: str, text: str) -> str:
+    """Return the reason with this code and text. Raises ValueError for an invalid code."""
+    if not _CODE.fullmatch(code):
+        raise ValueError(
+            f"code: {code!r}; allowed: 1 to {REFUSAL_CODE_CHARACTERS_MAX} ASCII letters, digits, "
+            "'_', '.' and '-', such as 'out_of_stock'"
+        )
+    return code + _SEPARATOR + text if text else code
+
+
+def decode_reason(reason: str) -> tuple[str, str]:
+    """Return the code and the text of a reason; either can be empty."""
+    code, _, text = reason.partition(_SEPARATOR)
+    return (code, text) if _CODE.fullmatch(code) else ("", reason)

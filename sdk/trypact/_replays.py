@@ -1,0 +1,89 @@
+"""Makes a handler that runs again after a restore repeat its first run, or stop.
+
+A restored database lacks the handler's writes, but its messages have been delivered. Their ids
+therefore depend only on the handler's call, so that receivers recognise them as duplicates.
+"""
+
+import hashlib
+import json
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from uuid import UUID
+
+from trypact._protocol.ids import uuid7
+from trypact.errors import ParticipantError
+
+logger = logging.getLogger("trypact.participant")
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run of a handler. A task that the handler starts inherits it, and may outlive it."""
+
+    origin: tuple[str, ...]
+    is_replay: bool
+    has_ended: bool = False
+    # The generated ids of messages, by topic and key.
+    ids: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+
+
+_NO_RUN = _Run((), is_replay=False, has_ended=True)
+_run = ContextVar("trypact_handler_run", default=_NO_RUN)
+
+
+@contextmanager
+def handling(*origin: str, is_replay: bool = False) -> Iterator[None]:
+    """Mark a block as one run of a handler. `origin` identifies its call; a batch has none."""
+    token = _run.set(run := _Run(origin, is_replay))
+    try:
+        yield
+    finally:
+        run.has_ended = True
+        _run.reset(token)
+
+
+def derived_id(*parts: str) -> str:
+    """Return a UUID that depends only on the given texts, in all versions of trypact.
+
+    Use it where `Call.derived_id` does not fit, such as for one message about all calls of a batch.
+    """
+    digest = hashlib.sha256(json.dumps(parts).encode()).digest()
+    return str(UUID(bytes=digest[:16], version=4))
+
+
+def message_id(topic: str, key: str) -> str:
+    """Return the id for a new message. Raises ParticipantError in a batch of several calls."""
+    run = _run.get()
+    if run.has_ended:
+        return uuid7()
+    if not run.origin:
+        # The calls then run individually, and the log of that omits the text of the error.
+        problem = f"a message of {topic} in a batch has no id; pass `id=call.derived_id(name)`"
+        logger.warning(problem)
+        raise ParticipantError(problem)
+    # Counted for each topic and key, so that a conditional message does not shift the others.
+    ids = run.ids.setdefault((topic, key), [])
+    ids.append(derived_id(*run.origin, topic, key, str(len(ids))))
+    return ids[-1]
+
+
+def is_derived(id_: str) -> bool:
+    """Return whether `message_id` has derived an id in this run of a handler."""
+    return any(id_ in ids for ids in _run.get().ids.values())
+
+
+def forbid_replay(step: str) -> None:
+    """Raise ParticipantError in a replayed handler, so that it commits nothing.
+
+    Args:
+        step: what the handler cannot repeat, such as "draws a voucher code".
+    """
+    run = _run.get()
+    if run.is_replay and not run.has_ended:
+        raise ParticipantError(
+            f"the handler {step}, so a replay would not repeat its first run; correct the branch "
+            "by hand"
+        )

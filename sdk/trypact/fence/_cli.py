@@ -1,0 +1,29 @@
+"""`trypact fence`: print the fence's SQL routines."""
+
+import click
+
+from trypact._protocol.command_group import CommandGroup
+from trypact.fence import _routines as routines
+
+
+@click.group(cls=CommandGroup)
+def fence() -> None:
+    """Print the SQL of a fence."""
+
+
+@fence.command()
+@click.argument("dialect", type=click.Choice(routines.DIALECTS))
+@click.option(
+    "--format",
+    "script_format",
+    type=click.Choice(routines.FORMATS),
+    default="client",
+    help="client: for psql, mysql and Flyway. goose: with its annotations. plain: for tools that "
+    "send the whole script to the server. [default client]",
+)
+def sql(dialect: str, script_format: str) -> None:
+    """Print the script that creates the fence's table and routines.
+
+    The script for mysql is also for MariaDB. It can be run again, and keeps the rows.
+    """
+    click.echo(routines.script(dialect, script_format), nl=False)

@@ -1,0 +1,407 @@
+"""Runs each operation of each branch at most once, in the participant's own database.
+
+Every call takes the steps of `Fence._attempt`, in one local transaction: claim the row of its
+branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a batch
+of one. A `RowStore` adapts these steps to a database, and contains no rules.
+
+Only `sql/one_round_trip.py` bypasses these steps, for a first Try that is in time, a first Deliver,
+and the Confirm or Cancel of a branch in TRIED.
+"""
+
+import logging
+import random
+import re
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from trypact._call import IncomingCall, Ok, Refused, encode_checked
+from trypact._clock import now_us
+from trypact._database.after_transaction import running_callbacks
+from trypact._database.errors import ErrorClass, driver_message, error_code, is_lock_wait
+from trypact._enums import Kind, Operation
+from trypact._protocol.limits import BRANCH_ID_BYTES_MAX, XID_BYTES_MAX
+from trypact._protocol.text import shorten
+from trypact.errors import (
+    CompletionTooEarly,
+    FenceUnavailable,
+    InvalidRequest,
+    NotPending,
+    ParticipantError,
+    Refuse,
+)
+from trypact.fence import _rules as rules
+from trypact.fence._cleanup import answer_cleanup
+from trypact.fence._inspection import InspectedPage, InspectQuery, selected_rows
+from trypact.fence._rules import (
+    RUN_INDIVIDUALLY,
+    CallResult,
+    Claim,
+    HandlerResult,
+    Key,
+    Outcome,
+    Row,
+    Status,
+    key_of,
+)
+from trypact.fence._store import HandleT, LocalTransaction, RowStore, Work
+
+if TYPE_CHECKING:
+    from trypact._database.compiled import Schemas
+
+logger = logging.getLogger("trypact.fence")
+
+# Attempts at a local transaction that the database aborts because of a concurrent one.
+ATTEMPTS_MAX = 5
+RETRY_SPREAD_S = 0.02
+# The bounds for the wait of a test call with `slow_commit`, which are the same in the SQL routines.
+SLOW_COMMIT_MS_MIN = 150
+SLOW_COMMIT_MS_MAX = 2_000
+# The name of a completer's effect in error messages.
+COMPLETER = "the effect of a completer"
+_ID_PATTERNS = (f"[!-~]{{1,{XID_BYTES_MAX}}}", f"[!-~]{{1,{BRANCH_ID_BYTES_MAX}}}")
+
+ResultT = TypeVar("ResultT")
+
+
+def bounded_slow_commit_ms(requested_ms: float) -> int:
+    """Return how long a fence waits for a call with `slow_commit`."""
+    return min(max(round(requested_ms), SLOW_COMMIT_MS_MIN), SLOW_COMMIT_MS_MAX)
+
+
+class Fence(Generic[HandleT]):
+    """The base class of all fences. Its methods block, and those of an async fence need a greenlet.
+
+    Args:
+        store: keeps the fence's rows.
+        now: returns microseconds since 1970-01-01T00:00Z.
+    """
+
+    # Whether handlers are `async def`.
+    is_async = False
+    # Whether the calls of a batch handler can share a local transaction.
+    runs_batch_handlers = False
+    # Whether calls that are written for a local transaction of their own can share one.
+    groups_calls = False
+    # Whether a batch can give up a locked row within a fraction of a second.
+    has_short_lock_waits = True
+    # For a fence that runs statements: SQLAlchemy's name of its database.
+    dialect = ""
+    # The schemas that its connections rename.
+    schemas: "Schemas" = ()
+
+    def __init__(self, store: RowStore[HandleT], *, now: Callable[[], int] = now_us) -> None:
+        self.store = store
+        self.now = now
+
+    # ------------------------------------------------------------ calls
+
+    def run(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
+        """Answer one call or a batch, and run the handler for the calls without a stored answer.
+
+        One local transaction holds the fence's rows and the handler's writes. The results are in
+        the order of the calls.
+
+        A batch has one attempt. After any error its calls get RUN_INDIVIDUALLY, so that a failing
+        call does not affect the others. A single call is retried if the database aborts it for a
+        concurrent transaction, and raises FenceUnavailable and the errors of its handler.
+        """
+        if work.is_batch:
+            return self._run_batch(calls, work)
+        (call,) = calls
+        try:
+            (outcome,) = self._retry(
+                partial(self._attempt, calls, work), partial(work.on_lock_wait, call)
+            )
+        except Refuse as raised:
+            refusal = raised
+        else:
+            return [outcome.result]
+        if call.operation is not Operation.TRY:
+            return [Refused(refusal.reason, refusal.failed)]
+        # The handler's writes are rolled back, and a second transaction stores the refusal.
+        return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
+
+    def check_isolation(self) -> None:
+        """End `groups_calls` with a warning if the isolation level does not allow it.
+
+        Only the first call reads the level. Raises FenceUnavailable.
+        """
+
+    def _attempt(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
+        """Run one local transaction, and return the outcomes that it has committed."""
+        keys = list(map(key_of, calls))
+        if len(set(keys)) < len(keys):
+            raise ValueError("two calls of one branch cannot share a claim")
+        with (
+            running_callbacks(is_async=self.is_async),
+            self.store.begin(calls, work) as transaction,
+        ):
+            claims = transaction.claim(calls, self.now())
+            # The clock is read again, because the claim may have waited for locks.
+            now = self.now()
+            answered = {}
+            new = {}
+            for key, claim in zip(keys, claims, strict=True):
+                if outcome := rules.resolve(claim, now):
+                    answered[key] = outcome
+                else:
+                    new[key] = claim
+            # These rows are final before the handler runs, in case it commits through its driver.
+            transaction.store({key: outcome.row for key, outcome in answered.items()}, now)
+            if new:
+                results = work.run(transaction, work.handler, list(new.values()))
+                for (key, claim), result in zip(new.items(), results, strict=True):
+                    answered[key] = rules.outcome_of_handler(claim, result)
+                transaction.store({key: answered[key].row for key in new}, self.now())
+                if calls[0].slow_commit:
+                    self._sleep(bounded_slow_commit_ms(calls[0].slow_commit_ms) / 1_000)
+            transaction.commit()
+        return [answered[key] for key in keys]
+
+    def _run_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[CallResult]:
+        has_run = False
+
+        def handler(claims: Sequence[Claim], handle: HandleT) -> Sequence[HandlerResult]:
+            nonlocal has_run
+            has_run = True
+            return work.handler(claims, handle)
+
+        try:
+            outcomes = self._attempt(calls, work._replace(handler=handler))
+        except Exception as error:
+            is_down = self.store.classify_error(error) is ErrorClass.UNAVAILABLE
+            if (is_down or isinstance(error, FenceUnavailable)) and not (
+                has_run or is_lock_wait(error)
+            ):
+                # No call has caused this outage, and each one alone would wait for it again.
+                return [FenceUnavailable(driver_message(error))] * len(calls)
+            return self.fail_batch(calls, work, error)
+        return [outcome.result for outcome in outcomes]
+
+    def fail_batch(
+        self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception
+    ) -> list[CallResult]:
+        """Report the error of a batch, and return its results."""
+        first = calls[0]
+        if is_lock_wait(error):
+            work.on_lock_wait(first._replace(xid="") if len(calls) > 1 else first)
+        else:
+            work.on_failed_batch(calls, error)
+        logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))
+        return [RUN_INDIVIDUALLY] * len(calls)
+
+    def _retry(
+        self, attempt: Callable[[], ResultT], on_lock_wait: Callable[[], None] = lambda: None
+    ) -> ResultT:
+        """Run a local transaction, and retry it if the database aborts it for a concurrent one.
+
+        Raises FenceUnavailable if the database does not respond, and the other errors of `attempt`.
+        """
+        failures = 0
+        while True:
+            try:
+                return attempt()
+            except Exception as error:
+                error_class = self.store.classify_error(error)
+                failures = failures + 1
+                if error_class is ErrorClass.NONE:
+                    raise
+                if is_lock_wait(error):
+                    on_lock_wait()
+                if error_class is ErrorClass.UNAVAILABLE or failures == ATTEMPTS_MAX:
+                    raise FenceUnavailable(driver_message(error)) from error
+                logger.debug("retrying a local transaction: %s", driver_message(error))
+                # Random, so that the two transactions do not collide again.
+                self._sleep(random.random() * RETRY_SPREAD_S * failures)  # noqa: S311
+
+    def _sleep(self, seconds: float) -> None:
+        if self.is_async:
+            from trypact._database.adapters.asynchronous import sleep_in_greenlet
+
+            sleep_in_greenlet(seconds)
+        else:
+            time.sleep(seconds)  # noqa: TID251
+
+    # ------------------------------------------------------------ pending operations
+
+    def complete(
+        self,
+        handle: HandleT,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        *,
+        ok: object = None,
+        refused: str | None = None,
+    ) -> bool:
+        """Complete a PENDING operation in the caller's local transaction.
+
+        Write the effect in the same transaction and commit it. Then report the result to the
+        coordinator with `client.report(xid, branch_id, operation, ...)`.
+
+        Args:
+            handle: the same type of object as handlers receive, inside the caller's transaction.
+            xid: the transaction.
+            branch_id: the branch.
+            operation: "try", "confirm", "cancel" or "deliver". It keeps a late completion of a Try
+                from completing its Cancel.
+            ok: the result of a successful operation; Reserved is allowed for the Try of a tcc
+                branch.
+            refused: the reason of a refusal.
+
+        Returns False if a Cancel will undo the refused Try, so that the caller must write nothing.
+        After True, write the effect, or undo the writes of a refused operation.
+
+        Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
+        not pending; then roll back the local transaction. Raises ResultTooLarge, InvalidRequest for
+        both `ok` and `refused` and for a connection without a transaction, and TypeError for
+        another type of handle.
+        """
+        operation = Operation(operation)
+        if refused is None:
+            subject = f"the {operation} of branch {branch_id!r}"
+            is_try = operation is Operation.TRY
+            answer: Ok | Refused = Ok(encode_checked(ok, subject, is_try=is_try))
+        elif ok is None:
+            answer = Refused(shorten(refused))
+        else:
+            raise InvalidRequest("ok, refused: both are given; allowed: one of them")
+        transaction = self.store.join(handle)
+        key = (xid, branch_id)
+        pending = self._claim_pending(transaction, key, operation)
+        row = rules.completed_row(pending, operation, answer)
+        transaction.store({key: row}, self.now())
+        return row.status is not Status.TRY_PENDING
+
+    def run_and_complete(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        effect: Callable[[HandleT], bytes | Refuse],
+        undo: Callable[[HandleT], object] | None = None,
+    ) -> Ok | Refused:
+        """Run an effect and complete a PENDING operation, in a new local transaction.
+
+        The effect returns the encoded result, or raises Refuse. Its writes commit with a refusal
+        only if no Cancel follows, and any other exception rolls them back. `undo` runs after such
+        a refusal. Like a handler, both run again if the database aborts the transaction.
+
+        Raises CompletionTooEarly, AlreadyCompleted, CancelledBeforeCompletion, FenceUnavailable,
+        and the errors of `effect`. Raises ParticipantError if a refused Try would keep its writes,
+        because it gets no Cancel, the effect has written nothing, and `undo` is None.
+        """
+        key = (xid, branch_id)
+        attempt = partial(self._attempt_completion, key, Operation(operation), undo=undo)
+        try:
+            return self._retry(partial(attempt, effect))
+        except Refuse as raised:
+            refusal = raised
+        # The effect's writes are rolled back, and a second transaction stores the refusal.
+        return self._retry(partial(attempt, lambda handle: refusal))
+
+    def _attempt_completion(
+        self,
+        key: Key,
+        operation: Operation,
+        effect: Callable[[HandleT], bytes | Refuse],
+        *,
+        undo: Callable[[HandleT], object] | None,
+        needs_no_cancel: bool = False,
+    ) -> Ok | Refused:
+        """Run one local transaction. With `needs_no_cancel`, the operation has had no effect."""
+        with running_callbacks(is_async=self.is_async), self.store.begin() as transaction:
+            # The fence's row is locked first, as for a call; another order could deadlock.
+            try:
+                row = self._claim_pending(transaction, key, operation)
+            except (CompletionTooEarly, NotPending):
+                # On Galera this fails, and is retried, if the node has read an outdated row.
+                transaction.commit()
+                raise
+            # Either the Cancel or the effect undoes a refused operation, and never both.
+            if rules.awaits_cancel(row):
+                result = transaction.run(effect, COMPLETER)
+            else:
+                result = _run_keeping_writes(transaction, effect)
+                if isinstance(result, Refuse) and undo is not None:
+                    transaction.run(undo, COMPLETER)
+                elif isinstance(result, Refuse) and row.no_cancel and not transaction.has_written:
+                    raise _not_undone(key)
+            answer: Ok | Refused = (
+                Refused(result.reason, result.failed) if isinstance(result, Refuse) else Ok(result)
+            )
+            row = rules.completed_row(row, operation, answer, needs_no_cancel=needs_no_cancel)
+            transaction.store({key: row}, self.now())
+            transaction.commit()
+            return answer
+
+    def _claim_pending(
+        self, transaction: LocalTransaction[HandleT], key: Key, operation: Operation
+    ) -> Row:
+        """Lock and return a row. Raises the errors of `rules.require_pending`."""
+        if not all(map(re.fullmatch, _ID_PATTERNS, key)):
+            raise InvalidRequest(
+                f"xid, branch_id: {key!r:.250}; allowed: those of the pending call, which have at "
+                f"most {XID_BYTES_MAX} and {BRANCH_ID_BYTES_MAX} visible ASCII characters"
+            )
+        # Without an action the claim ends no Try, and `store` removes a row that it has inserted.
+        ((_, row),) = transaction.claim([IncomingCall(*key, "", Kind.TCC, operation)], self.now())
+        transaction.store({key: row}, self.now())
+        return rules.require_pending(key, row, operation)
+
+    # ------------------------------------------------------------ for the coordinator
+
+    def inspect(self, query: InspectQuery, /) -> InspectedPage:
+        """Read rows for the coordinator, or clean them up. Raises FenceUnavailable."""
+        now = self.now()
+        if query.cleanup:
+            return self._retry(partial(answer_cleanup, self.store, query, query.cleanup, now))
+        rows, cleaned_until, cursor = self._retry(partial(self.store.find_rows, query))
+        return InspectedPage(selected_rows(query, rows), now, cleaned_until, cursor)
+
+    def identity(self) -> str:
+        """Return the fence's id, 32 hex digits that the first call of this method has drawn.
+
+        Raises FenceUnavailable.
+        """
+        return self._retry(lambda: self.store.identity(secrets.token_hex(16)))
+
+
+def follows_database_error(result: object) -> bool:
+    """Whether a result is a refusal that was raised while handling an error of the database."""
+    cause = result.__context__ if isinstance(result, Refuse) else None
+    return isinstance(cause, Exception) and bool(error_code(cause))
+
+
+def _not_undone(key: Key) -> ParticipantError:
+    xid, branch_id = key
+    return ParticipantError(
+        f"the Try of branch {branch_id!r} of transaction {xid} stays pending, because its refusal "
+        "would keep its writes: no Cancel follows a pivot, a step after it, or a step without a "
+        "compensation; allowed: `completer.refuse(..., undo=function)`, with a function that "
+        "undoes these writes, or that does nothing if there are none"
+    )
+
+
+def _run_keeping_writes(
+    transaction: LocalTransaction[HandleT], effect: Callable[[HandleT], bytes | Refuse]
+) -> bytes | Refuse:
+    """Return an effect's result or its refusal. Raises a refusal whose writes cannot be kept."""
+    raised: list[Refuse] = []
+
+    def run(handle: HandleT) -> bytes | Refuse:
+        try:
+            return effect(handle)
+        except Refuse as refusal:
+            raised.append(refusal)
+            return refusal
+
+    try:
+        return transaction.run(run, COMPLETER)
+    except ParticipantError:
+        if raised and follows_database_error(raised[0]):
+            raise raised[0] from None
+        raise

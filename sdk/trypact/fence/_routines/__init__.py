@@ -1,0 +1,34 @@
+"""The fence as SQL routines, for participants in any language.
+
+The scripts beside this module state the rules of `trypact.fence._rules` again, on the same table.
+"""
+
+import re
+from importlib.resources import files
+
+DIALECTS = ("postgresql", "mysql")
+FORMATS = ("client", "goose", "plain")
+
+# DELIMITER is a command of MySQL's clients, which the server rejects.
+_DELIMITER = re.compile(r"\nDELIMITER .*\n")
+_DELIMITED = re.compile(r" \$\$$", re.MULTILINE)
+_ROUTINE = re.compile(r"(?ms)^(CREATE OR REPLACE|CREATE PROCEDURE|DO) .*?^(END|END \$\$|\$\$);$")
+
+
+def script(dialect: str, script_format: str = "client") -> str:
+    """Return the statements that create the fence's table and routines.
+
+    Args:
+        dialect: one of `DIALECTS`; "mysql" is also for MariaDB.
+        script_format: "client" for psql, mysql and Flyway; "goose"; or "plain" for a driver that
+            sends several statements at once.
+    """
+    text = (files(__name__) / f"{dialect}.sql").read_text("ascii")
+    if script_format == "client":
+        return text
+    if dialect == "mysql":
+        text = _DELIMITED.sub(";", _DELIMITER.sub("", text))
+    if script_format == "plain":
+        return text
+    annotated = _ROUTINE.sub(r"-- +goose StatementBegin\n\g<0>\n-- +goose StatementEnd", text)
+    return f"-- +goose Up\n{annotated}"

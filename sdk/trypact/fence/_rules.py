@@ -1,0 +1,410 @@
+"""The fence's rules: how the stored row and the handler's result determine the answer to a call.
+
+All functions here are pure. `Fence.run` applies them while a local transaction has locked the row:
+first `resolve`, and then `outcome_of_handler` if the handler has run.
+"""
+
+from enum import Enum, StrEnum
+from typing import Final, NamedTuple
+
+from trypact._call import Answer, IncomingCall, Ok, Pending, PendingType, Refused
+from trypact._enums import Operation
+from trypact.errors import (
+    AlreadyCompleted,
+    CancelledBeforeCompletion,
+    CompletionTooEarly,
+    Refuse,
+    TryTooLate,
+)
+
+
+class Status(StrEnum):
+    """The state of a branch in its participant's fence row.
+
+    >>> fence = SqlAlchemyFence(engine)
+    >>> fence.create_tables()
+    >>> with engine.connect() as connection:  # reserved by a Try
+    ...     tried = fence.table.c.status == Status.TRIED
+    ...     connection.execute(fence.table.select().where(tried)).all()
+    []
+    """
+
+    # The Try returned PENDING. If it is then declined, the row keeps this status until its Cancel.
+    TRY_PENDING = "TRY_PENDING"
+    TRIED = "TRIED"
+    REFUSED = "REFUSED"
+    CONFIRM_PENDING = "CONFIRM_PENDING"
+    CONFIRMED = "CONFIRMED"
+    CANCEL_PENDING = "CANCEL_PENDING"
+    # With or without a Try before it.
+    CANCELLED = "CANCELLED"
+    DELIVER_PENDING = "DELIVER_PENDING"
+    DELIVERED = "DELIVERED"
+
+
+# The primary key of a fence row: xid and branch id.
+Key = tuple[str, str]
+
+
+class FenceRow(NamedTuple):
+    """A complete fence row, in the order of the table's columns. Times are in microseconds."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: str
+    status: str
+    result: bytes
+    reason: str
+    created_at: int
+    updated_at: int
+    # The `not_after_us` of the Try that has inserted the row; 0 after another operation.
+    not_after: int
+
+
+class RowColumns(NamedTuple):
+    """The columns that store a `Row`."""
+
+    action: str
+    kind: str
+    status: str
+    result: bytes
+    reason: str
+
+
+class Row(NamedTuple):
+    """The state of a branch, on which the rules depend.
+
+    The last five fields refine one status each. `encode_row` stores them in the columns `result`
+    and `reason`, because a new status would need a migration of each user's table.
+    """
+
+    action: str
+    kind: str
+    status: Status
+    # Of the Try or Deliver.
+    result: bytes = b""
+    # REFUSED: the answer to each further Try.
+    refusal: Refused | None = None
+    # TRY_PENDING: the refusal with which a completer has declined the Try. Its Cancel is due.
+    declined: Refused | None = None
+    # TRY_PENDING: no Cancel will follow, so a completer that declines the Try must undo it.
+    no_cancel: bool = False
+    # TRIED: a completer has refused the Confirm or Cancel, whose handler therefore runs again.
+    runs_again: bool = False
+    # TRIED: the record of what the Try has done, if its handler keeps one.
+    effect: str = ""
+
+
+class Claim(NamedTuple):
+    """A call whose row a local transaction has locked."""
+
+    call: IncomingCall
+    # As it was before this transaction; None for the first call of the branch.
+    row: Row | None
+
+    @property
+    def try_result(self) -> bytes:
+        """The stored result of the Try, for a Confirm or Cancel."""
+        return self.row.result if self.row else b""
+
+    @property
+    def try_effect(self) -> str:
+        """The stored effect of the Try, for a Confirm or Cancel."""
+        return self.row.effect if self.row else ""
+
+
+class Rerun(Enum):
+    """The result of a call that its batch has not answered.
+
+    The call runs again. If the batch's commit was in doubt, the row then shows its outcome.
+    """
+
+    INDIVIDUALLY = "individually"
+    # The batch has ended before the call's handler started.
+    IN_NEXT_BATCH = "in the next batch"
+
+
+RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
+RUN_IN_NEXT_BATCH: Final = Rerun.IN_NEXT_BATCH
+
+# A handler's result for one call. Only bytes and PENDING may have writes.
+HandlerResult = bytes | PendingType | Exception | Rerun
+CallResult = Answer | Exception | Rerun
+
+
+class Outcome(NamedTuple):
+    """The result of a call, which is valid once its row has been committed."""
+
+    result: CallResult
+    # None if the branch must have no row.
+    row: Row | None
+
+
+class Resolution(Enum):
+    """The meaning of a call for a branch whose row exists."""
+
+    RUN = "run the handler"
+    # The operation ran before; a Try or Deliver returns the stored result.
+    DONE = "ok, with the stored result"
+    REFUSED = "refused, with the stored reason"
+    PENDING = "pending"
+    ALREADY_CANCELLED = "refused: already cancelled"
+    ALREADY_CONFIRMED = "refused: already confirmed"
+    NOT_TRIED = "refused: there is no Try to confirm"
+
+
+RESOLUTIONS: dict[tuple[Operation, Status], Resolution] = {
+    (Operation.TRY, Status.TRY_PENDING): Resolution.PENDING,
+    (Operation.TRY, Status.TRIED): Resolution.DONE,
+    (Operation.TRY, Status.REFUSED): Resolution.REFUSED,
+    (Operation.TRY, Status.CONFIRM_PENDING): Resolution.DONE,
+    (Operation.TRY, Status.CONFIRMED): Resolution.DONE,
+    (Operation.TRY, Status.CANCEL_PENDING): Resolution.ALREADY_CANCELLED,
+    (Operation.TRY, Status.CANCELLED): Resolution.ALREADY_CANCELLED,
+    (Operation.CONFIRM, Status.TRY_PENDING): Resolution.NOT_TRIED,
+    (Operation.CONFIRM, Status.TRIED): Resolution.RUN,
+    (Operation.CONFIRM, Status.REFUSED): Resolution.NOT_TRIED,
+    (Operation.CONFIRM, Status.CONFIRM_PENDING): Resolution.PENDING,
+    (Operation.CONFIRM, Status.CONFIRMED): Resolution.DONE,
+    (Operation.CONFIRM, Status.CANCEL_PENDING): Resolution.ALREADY_CANCELLED,
+    (Operation.CONFIRM, Status.CANCELLED): Resolution.ALREADY_CANCELLED,
+    (Operation.CANCEL, Status.TRY_PENDING): Resolution.RUN,
+    (Operation.CANCEL, Status.TRIED): Resolution.RUN,
+    # The Try's answer was lost. There is nothing to undo, and the row still rejects late Tries.
+    (Operation.CANCEL, Status.REFUSED): Resolution.DONE,
+    (Operation.CANCEL, Status.CONFIRM_PENDING): Resolution.ALREADY_CONFIRMED,
+    (Operation.CANCEL, Status.CONFIRMED): Resolution.ALREADY_CONFIRMED,
+    (Operation.CANCEL, Status.CANCEL_PENDING): Resolution.PENDING,
+    (Operation.CANCEL, Status.CANCELLED): Resolution.DONE,
+    (Operation.DELIVER, Status.DELIVER_PENDING): Resolution.PENDING,
+    (Operation.DELIVER, Status.DELIVERED): Resolution.DONE,
+    # A completer has refused the delivery, which is not final.
+    (Operation.DELIVER, Status.REFUSED): Resolution.RUN,
+}
+
+# The status after the operation has run.
+DONE_STATUS: dict[Operation, Status] = {
+    Operation.TRY: Status.TRIED,
+    Operation.CONFIRM: Status.CONFIRMED,
+    Operation.CANCEL: Status.CANCELLED,
+    Operation.DELIVER: Status.DELIVERED,
+}
+# The status after the handler has returned PENDING.
+PENDING_STATUS: dict[Operation, Status] = {
+    Operation.TRY: Status.TRY_PENDING,
+    Operation.CONFIRM: Status.CONFIRM_PENDING,
+    Operation.CANCEL: Status.CANCEL_PENDING,
+    Operation.DELIVER: Status.DELIVER_PENDING,
+}
+
+# Operations whose result is returned to the initiator.
+WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
+
+
+# ---------------------------------------------------------------- the stored form of a row
+
+# The SQL routines and earlier releases read and write the same texts.
+_FAILED_RESULT = b"failed"
+_NO_CANCEL_REASON = "no cancel"
+_RUNS_AGAIN_REASON = "runs again"
+# Precedes the reason of a declined Try; by the value of `Refused.failed`.
+_DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
+# Precedes the effect of a Try. The routines and 0.4 ignore such a reason.
+EFFECT_PREFIX = "effect: "
+
+
+def encode_row(row: Row) -> RowColumns:
+    """Return the columns that store a row."""
+    result = row.result
+    reason = ""
+    if row.refusal:
+        result = _FAILED_RESULT if row.refusal.failed else b""
+        reason = row.refusal.reason
+    elif row.declined:
+        reason = _DECLINED_PREFIX[row.declined.failed] + row.declined.reason
+    elif row.no_cancel:
+        reason = _NO_CANCEL_REASON
+    elif row.runs_again:
+        reason = _RUNS_AGAIN_REASON
+    elif row.effect:
+        reason = EFFECT_PREFIX + row.effect
+    return RowColumns(row.action, row.kind, str(row.status), result, reason)
+
+
+def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) -> Row:
+    """Return the row that these columns store. A reason left by an earlier status is ignored."""
+    row = Row(action, kind, Status(status), result)
+    if row.status is Status.REFUSED:
+        return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
+    if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
+        return row._replace(runs_again=True)
+    if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
+        return row._replace(effect=reason.removeprefix(EFFECT_PREFIX))
+    if row.status is Status.TRY_PENDING:
+        for failed, prefix in _DECLINED_PREFIX.items():
+            if reason.startswith(prefix):
+                return row._replace(declined=Refused(reason.removeprefix(prefix), failed))
+        return row._replace(no_cancel=reason == _NO_CANCEL_REASON)
+    return row
+
+
+def complete_row(key: Key, row: Row, now_us: int, not_after_us: int = 0) -> FenceRow:
+    """Return all columns of a row that is written now."""
+    xid, branch_id = key
+    return FenceRow(xid, branch_id, *encode_row(row), now_us, now_us, not_after_us)
+
+
+# ---------------------------------------------------------------- calls
+
+
+def key_of(call: IncomingCall) -> Key:
+    """Return the key of the call's row."""
+    return call.xid, call.branch_id
+
+
+def resolve(claim: Claim, now_us: int) -> Outcome | None:
+    """Return the outcome of a call that needs no handler; None if the handler has to run.
+
+    A Try that arrives after its Cancel has no effect, for one of two reasons:
+
+    * A Cancel leaves a row even if no Try has arrived, and this row refuses the Try.
+    * Once cleanup has deleted that row, the Try is too late. The coordinator gives each Try the end
+      of its timeout as `not_after_us`, and sends no Cancel before an answer or this instant.
+      Cleanup keeps the row for five more minutes or longer, which covers a difference of clocks.
+
+    Args:
+        claim: the call and its stored row.
+        now_us: the time after the claim, which may have waited for a lock.
+    """
+    call, row = claim
+    if row is not None:
+        answer = _stored_answer(call, row)
+        return None if answer is None else Outcome(answer, row)
+    if call.tried or call.operation is Operation.CONFIRM:
+        why = (
+            f"there is no Try to {call.operation} in this database; a failover or a restore has "
+            "lost it, or the participant's instances use different databases"
+        )
+        return Outcome(_refused(call, "NOT_TRIED", why), None)
+    if call.operation is Operation.CANCEL:
+        return Outcome(Ok(), _changed(new_row(call), Status.CANCELLED))
+    late = try_too_late(call, now_us)
+    return Outcome(late, None) if late else None
+
+
+def outcome_of_handler(claim: Claim, result: HandlerResult) -> Outcome:
+    """Return the outcome of a call whose handler has run."""
+    call = claim.call
+    row = claim.row or new_row(call)
+    is_try = call.operation is Operation.TRY
+    if isinstance(result, bytes):
+        kept = result if call.operation in WITH_RESULT else b""
+        return Outcome(Ok(kept), _changed(row, DONE_STATUS[call.operation], kept, call.effect))
+    if isinstance(result, PendingType):
+        pending = _changed(row, PENDING_STATUS[call.operation])
+        return Outcome(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
+    if isinstance(result, Refuse):
+        refused = Refused(result.reason, result.failed)
+        # Only the refusal of a Try is final. Other operations are called again.
+        return Outcome(refused, _refused_row(row, refused) if is_try else claim.row)
+    return Outcome(result, claim.row)
+
+
+def new_row(call: IncomingCall) -> Row:
+    """Return the row of a call that has succeeded without a result."""
+    return Row(call.action, str(call.kind), DONE_STATUS[call.operation], effect=call.effect)
+
+
+def try_too_late(call: IncomingCall, now_us: int) -> TryTooLate | None:
+    """Return the error for a Try after its `not_after_us`; None for a call in time."""
+    late_us = now_us - call.not_after_us
+    if call.operation is not Operation.TRY or not call.not_after_us or late_us <= 0:
+        return None
+    return TryTooLate(f"the Try is {late_us / 1e6:.3f} s too late by this participant's clock")
+
+
+def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
+    """Return the answer that follows from the stored row; None if the handler has to run."""
+    if (row.action, row.kind) != (call.action, str(call.kind)):
+        return _refused(call, "KEY_IN_USE", f"the branch exists as {row.kind} {row.action}")
+    match RESOLUTIONS.get((call.operation, row.status)):
+        case Resolution.RUN:
+            return None
+        case Resolution.DONE:
+            return Ok(row.result if call.operation in WITH_RESULT else b"")
+        case Resolution.REFUSED:
+            return row.refusal or Refused("")
+        case Resolution.PENDING:
+            return row.declined or Pending()
+        case Resolution.ALREADY_CANCELLED:
+            return _refused(call, "ALREADY_CANCELLED", "the branch is already cancelled")
+        case Resolution.ALREADY_CONFIRMED:
+            return _refused(call, "ALREADY_CONFIRMED", "the branch is already confirmed")
+        case _:
+            return _refused(call, "NOT_TRIED", f"the branch is {row.status}")
+
+
+def _refused(call: IncomingCall, code: str, why: str) -> Refused:
+    return Refused(f"{code}: the fence refused {call.operation}: {why}")
+
+
+def _changed(row: Row, status: Status, result: bytes = b"", effect: str = "") -> Row:
+    """Return a row with another status. An empty result keeps the stored one."""
+    return Row(row.action, row.kind, status, result or row.result, effect=effect)
+
+
+def _refused_row(row: Row, refusal: Refused) -> Row:
+    return Row(row.action, row.kind, Status.REFUSED, refusal=refusal)
+
+
+# ---------------------------------------------------------------- completions
+
+
+def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
+    """Return the row of an operation that can be completed.
+
+    Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion for any other row.
+    """
+    xid, branch_id = key
+    subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
+    if row is None:
+        raise CompletionTooEarly(
+            f"{subject} is unknown to this fence; repeat the completion later, or check its xid "
+            "and its branch id"
+        )
+    if row.refusal or row.declined or (row.runs_again and operation is not Operation.TRY):
+        raise AlreadyCompleted(f"{subject} is already refused")
+    match RESOLUTIONS.get((operation, row.status)):
+        case Resolution.PENDING:
+            return row
+        case Resolution.ALREADY_CANCELLED:
+            raise CancelledBeforeCompletion(xid, branch_id, completed=False)
+        case Resolution.DONE | Resolution.ALREADY_CONFIRMED:
+            raise AlreadyCompleted(f"{subject} is already complete; the branch is {row.status}")
+    raise CompletionTooEarly(
+        f"{subject} is not pending yet; the branch is {row.status}; repeat the completion later"
+    )
+
+
+def awaits_cancel(row: Row) -> bool:
+    """Return whether a Cancel undoes the writes of a pending operation if it is refused."""
+    return row.status is Status.TRY_PENDING and not row.no_cancel
+
+
+def completed_row(
+    row: Row, operation: Operation, answer: Ok | Refused, *, needs_no_cancel: bool = False
+) -> Row:
+    """Return the row of a PENDING operation after its completion."""
+    if isinstance(answer, Ok):
+        kept = answer.result if operation in WITH_RESULT else b""
+        return _changed(row, DONE_STATUS[operation], kept)
+    if awaits_cancel(row) and not needs_no_cancel:
+        return row._replace(declined=answer)
+    if operation is Operation.TRY:
+        return _refused_row(row, answer)
+    # The coordinator repeats the other operations, so the row lets their handlers run again. It
+    # also shows the refusal, so that a repeated completion cannot refuse that next run.
+    if operation is Operation.DELIVER:
+        return _refused_row(row, Refused(""))
+    return _changed(row, Status.TRIED)._replace(runs_again=True)

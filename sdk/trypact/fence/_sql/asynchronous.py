@@ -1,0 +1,71 @@
+"""The fence for `async def` handlers, over SQLAlchemy's asyncio extension.
+
+The participant runs the fence in a greenlet, as that extension runs its own sync code. Waiting in
+the greenlet awaits on the event loop, so it needs neither threads nor a second implementation.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from sqlalchemy import Table
+from sqlalchemy.ext.asyncio import AsyncConnection
+from sqlalchemy.util import greenlet_spawn
+
+from trypact._clock import now_us
+from trypact._database.adapters.sqlalchemy import AsyncSource
+from trypact._enums import Operation
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._sql.sqlalchemy import database_and_table
+
+
+class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
+    """A fence in the database of an engine of SQLAlchemy's asyncio extension.
+
+    It uses a second pool and the application's sessions as `SqlAlchemyFence` does.
+
+    Args:
+        engine: an async engine of SQLite (a file; see `async_sqlite_engine`), PostgreSQL, MySQL or
+            MariaDB. Or the application's `async_sessionmaker` or `async_scoped_session`.
+        table: the result of `fence_table`, if the service's migrations create it.
+        now: returns microseconds since 1970-01-01T00:00Z.
+
+    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
+    each call fails.
+
+    >>> engine = async_sqlite_engine("purse.db")
+    >>> fence = AsyncSqlAlchemyFence(engine)
+    >>> await fence.create_tables()
+    >>> purse = Participant("purse", fence=fence)
+    >>> await engine.dispose()
+    """
+
+    def __init__(
+        self,
+        engine: AsyncSource,
+        *,
+        table: Table | None = None,
+        now: Callable[[], int] = now_us,
+    ) -> None:
+        database, table = database_and_table(engine, table)
+        if not database.dialect.is_async:
+            raise ValueError("engine: allowed: an engine from `create_async_engine`")
+        super().__init__(database, table, now=now)
+
+    async def create_tables(self) -> None:  # type: ignore[override]
+        """Create the fence's table, or add the columns that an earlier version lacks."""
+        await greenlet_spawn(super().create_tables)
+
+    async def complete(  # type: ignore[override]
+        self,
+        connection: AsyncConnection,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        *,
+        ok: object = None,
+        refused: str | None = None,
+    ) -> bool:
+        """Complete a PENDING operation in the caller's transaction, as `Fence.complete` does."""
+        # In the greenlet, the fence uses the sync form of a connection.
+        complete: Callable[..., bool] = partial(super().complete, ok=ok, refused=refused)
+        return await connection.run_sync(complete, xid, branch_id, operation)

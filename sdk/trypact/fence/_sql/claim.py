@@ -1,0 +1,283 @@
+"""The claim in a SQL database: one statement locks the fence rows of any number of calls.
+
+The statement inserts a row for each call. The primary key then makes a concurrent claim of the same
+branch wait until this transaction ends, even if the branch had no row before. An existing row is
+updated instead, which locks it. The rows are sorted, so that two claims cannot deadlock.
+
+The claim also records the usual outcome in advance: a new row has the status of a success, and a
+Confirm or Cancel gives that status to a row in TRIED. `store` corrects the row of any other outcome
+before the commit. So the usual call writes its row only once.
+
+The rules need the row as it was before the claim, but an upsert returns only the new values. The
+former row is therefore inferred from `updated_at`, which equals the time of the claim exactly if
+the claim has recorded an outcome:
+
+    operation        stored row        row after the upsert                  the rules receive
+    ---------------  ----------------  ------------------------------------  -----------------
+    Try              none              TRIED, at the time of the claim       None
+    Deliver          none              DELIVERED, at the time of the claim   None
+    Confirm, Cancel  none              CONFIRMED or CANCELLED, at the time   None
+                                       of the claim, marked _WITHOUT_TRY
+    Confirm, Cancel  TRIED, with the   CONFIRMED or CANCELLED, at the time   the row in TRIED
+                     same action       of the claim
+    any              any other         the stored row, at another time       the stored row
+
+In the last case the claim adds a microsecond to `updated_at`, because Galera detects a conflict
+between nodes only in a changed row. It adds two if one would give the time of the claim: a repeated
+Try would otherwise be taken for the first one, and reserve again.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Generic, TypeVar
+
+from sqlalchemy import text
+
+from trypact._call import IncomingCall
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
+from trypact._database.compiled import Parameters, compiled
+from trypact._database.dialects.postgresql import at_most, limit_silence
+from trypact._database.time_limits import TimeLimits
+from trypact.fence._rules import (
+    WITH_RESULT,
+    Claim,
+    FenceRow,
+    Key,
+    Row,
+    Status,
+    complete_row,
+    decode_row,
+    key_of,
+    new_row,
+)
+from trypact.fence._store import HandleT
+
+ResultT = TypeVar("ResultT")
+
+# The `reason` of the row that a Confirm or Cancel inserts. It is never committed.
+_WITHOUT_TRY = "claimed without a Try"
+_ENDS_TRY = (
+    f"excluded.reason = '{_WITHOUT_TRY}' AND f.status = '{Status.TRIED}'"
+    " AND f.action = excluded.action AND f.kind = excluded.kind"
+)
+# The status is set last, because on MySQL an assignment sees the earlier ones.
+_CLAIM_EXISTING = f"""
+    updated_at = CASE WHEN {_ENDS_TRY} THEN excluded.updated_at
+        WHEN f.updated_at + 1 = excluded.updated_at THEN f.updated_at + 2 ELSE f.updated_at + 1 END,
+    status = CASE WHEN {_ENDS_TRY} THEN excluded.status ELSE f.status END"""
+_STORE = ", ".join(f"{n} = excluded.{n}" for n in ("status", "result", "reason", "updated_at"))
+
+_COLUMNS = ", ".join(FenceRow._fields)
+_RETURNED = "xid, branch_id, action, kind, status, result, reason, updated_at"
+_Returned = tuple[str, str, str, str, str, bytes, str, int]
+_ON_CONFLICT = "ON CONFLICT (xid, branch_id) DO UPDATE SET"
+
+
+class SqlRows(Generic[HandleT]):
+    """The fence's rows in an open transaction; implements `LocalTransaction`.
+
+    Args:
+        transaction: the open transaction.
+        sql: the statements for its database.
+        limits: those that the claim applies on PostgreSQL; None in the application's transaction.
+    """
+
+    def __init__(
+        self,
+        transaction: SqlTransaction,
+        sql: "Upserts",
+        limits: TimeLimits | None = None,
+    ) -> None:
+        self.transaction = transaction
+        self._sql = sql
+        self._limits = limits
+        # The claimed rows, as this transaction has written them; None for a marked row.
+        self._written: dict[Key, Row | None] = {}
+        self._claimed_at = 0
+
+    def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
+        self._claimed_at = now_us
+        rows = sorted([_claiming_row(call, now_us) for call in calls])
+        before: dict[Key, Row | None] = {}
+        for returned in self._sql.claim(self.transaction, rows, self._limits):
+            xid, branch_id, action, kind, status, result, reason, updated_at = returned
+            key = (xid, branch_id)
+            row = decode_row(action, kind, status, bytes(result), reason)
+            if updated_at != now_us:
+                before[key] = row
+            elif status in (Status.TRIED, Status.DELIVERED) or reason == _WITHOUT_TRY:
+                before[key] = None
+            else:
+                before[key] = decode_row(action, kind, Status.TRIED, row.result, reason)
+            self._written[key] = None if reason == _WITHOUT_TRY else row
+        return [Claim(call, before[key_of(call)]) for call in calls]
+
+    def run(self, handler: Callable[[HandleT], ResultT], subject: str) -> ResultT:
+        return self.transaction.run(handler, subject)
+
+    def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
+        changed = []
+        for key, row in rows.items():
+            if row is None:
+                self.transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
+            elif row != self._written[key]:
+                self._written[key] = row
+                changed.append(complete_row(key, row, now_us))
+        if changed:
+            self.transaction.send(*self._sql.store(list(map(self._storable, changed))))
+
+    def retract(self, claims: Sequence[Claim]) -> None:
+        """Undo claims if a handler has committed them, and commit that.
+
+        The rows are no longer locked. So only a row that still has the time of the claim changes.
+        """
+        self.transaction.send("ROLLBACK")
+        for call, row in claims:
+            values = {"xid": call.xid, "branch_id": call.branch_id, "claimed_at": self._claimed_at}
+            statement = self._sql.retract_end if row else self._sql.retract_new
+            self.transaction.execute(statement, values)
+        self.transaction.send("COMMIT")
+
+    def _storable(self, row: FenceRow) -> FenceRow:
+        """Escape a reason if the connection lacks some characters, as MySQL's utf8 does."""
+        query = self.transaction.backend.holds_unicode
+        if row.reason.isascii() or not query or self.transaction.send(query).rows[0][0]:
+            return row
+        return row._replace(reason=row.reason.encode("ascii", "backslashreplace").decode())
+
+    @property
+    def has_written(self) -> bool:
+        return self.transaction.has_written
+
+    def commit(self) -> None:
+        self.transaction.commit()
+
+
+def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:
+    """Return the row that the claim inserts if the branch has none."""
+    row = complete_row(key_of(call), new_row(call), now_us, call.not_after_us)
+    return row if call.operation in WITH_RESULT else row._replace(reason=_WITHOUT_TRY)
+
+
+# ---------------------------------------------------------------- the SQL of each database
+
+
+class Upserts:
+    """The statements for the rows of one table, in the SQL of SQLite.
+
+    `store` is an insert that always conflicts, because it then needs no join with its parameters.
+    A planner could choose a table scan for a join while the table is small, and keep that plan.
+    """
+
+    def __init__(self, table: str, database: SqlDatabase) -> None:
+        self._table = table
+        self._mark = "?" if database.dialect.paramstyle == "qmark" else "%s"
+        key = "xid = :xid AND branch_id = :branch_id"
+        self.delete = text(f"DELETE FROM {table} WHERE {key}")
+        claimed = f"{key} AND updated_at = :claimed_at"
+        self.retract_new = text(f"DELETE FROM {table} WHERE {claimed}")
+        self.retract_end = text(f"UPDATE {table} SET status = '{Status.TRIED}' WHERE {claimed}")
+
+    def claim(
+        self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
+    ) -> Sequence[_Returned]:
+        """Insert the rows or update the existing ones, and return all of them."""
+        return transaction.send(
+            *self._upsert(rows, f"{_CLAIM_EXISTING} RETURNING {_RETURNED}")
+        ).rows
+
+    def store(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        """Return the statement that updates claimed rows."""
+        return self._upsert(rows, _STORE)
+
+    def _upsert(self, rows: Sequence[FenceRow], update: str) -> tuple[str, Parameters]:
+        marks, values = _values(rows, self._mark)
+        insert = f"INSERT INTO {self._table} AS f ({_COLUMNS}) VALUES {marks}"
+        return f"{insert} {_ON_CONFLICT} {update}", values
+
+
+class PostgresUpserts(Upserts):
+    """Sends several rows as one JSON text, because arrays cost the driver ten times more.
+
+    The claim of one row has plain parameters, which cost the server a tenth less.
+    """
+
+    def __init__(self, table: str, database: SqlDatabase) -> None:
+        super().__init__(table, database)
+        one = (
+            "CAST(:xid AS text), CAST(:branch_id AS text), CAST(:action AS text),"
+            " CAST(:kind AS text), CAST(:status AS text), '', CAST(:reason AS text),"
+            " CAST(:updated_at AS bigint), CAST(:updated_at AS bigint), CAST(:not_after AS bigint)"
+        )
+        many = (
+            "r ->> 0, r ->> 1, r ->> 2, r ->> 3, r ->> 4, decode(r ->> 5, 'hex'), r ->> 6,"
+            " CAST(r -> 7 AS bigint), CAST(r -> 8 AS bigint), CAST(r -> 9 AS bigint)"
+            " FROM jsonb_array_elements(CAST(CAST(:rows AS text) AS jsonb)) AS r"
+        )
+        # PostgreSQL evaluates this condition first, so it limits the whole transaction.
+        limits = f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {limit_silence(':idle_ms')})"
+        claim = f"WHERE {limits} IS NOT NULL {_ON_CONFLICT} {_CLAIM_EXISTING} RETURNING {_RETURNED}"
+        insert = f"INSERT INTO {table} AS f ({_COLUMNS}) SELECT"
+        self._claim_one, self._claim_many, self._store = (
+            compiled(text(f"{insert} {rest}"), database.dialect)
+            for rest in (f"{one} {claim}", f"{many} {claim}", f"{many} {_ON_CONFLICT} {_STORE}")
+        )
+
+    def claim(
+        self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
+    ) -> Sequence[_Returned]:
+        lock_ms, idle_ms = (limits.lock_ms, limits.idle_ms) if limits else (None, None)
+        if len(rows) == 1:
+            statement = self._claim_one
+            values = rows[0]._asdict()
+        else:
+            statement = self._claim_many
+            values = {"rows": _encode_json(rows)}
+        bound = statement.bind({**values, "lock_ms": lock_ms, "idle_ms": idle_ms})
+        return transaction.send(*bound).rows
+
+    def store(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        return self._store.bind({"rows": _encode_json(rows)})
+
+
+class MysqlUpserts(Upserts):
+    """Reads the rows with a second statement, because MySQL's INSERT returns none."""
+
+    def claim(
+        self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
+    ) -> Sequence[_Returned]:
+        # An updated row counts twice.
+        if transaction.send(*self._upsert(rows, _CLAIM_EXISTING)).changed == len(rows):
+            return [(*row[:7], row.updated_at) for row in rows]
+        marks, keys = _values([row[:2] for row in rows], self._mark)
+        select = f"SELECT {_RETURNED} FROM {self._table} FORCE INDEX (PRIMARY)"
+        return transaction.send(
+            f"{select} WHERE (xid, branch_id) IN ({marks}) FOR UPDATE", keys
+        ).rows
+
+    def _upsert(self, rows: Sequence[FenceRow], update: str) -> tuple[str, Parameters]:
+        marks, values = _values(rows, self._mark)
+        insert = f"INSERT INTO {self._table} ({_COLUMNS}) VALUES {marks}"
+        return f"{insert} ON DUPLICATE KEY UPDATE {_FOR_MYSQL[update]}", values
+
+
+_FOR_MYSQL = {
+    update: re.sub(r"excluded\.(\w+)", r"VALUES(\1)", update).replace("f.", "")
+    for update in (_CLAIM_EXISTING, _STORE)
+}
+# Escapes of other characters than ASCII would fail in a database with the encoding SQL_ASCII.
+_encode_json = json.JSONEncoder(ensure_ascii=False, default=bytes.hex).encode
+
+UPSERTS: Mapping[str, type[Upserts]] = {
+    "sqlite": Upserts,
+    "postgresql": PostgresUpserts,
+    "mysql": MysqlUpserts,
+    "mariadb": MysqlUpserts,
+}
+
+
+def _values(rows: Sequence[Sequence[object]], mark: str) -> tuple[str, Parameters]:
+    """Return the placeholders of a VALUES list, and its parameters."""
+    marks = ", ".join([f"({', '.join([mark] * len(rows[0]))})"] * len(rows))
+    return marks, tuple([value for row in rows for value in row])

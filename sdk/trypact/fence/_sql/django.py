@@ -1,0 +1,62 @@
+"""A fence in the database of a Django application, for handlers that use Django's ORM."""
+
+from collections.abc import Callable
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from sqlalchemy import MetaData
+
+from trypact._call import Ok, Refused
+from trypact._clock import now_us
+from trypact._database.adapters.django import DjangoDatabase, in_users_thread
+from trypact._enums import Operation
+from trypact.errors import Refuse
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._sql.table import fence_table
+
+
+class DjangoFence(SqlFence[BaseDatabaseWrapper]):
+    """A fence in a database of Django's settings.
+
+    Each handler runs in `transaction.atomic()` on the calling thread's connection. So the ORM,
+    `select_for_update`, nested `atomic()` blocks and `transaction.on_commit` work as in a view.
+    Handlers get the Django connection as their second argument; most ignore it. A handler's write
+    to another database raises ParticipantError, because the fence could not roll it back.
+
+    Supports PostgreSQL, MySQL, MariaDB and SQLite. Tests need Django's `TransactionTestCase`,
+    because `TestCase` keeps a transaction open.
+
+    The migrations of the application `trypact.django` create the table. `create_tables` is for
+    programs without migrations, and for a table with another name.
+
+    Args:
+        using: an alias of `DATABASES`.
+        table: the name of the fence's table, optionally with its schema.
+        now: microseconds since 1970-01-01T00:00Z.
+
+        >>> warehouse_fence = DjangoFence()
+        >>> warehouse_fence.create_tables()
+        >>> warehouse = Participant("warehouse", fence=warehouse_fence)
+    """
+
+    runs_batch_handlers = False
+
+    def __init__(
+        self,
+        using: str = "default",
+        *,
+        table: str = "trypact_fence",
+        now: Callable[[], int] = now_us,
+    ) -> None:
+        super().__init__(DjangoDatabase(using), fence_table(MetaData(), table), now=now)
+
+    def run_and_complete(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        effect: Callable[[BaseDatabaseWrapper], bytes | Refuse],
+        undo: Callable[[BaseDatabaseWrapper], object] | None = None,
+    ) -> Ok | Refused:
+        """Run an effect and complete a PENDING operation, on the calling thread's connection."""
+        with in_users_thread():
+            return super().run_and_complete(xid, branch_id, operation, effect, undo)

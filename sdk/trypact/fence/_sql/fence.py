@@ -1,0 +1,80 @@
+"""The base class of the fences in SQL databases."""
+
+import logging
+from collections.abc import Callable
+
+from sqlalchemy import Table
+
+from trypact._call import IncomingCall
+from trypact._database.adapters.guard import SqlConnection, SqlDatabase
+from trypact._database.dialects import backend_of
+from trypact._database.time_limits import time_limits
+from trypact.fence._fence import Fence
+from trypact.fence._rules import CallResult
+from trypact.fence._sql.one_round_trip import fits_one_round_trip, run_in_one_round_trip
+from trypact.fence._sql.rows import FenceTable
+from trypact.fence._store import HandleT, LoneStatement, ResultT
+
+logger = logging.getLogger("trypact.fence")
+
+
+class SqlFence(Fence[HandleT]):
+    """A fence in a SQL database, through any library.
+
+    Args:
+        database: the database.
+        table: the fence's table.
+        now: returns microseconds since 1970-01-01T00:00Z.
+    """
+
+    runs_batch_handlers = True
+
+    def __init__(self, database: SqlDatabase, table: Table, *, now: Callable[[], int]) -> None:
+        self._rows = FenceTable[HandleT](database, table)
+        super().__init__(self._rows, now=now)
+        self.table = table
+        self.database = database
+        self.dialect = database.dialect.name
+        self.schemas = database.schemas
+        self.has_short_lock_waits = backend_of(self.dialect).has_short_lock_waits
+        self.is_async = database.dialect.is_async
+        self.groups_calls = backend_of(self.dialect).has_server
+        self._has_checked_level = False
+
+    def create_tables(self) -> None:
+        """Create the fence's table, or add the columns that an earlier version lacks."""
+        self.database.create_table(self.table)
+
+    def read(self, query: Callable[[SqlConnection], ResultT]) -> ResultT:
+        """Run a query in a local transaction that writes nothing. Raises FenceUnavailable."""
+
+        def attempt() -> ResultT:
+            with self._rows.transaction(time_limits(), read_only=True) as transaction:
+                return query(transaction)
+
+        return self._retry(attempt)
+
+    @property
+    def fits_one_round_trip(self) -> bool:
+        """Whether the database and its driver allow `run_in_one_round_trip`."""
+        return fits_one_round_trip(self.database)
+
+    def run_in_one_round_trip(self, call: IncomingCall, statement: LoneStatement) -> CallResult:
+        """Answer a call with one SQL statement. Raises TryTooLate and the database's errors."""
+        return run_in_one_round_trip(self._rows, call, statement, self.now())
+
+    def check_isolation(self) -> None:
+        """Require READ COMMITTED. At a stricter level, a group shares a snapshot and gap locks."""
+        if self._has_checked_level or not self.groups_calls:
+            return
+        shown = self.read(lambda connection: connection.send(connection.backend.show_isolation))
+        level = shown.rows[0][-1].upper().replace("-", " ")
+        if level != "READ COMMITTED" and self.groups_calls:
+            self.groups_calls = False
+            logger.warning(
+                "statements and handlers with shares_commit share no commits at the isolation "
+                "level %s, so they need several times more CPU; set the fence's connections to "
+                "READ COMMITTED, as in create_engine(url, isolation_level='READ COMMITTED')",
+                level,
+            )
+        self._has_checked_level = True

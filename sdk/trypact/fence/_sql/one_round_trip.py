@@ -1,0 +1,133 @@
+"""Runs a statement handler's call that has arrived alone, in one round trip to PostgreSQL.
+
+The user's statement and the change of the fence row become two parts of one SQL statement, which
+commits itself. It fails unless the call is a first Try or Deliver, or the Confirm or Cancel of a
+branch in TRIED; `Fence.run` then applies the rules. Without this shortcut, such a call needs 1.3 to
+1.6 times the CPU time.
+"""
+
+from functools import lru_cache
+
+from trypact._call import IncomingCall, Ok, Refused
+from trypact._database.adapters.guard import SqlDatabase
+from trypact._database.compiled import compiled
+from trypact._database.dialects.postgresql import at_most
+from trypact._database.errors import may_be_outdated
+from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
+from trypact._enums import Operation
+from trypact.fence import _rules as rules
+from trypact.fence._cleanup import RETENTION_MIN_S
+from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, FenceRow, Status
+from trypact.fence._sql.rows import FenceTable
+from trypact.fence._store import HandleT, LoneStatement
+
+_CHANGED = "EXISTS (SELECT FROM trypact_changed)"
+# The participant checks the time before it sends a Try. This check by the database's clock stops a
+# Try that was delayed afterwards, until fence cleanup may have deleted the row of its Cancel.
+_IN_TIME = (
+    "{not_after} = 0 OR clock_timestamp() < "
+    f"to_timestamp({{not_after}} / 1000000 + {RETENTION_MIN_S / 2:.0f})"
+)
+_INSERT = (
+    f"INSERT INTO {{table}} ({', '.join(FenceRow._fields)})"
+    " SELECT {xid}, {branch_id}, {action}, {kind},"
+    f" CASE WHEN {_CHANGED} THEN '{{done}}' ELSE '{Status.REFUSED}' END, '',"
+    f" CASE WHEN {_CHANGED} THEN {{effect}} ELSE {{reason}} END, {{now}}, {{now}}, {{not_after}}"
+    f" WHERE ({_IN_TIME}) AND {{is_answered}} ON CONFLICT DO NOTHING"
+)
+_UPDATE = (
+    "UPDATE {table} SET status = '{done}', updated_at = {now} WHERE xid = {xid}"
+    f" AND branch_id = {{branch_id}} AND action = {{action}} AND kind = {{kind}}"
+    f" AND status = '{Status.TRIED}' AND {{effect}} IN ('', reason) AND {{is_answered}}"
+)
+# Returns the number of changed rows. The function in FROM runs first, so its limit applies to both
+# parts. SQL cannot raise an error, but a cast can.
+_STATEMENT = """WITH trypact_changed AS (
+{statement}
+{returning}), trypact_row AS ({fence} RETURNING 1)
+SELECT CAST(CASE WHEN NOT {is_answered} THEN '0' WHEN EXISTS (SELECT FROM trypact_row)
+    AND (SELECT count(*) FROM trypact_changed) IN ({changed})
+    THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
+    ELSE 'trypact runs this call again in a transaction of its own' END AS integer)
+FROM {limit_lock_waits}"""
+# The fence's parameters and their types. Confirm and Cancel use the first six.
+_PARAMETERS = ("xid", "branch_id", "action", "kind", "now", "effect", "not_after", "reason")
+_TYPES = dict.fromkeys(_PARAMETERS, "text") | {"now": "bigint", "not_after": "bigint"}
+
+
+def fits_one_round_trip(database: SqlDatabase) -> bool:
+    """Whether a call can run without a BEGIN, and with further parameters in its statement."""
+    dialect = database.dialect
+    fits = dialect.name == "postgresql" and dialect.paramstyle in ("pyformat", "numeric_dollar")
+    return fits and not database.has_begin_hooks
+
+
+def run_in_one_round_trip(
+    rows: FenceTable[HandleT], call: IncomingCall, one: LoneStatement, now: int
+) -> CallResult:
+    """Answer a call. Raises TryTooLate and the database's errors."""
+    database = rows.database
+    if late := rules.try_too_late(call, now):
+        raise late
+    sql, given = compiled(one.sql, database.dialect, database.schemas).bind(one.values)
+    effect = one.effect and rules.EFFECT_PREFIX + one.effect
+    branch = (*rules.key_of(call), call.action, str(call.kind))
+    values = (*branch, now, effect, call.not_after_us, one.refusal)
+    with database.autocommit(time_limits(call.timeout_ms)) as connection:
+        if connection.has_begin_hooks:
+            # This connection has a listener that its engine lacks.
+            return RUN_INDIVIDUALLY
+        text, names = _combine(
+            rows.name,
+            sql,
+            call.operation,
+            len(given),
+            named=isinstance(given, dict),
+            writes=not one.sql.is_select,
+            has_reason=bool(one.refusal),
+        )
+        own = dict(zip(names, values, strict=False))
+        parameters = given | own if isinstance(given, dict) else [*given, *own.values()]
+        try:
+            changed = connection.send(text, parameters).rows[0][0]
+        except Exception as error:
+            if may_be_outdated(error):
+                # No transaction is open, but only this makes psycopg prepare the statement again.
+                connection.send("ROLLBACK")
+            raise
+    if changed:
+        return Ok()
+    return Refused(one.refusal) if one.refusal else RUN_INDIVIDUALLY
+
+
+@lru_cache(maxsize=1024)
+def _combine(
+    table: str,
+    sql: str,
+    operation: Operation,
+    parameters: int,
+    *,
+    named: bool,
+    writes: bool,
+    has_reason: bool,
+) -> tuple[str, list[str]]:
+    """Return the SQL text for a user's statement, and the names of the fence's parameters."""
+    inserts = operation in rules.WITH_RESULT
+    done = rules.DONE_STATUS[operation]
+    names = _PARAMETERS[: None if inserts else 6]
+    marks = {
+        name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_TYPES[name]})"
+        for number, name in enumerate(names, parameters + 1)
+    }
+    # A refusal without a reason leaves no row, because the handler has to find its cause.
+    marks["is_answered"] = "true" if has_reason else _CHANGED
+    text = _STATEMENT.format(
+        statement=sql,
+        returning="RETURNING 1" if writes else "",
+        is_answered=marks["is_answered"],
+        fence=(_INSERT if inserts else _UPDATE).format(table=table, done=done, **marks),
+        # Only the refusal of a Try is stored.
+        changed="0, 1" if operation is Operation.TRY else "1",
+        limit_lock_waits=at_most("lock_timeout", SHORT_LOCK_WAIT_MS),
+    )
+    return text, [f"trypact_{name}" for name in names]

@@ -1,0 +1,55 @@
+"""The fence over plain psycopg 3, for handlers that do not use SQLAlchemy."""
+
+from collections.abc import Callable
+from inspect import isasyncgenfunction, iscoroutinefunction, unwrap
+from typing import Any
+
+from psycopg import Connection
+from sqlalchemy import MetaData
+
+from trypact._clock import now_us
+from trypact._database.adapters.psycopg import Connect, PsycopgDatabase
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._sql.table import fence_table
+
+
+class PsycopgFence(SqlFence[Connection[Any]]):
+    """A fence in a PostgreSQL database, over psycopg 3.
+
+    Handlers receive the `psycopg.Connection`.
+
+    Args:
+        connect: returns a context manager that provides a connection for one call, for example the
+            `connection` method of a `psycopg_pool.ConnectionPool` that only the fence uses, or
+            `lambda: psycopg.connect(url)`. Concurrent calls need separate connections.
+        table: the name of the fence's table, optionally with its schema.
+        now: returns microseconds since 1970-01-01T00:00Z.
+
+    Raises TypeError for an object that is not callable, and for async connections; use
+    `AsyncSqlAlchemyFence` for these.
+
+        >>> import psycopg
+        >>> shop = "postgresql://postgres@127.0.0.1:5432/shop"
+        >>> fence = PsycopgFence(lambda: psycopg.connect(shop))
+        >>> fence.create_tables()
+        >>> inventory = Participant("inventory", fence=fence)
+    """
+
+    def __init__(
+        self,
+        connect: Connect,
+        *,
+        table: str = "trypact_fence",
+        now: Callable[[], int] = now_us,
+    ) -> None:
+        if not callable(connect):
+            raise TypeError(
+                f"connect: is a {type(connect).__name__}; allowed: a function that returns a "
+                "psycopg.Connection, such as the `connection` method of a pool"
+            )
+        if isasyncgenfunction(unwrap(connect)) or iscoroutinefunction(connect):
+            raise TypeError(
+                "connect: returns async connections; allowed: a function that returns a "
+                "psycopg.Connection, or an AsyncSqlAlchemyFence"
+            )
+        super().__init__(PsycopgDatabase(connect), fence_table(MetaData(), table), now=now)

@@ -1,0 +1,158 @@
+"""The fence's table in a SQL database: its local transactions, cleanup and inspection."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Generic
+
+from sqlalchemy import MetaData, Table
+
+from trypact._call import IncomingCall
+from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
+from trypact._database.compiled import table_name
+from trypact._database.errors import ErrorClass
+from trypact._database.time_limits import (
+    LONG_LOCK_WAIT_MS,
+    SHORT_LOCK_WAIT_MS,
+    TimeLimits,
+    time_limits,
+    user_code_limits,
+)
+from trypact.fence._inspection import (
+    ExpiredPage,
+    ExpiredRow,
+    FoundRows,
+    InspectedRow,
+    InspectQuery,
+    RowFilter,
+)
+from trypact.fence._sql.claim import UPSERTS, SqlRows
+from trypact.fence._sql.table import MARKER_XID, Statements, key_values
+from trypact.fence._store import HandleT, Work
+
+# One page of changed rows scans so many keys, and returns so many rows.
+SCANNED_ROWS_MAX = 10_000
+LISTED_ROWS_MAX = 1_000
+
+
+class FenceTable(Generic[HandleT]):
+    """The fence's table in a SQL database; implements `RowStore`."""
+
+    def __init__(self, database: SqlDatabase, table: Table) -> None:
+        self.database = database
+        self._dialect = database.dialect.name
+        self._use(table)
+
+    def _use(self, table: Table) -> None:
+        database = self.database
+        self.table = table
+        self.name = table_name(table, database.dialect, database.schemas)
+        self.sql = Statements(table, self._dialect)
+        self._upserts = UPSERTS[self._dialect](self.name, database)
+        # Last, because other threads then use the statements.
+        self._has_schema = bool(dict(database.schemas).get(table.schema, table.schema))
+
+    @contextmanager
+    def transaction(self, limits: TimeLimits, **options: bool) -> Iterator[SqlTransaction]:
+        """Begin a transaction; see `SqlDatabase.begin`.
+
+        The first one adds the schema to the table's name before any handler has run, so that no
+        later state of a session, such as its search_path, can select another table.
+        """
+        with self.database.begin(limits, **options) as transaction:
+            transaction.fence_table = name = self.table.name
+            if not self._has_schema:
+                found = transaction.execute(transaction.backend.find_schema, {"name": name}).rows
+                if found:
+                    self._use(self.table.to_metadata(MetaData(), schema=found[0][0]))
+            yield transaction
+            if options.get("read_only") and transaction.dialect.driver == "psycopg":
+                # After a rollback, psycopg would deallocate all prepared statements.
+                transaction.commit()
+
+    @contextmanager
+    def begin(
+        self, calls: Sequence[IncomingCall] = (), work: Work[HandleT] | None = None
+    ) -> Iterator[SqlRows[HandleT]]:
+        timeout_ms = max([call.timeout_ms for call in calls], default=0)
+        limits = work.limits(timeout_ms) if work else user_code_limits(timeout_ms)
+        if work and work.is_batch:
+            limits = limits.with_lock_wait(max(SHORT_LOCK_WAIT_MS, work.batch_lock_wait_ms))
+        else:
+            limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)
+        with self.transaction(limits) as opened:
+            yield SqlRows(opened, self._upserts, limits)
+
+    def join(self, handle: HandleT) -> SqlRows[HandleT]:
+        return SqlRows(self.database.join(handle), self._upserts)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return self.database.classify_error(error)
+
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        values = {"after": after, "before_us": before_us, "limit": limit}
+        # Read-only, because SQLite's write lock would block all handlers.
+        with self.transaction(time_limits(), read_only=True, read_committed=True) as transaction:
+            ((last, count),) = transaction.execute(self.sql.select_range, values).rows
+            found = transaction.execute(self.sql.select_expired, {**values, "last": last or ""})
+        return ExpiredPage(list(map(ExpiredRow._make, found.rows)), last if count == limit else "")
+
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        xids = list(dict.fromkeys([row.xid for row in rows]))
+        kinds = list(map(str, removable.kinds))
+        statuses = list(map(str, removable.statuses))
+        values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
+        # Another participant in the same table and transaction may have a longer retention.
+        values["actions"] = sorted({row.action for row in rows})
+        limits = time_limits().with_lock_wait(LONG_LOCK_WAIT_MS)
+        with self.transaction(limits, read_committed=True) as transaction:
+            transaction.backend.limit_transaction(limits, transaction.defer)
+            deleted = transaction.execute(self.sql.delete_removable, values).changed
+            if deleted:
+                transaction.execute(self.sql.mark_cleanup, {"before_us": before_us})
+            transaction.commit()
+        return deleted
+
+    def find_rows(self, query: InspectQuery) -> FoundRows:
+        with self.transaction(time_limits(), read_only=True, read_committed=True) as transaction:
+            transaction.backend.await_replication(transaction.send)
+            if transaction.backend.has_server:
+                transaction.execute(self.sql.require_primary, {})
+            changed, cursor = ([], "") if query.branches else self._changed(transaction, query)
+            xids = [MARKER_XID, *{xid for xid, _ in query.branches}]
+            named = transaction.execute(self.sql.select_transactions, {"xids": xids}).rows
+        rows = list(map(InspectedRow._make, [*changed, *named]))
+        cleaned_until = max((row.changed_at_us for row in rows if row.xid == MARKER_XID), default=0)
+        return FoundRows(rows, cleaned_until, cursor)
+
+    def identity(self, new: str) -> str:
+        key = key_values(MARKER_XID, "")
+        limits = time_limits()
+        with self.transaction(limits, read_only=True, read_committed=True) as transaction:
+            rows = transaction.execute(self.sql.select_id, key).rows
+        if not (rows and rows[0][0]):
+            with self.transaction(limits, read_committed=True) as transaction:
+                transaction.execute(self.sql.mark_cleanup, {"before_us": 0})
+                transaction.execute(self.sql.set_id, {**key, "reason": new})
+                rows = transaction.execute(self.sql.select_id, key).rows
+                transaction.commit()
+        return str(rows[0][0])
+
+    def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
+        """Return the changed rows in the next range of the primary key, and the next cursor.
+
+        A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+        """
+        after, _, branch_id = query.cursor.partition(" ")
+        scan = {"after": after, "limit": SCANNED_ROWS_MAX}
+        ((last, count),) = transaction.execute(self.sql.select_range, scan).rows
+        values = {
+            "after": after,
+            "after_branch_id": branch_id or None,
+            "last": last or after,
+            "since_us": query.changed_since_us,
+            "limit": LISTED_ROWS_MAX,
+        }
+        rows = transaction.execute(self.sql.select_changed, values).rows
+        if len(rows) == LISTED_ROWS_MAX:
+            return rows, " ".join(rows[-1][:2])
+        return rows, last if count == SCANNED_ROWS_MAX else ""

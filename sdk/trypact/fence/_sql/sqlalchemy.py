@@ -1,0 +1,76 @@
+"""The fence in the database of a SQLAlchemy engine."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from sqlalchemy import Connection, MetaData, Table
+
+from trypact._clock import now_us
+from trypact._database.adapters.guard import SqlTransaction
+from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
+from trypact._database.engine_connections import EngineConnections
+from trypact._database.time_limits import TimeLimits
+from trypact.fence._sql.engines import is_in_memory, require_file
+from trypact.fence._sql.fence import SqlFence
+from trypact.fence._sql.table import fence_table
+
+
+class SqlAlchemyFence(SqlFence[Connection]):
+    """A fence in the database of a SQLAlchemy engine.
+
+    The fences of an engine share a second pool with the engine's settings and listeners, so the
+    number of connections can double. `engine.dispose()` closes both pools.
+
+    Args:
+        engine: a sync engine of SQLite (a file; see `sqlite_engine`), PostgreSQL, MySQL or MariaDB.
+            Or the application's `sessionmaker` or scoped session with such an engine; handlers then
+            receive one of its sessions, unless they are annotated with `Connection`.
+        table: the result of `fence_table`, if the service's migrations create it.
+        now: returns microseconds since 1970-01-01T00:00Z.
+
+    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
+    each call fails.
+
+    >>> fence = SqlAlchemyFence(sqlite_engine("inventory.db"))
+    >>> fence.create_tables()
+    >>> inventory = Participant("inventory", fence=fence)
+    """
+
+    def __init__(
+        self,
+        engine: SyncSource,
+        *,
+        table: Table | None = None,
+        now: Callable[[], int] = now_us,
+    ) -> None:
+        database, table = database_and_table(engine, table)
+        if database.dialect.is_async:
+            raise ValueError("engine: allowed: a sync Engine; for others see AsyncSqlAlchemyFence")
+        super().__init__(database, table, now=now)
+
+
+class _FenceDatabase(SqlAlchemyDatabase):
+    """The database of a fence, with connections of its own.
+
+    It rejects SQLite in memory only at a call, because an application's other tests may use it.
+    """
+
+    def __init__(self, source: "SyncSource | AsyncSource") -> None:
+        super().__init__(source)
+        # In memory, a second pool would create the fence's table in a second database.
+        if not is_in_memory(self.engine.url):
+            self._connect = EngineConnections(self.engine, uses_fence_pool=True).connect
+
+    def begin(  # type: ignore[override]
+        self, limits: TimeLimits, **options: bool
+    ) -> AbstractContextManager[SqlTransaction]:
+        require_file(self.engine.url)
+        return super().begin(limits, **options)
+
+
+def database_and_table(
+    engine: "SyncSource | AsyncSource", table: Table | None
+) -> tuple[SqlAlchemyDatabase, Table]:
+    """Prepare an engine for a fence. Raises ValueError for one that a fence cannot use."""
+    database = _FenceDatabase(engine)
+    return database, fence_table(MetaData()) if table is None else table

@@ -1,0 +1,154 @@
+"""The interfaces of `Fence.run`: the participant's work above it, and a database below it."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+
+from trypact._call import IncomingCall
+from trypact._database.errors import ErrorClass
+from trypact._database.time_limits import TimeLimits, user_code_limits
+from trypact.fence._inspection import ExpiredPage, ExpiredRow, FoundRows, InspectQuery, RowFilter
+from trypact.fence._rules import Claim, HandlerResult, Key, Row
+
+if TYPE_CHECKING:
+    import typing_extensions
+    from sqlalchemy import Executable
+
+    # The open connection that handlers receive. With the default, `Fence` alone is a valid type.
+    HandleT = typing_extensions.TypeVar("HandleT", default=Any)
+else:
+    HandleT = TypeVar("HandleT")
+ResultT = TypeVar("ResultT")
+HandleT_co = TypeVar("HandleT_co", covariant=True)
+
+
+class UnsupportedDatabase(ValueError):
+    """A store cannot keep a fence in its database. Unlike an outage, this prevents the start."""
+
+
+class LoneStatement(NamedTuple):
+    """The only call of a batch of statements, which must change one row and has no result."""
+
+    sql: "Executable"
+    values: Mapping[str, object]
+    # The reason of the refusal if it changes no row; "" if only the handler can find the reason.
+    refusal: str
+    # The record that a Try stores, or that the row of a Confirm or Cancel must have; "" for none.
+    effect: str = ""
+
+
+class LocalTransaction(Protocol[HandleT_co]):
+    """An open local transaction with access to the fence's rows."""
+
+    def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
+        """Lock the row of each call, even if it does not exist yet, and return it.
+
+        Until this transaction ends, no other one can commit a claim of these branches. The claim
+        may change the rows, so each of them must be passed to `store` before the commit.
+        """
+        ...
+
+    def run(self, handler: Callable[[HandleT_co], ResultT], subject: str) -> ResultT:
+        """Run a handler with the connection; `subject` names it in error messages.
+
+        Raises the handler's exceptions, and ParticipantError if it has damaged the transaction.
+        """
+        ...
+
+    @property
+    def has_written(self) -> bool:
+        """Whether a handler has sent a write. That of a stored function is not recognised."""
+        ...
+
+    def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
+        """Give claimed rows their final values; None leaves no row."""
+        ...
+
+    def commit(self) -> None:
+        """Commit. Raises the database's error, and FenceUnavailable if the outcome is unknown."""
+        ...
+
+
+# Runs the calls that have no stored answer, and returns a result for each in the same order.
+ClaimHandler = Callable[[Sequence[Claim], HandleT], Sequence[HandlerResult]]
+
+
+def subject_of(call: IncomingCall) -> str:
+    """Return the name of a call's handler in error messages."""
+    return f"the handler of {call.action} {call.operation}"
+
+
+def run_guarded(
+    transaction: LocalTransaction[HandleT], handler: ClaimHandler[HandleT], claims: Sequence[Claim]
+) -> Sequence[HandlerResult]:
+    """Run a handler once for all calls, and check that it leaves the transaction intact."""
+    return transaction.run(partial(handler, claims), subject_of(claims[0].call))
+
+
+class Work(NamedTuple, Generic[HandleT]):
+    """The participant's part of a local transaction."""
+
+    handler: ClaimHandler[HandleT]
+    # Runs the handler in the open transaction. An exception rolls back the whole transaction.
+    run: Callable[
+        [LocalTransaction[HandleT], ClaimHandler[HandleT], Sequence[Claim]], Sequence[HandlerResult]
+    ] = run_guarded
+    # Returns the transaction's limits for the calls' timeout. The store sets the wait for locks.
+    limits: Callable[[int], TimeLimits] = user_code_limits
+    # Whether further calls wait for these. They then have one attempt, with short waits for locks.
+    is_batch: bool = False
+    # Replaces the short wait of a batch if it is longer.
+    batch_lock_wait_ms: int = 0
+    # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
+    on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
+    # Receives the calls of a batch that has failed with any other error.
+    on_failed_batch: Callable[[Sequence[IncomingCall], Exception], None] = lambda calls, error: None
+
+
+class RowStore(Protocol[HandleT]):
+    """The database in which a fence keeps its rows."""
+
+    def begin(
+        self, calls: Sequence[IncomingCall] = (), work: Work[HandleT] | None = None
+    ) -> AbstractContextManager[LocalTransaction[HandleT]]:
+        """Begin a local transaction with the time limits of some calls, or of a completion.
+
+        Leaving the context without a commit rolls it back.
+        """
+        ...
+
+    def join(self, handle: HandleT) -> LocalTransaction[HandleT]:
+        """Return the caller's open local transaction, which the caller commits."""
+        ...
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        """Return the meaning of an error for the transaction that raised it."""
+        ...
+
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        """Return the rows to check among the `limit` rows that follow the xid `after`.
+
+        The range also includes the remaining rows of its last xid. A row to check is in
+        `inspection.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
+        """
+        ...
+
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        """Delete these rows if they are still expired and removable; return their number.
+
+        Advances the stored cutoff of cleanup to `before_us`, atomically with any deletion.
+        """
+        ...
+
+    def find_rows(self, query: InspectQuery) -> FoundRows:
+        """Read the committed rows of a query on the primary, at a bounded cost and without locks.
+
+        The coordinator repeats the operations of a missing row that is younger than the cutoff of
+        cleanup. So the cutoff is read no earlier than the rows.
+        """
+        ...
+
+    def identity(self, new: str) -> str:
+        """Return the stored id of the fence; store `new` if it has none."""
+        ...

@@ -1,0 +1,347 @@
+"""The consumer: commits a message's effects and its inbox row together, then acknowledges it."""
+
+import asyncio
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import AsyncIterable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection
+
+from trypact._call import reject_false
+from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
+from trypact._database.after_transaction import running_callbacks
+from trypact._database.errors import driver_message, is_outage, lock_as_outage
+from trypact._database.outage_log import OutageLog
+from trypact._database.scan_cursor import ScanCursor
+from trypact._database.time_limits import time_limits
+from trypact._database.transactions import LocalDatabase
+from trypact._participant.handlers.sessions import blocking_handler
+from trypact._participant.handlers.signatures import is_async_def, is_or_wraps_async_def
+from trypact._replays import handling
+from trypact.inbox._inbox import PAGE_MAX, Inbox
+from trypact.inbox._tables import SOURCE_BYTES_MAX, State
+from trypact.outbox._message import Message, validate_text
+from trypact.outbox._subscription import Delivery, UnreadableMessage
+
+logger = logging.getLogger("trypact.inbox")
+
+_PURGE_INTERVAL_S = 60.0
+# Rows are kept this part of the retention longer, because the clocks of publishers and consumers
+# differ, and because a row must not disappear between the check of a message's age and its commit.
+_PURGE_MARGIN = 0.1
+# The pause before a message is handled again while the database is unavailable.
+OUTAGE_DELAY_S = 1.0
+# The time between searches for stored messages that are due, and between checks of all of them.
+POLL_INTERVAL_S, _CHECK_INTERVAL_S = 1.0, 60.0
+
+ResultT = TypeVar("ResultT")
+# Takes a connection or a session, and may be async.
+Handler = Callable[[Message, Any], object]
+
+
+class Consumer:
+    """Calls a handler once for each message.
+
+        await Consumer(engine, inbox, add_points).run(subscription)
+
+    Between two messages, it deletes rows of the inbox after their retention.
+
+    Args:
+        engine: the engine of the inbox's database, or the application's sessions as for
+            `SqlAlchemyFence`. With a sync engine, the handler runs on a thread.
+        inbox: the inbox of the consumer's group.
+        handler: takes the message and the connection on which it writes its effects. Use an
+            `async def` with an AsyncEngine. An exception rolls the effects back, and the message is
+            retried until it is DEAD. The same happens if the handler returns False, ends the
+            transaction, hides a database error that aborts it, writes on another connection, or
+            omits an `await`.
+        call_timeout: the seconds that a slow handler needs. As in a participant, its local
+            transaction is rolled back after four times as long, and at least 60 s.
+
+    Raises TypeError for a handler that does not match the engine, and ValueError for an engine in
+    AUTOCOMMIT or an invalid `call_timeout`.
+
+    >>> from redis.asyncio import Redis
+    >>> from trypact.outbox import Message, RedisPublisher, RedisSubscription
+    >>> inbox = Inbox("warehouse")
+    >>> with engine.begin() as connection:
+    ...     inbox.create_tables(connection)
+    >>> def ship(message, connection):
+    ...     print("ship", message.read())
+    >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
+    ...     _ = await RedisPublisher(redis).publish([Message("order.due", 17)])
+    ...     async for delivery in RedisSubscription(redis, "order.due", "warehouse", "w-1"):
+    ...         if await Consumer(engine, inbox, ship).handle(delivery):
+    ...             break
+    ship 17
+    """
+
+    def __init__(
+        self,
+        engine: "SyncSource | AsyncSource",
+        inbox: Inbox,
+        handler: Handler,
+        *,
+        call_timeout: float = 15.0,
+    ) -> None:
+        if not 0 < call_timeout < math.inf:
+            raise ValueError(f"call_timeout: {call_timeout}; allowed: a positive number of seconds")
+        self._limits = time_limits(round(call_timeout * 1_000), runs_user_code=True)
+        self._guarded = SqlAlchemyDatabase(engine)
+        self._database = LocalDatabase(self._guarded.engine)
+        is_async = self._guarded.dialect.is_async
+        fits = is_or_wraps_async_def(handler) if is_async else not is_async_def(handler)
+        if not fits:
+            raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
+        self._inbox = inbox
+        self._handler = blocking_handler("the consumer", handler, 1, is_async=is_async)
+        self._outage_log = OutageLog(logger)
+        self._purge_at = self._purged_at = time.monotonic()
+        self._purge_lag = 0.0
+        self._purge_cursor = ScanCursor()
+        # Without a named subscription, the source of a dead message is its topic.
+        self._topics: deque[str] = deque(maxlen=PAGE_MAX)
+        self._poll_at = self._check_at = 0.0
+
+    @property
+    def purge_lag(self) -> float:
+        """Seconds from the last deletion of all rows past their retention to the last message."""
+        return self._purge_lag
+
+    async def run(self, deliveries: AsyncIterable[Delivery]) -> None:
+        """Handle deliveries one after another, until the iterator ends or raises.
+
+        A message whose handler fails is stored in the inbox and acknowledged, so that it delays
+        only later messages of its key. Between deliveries, it is retried from there after 1 s,
+        doubling up to 60 s. While the database is unavailable, the consumer keeps its delivery and
+        takes no others.
+
+        Args:
+            deliveries: a subscription. Its attribute `name` identifies its stored messages after a
+                restart. Without a name, failed messages stay in the broker, as with `handle`.
+
+        Raises InvalidRequest and LimitExceeded for a name that is no text of at most 255 bytes.
+        """
+        source = validate_text("name", getattr(deliveries, "name", ""), SOURCE_BYTES_MAX)
+        # The handler never runs concurrently with itself.
+        turn = asyncio.Lock()
+        loops = self._receive(deliveries, source, turn), self._retry_stored(source, turn)
+        tasks = [asyncio.create_task(each) for each in loops]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            # Lets the running handler end.
+            await turn.acquire()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        done.pop().result()
+
+    async def handle(self, delivery: Delivery) -> bool:
+        """Handle a delivery, and return whether it is done. Raises the errors of `ack`.
+
+        A failed message is not acknowledged, so the broker must deliver it again. A dead message is
+        stored and acknowledged; after `Inbox.retry`, a later call for its topic handles it too.
+        """
+        is_done = await self._handle(delivery, "", is_repeated=delivery.redelivered)
+        if is_done and time.monotonic() >= self._poll_at:
+            self._poll_at = time.monotonic() + POLL_INTERVAL_S
+            while (due := await self._claim("")) and await self._handle(*due, is_repeated=True):
+                pass
+        return bool(is_done)
+
+    async def _receive(
+        self, deliveries: AsyncIterable[Delivery], source: str, turn: asyncio.Lock
+    ) -> None:
+        async for delivery in deliveries:
+            try:
+                async with turn:
+                    await self._handle_despite_outages(delivery, source)
+            except Exception as error:
+                # The broker delivers it again, and the inbox detects the duplicate.
+                logger.warning("acknowledging message %s failed: %s", delivery.message.id, error)
+
+    async def _retry_stored(self, source: str, turn: asyncio.Lock) -> None:
+        while True:
+            async with turn:
+                began_at, due = time.monotonic(), await self._claim(source)
+                is_done = due is not None and await self._handle_despite_outages(*due)
+            if due is None:
+                await asyncio.sleep(POLL_INTERVAL_S)
+            elif not is_done:
+                # Retries that fail slowly leave at least half of the time to new messages.
+                await asyncio.sleep(min(time.monotonic() - began_at, _CHECK_INTERVAL_S))
+
+    async def _claim(self, source: str) -> tuple[Delivery, str] | None:
+        """Return a stored message that is due, and its source."""
+        stored, sources = self._inbox.stored, [source] if source else list(self._topics)
+        if time.monotonic() >= self._check_at:
+            self._check_at = time.monotonic() + _CHECK_INTERVAL_S
+            await self._try(self._check_stored)
+        due = await self._try(lambda connection: stored.claim(connection, sources))
+        return None if due is None else (Delivery(due[0], redelivered=True, on_ack=None), due[1])
+
+    def _check_stored(self, connection: Connection) -> None:
+        self._inbox.stored.unblock_all(connection)
+        if dead := self._inbox.stored.count_dead(connection):
+            group = self._inbox.group
+            logger.error("the inbox of %s has %d dead messages; retry or skip them", group, dead)
+
+    async def _handle_despite_outages(self, delivery: Delivery, source: str) -> bool:
+        is_repeated = delivery.redelivered
+        while (is_done := await self._handle(delivery, source, is_repeated=is_repeated)) is None:
+            # Counts the attempts, in case the handler itself ends its connection.
+            is_repeated = True
+            await asyncio.sleep(OUTAGE_DELAY_S)
+        return is_done
+
+    async def _handle(self, delivery: Delivery, source: str, *, is_repeated: bool) -> bool | None:
+        """Return whether a delivery is done; None if the database is unavailable."""
+        message, state, is_key_stored = delivery.message, State.PROCESSING, False
+        failure: BaseException | None = None
+        if not source and message.topic not in self._topics:
+            self._topics.append(message.topic)
+        if isinstance(message, UnreadableMessage):
+            name = source or message.topic
+            if not await self._try(lambda one: self._inbox.store_unreadable(one, message, name)):
+                return None
+            await delivery.ack()
+            return False
+        try:
+            may_be_duplicate = is_repeated or self._inbox.is_expired(message)
+            if may_be_duplicate or (source and message.key):
+                begin = partial(self._begin, message, source, may_be_duplicate)
+                state, is_key_stored = await self._database.run(begin)
+            if state is State.PROCESSING:
+                with handling(self._inbox.group, message.id):
+                    failure = await self._process(message, source)
+                state = State.DONE
+        except Exception as error:
+            if is_outage(error):
+                self._outage_log.warn("inbox database error", driver_message(error))
+                return None
+            failure = error
+        if failure is not None:
+            state = await self._record_failure(message, source, failure)
+            if state is State.FAILED and not source:
+                return False
+        if state is State.DEAD:
+            is_expired = self._inbox.is_expired(message)
+            cause = "it is older than the retention" if is_expired else "it has failed too often"
+            logger.error(
+                "message %s (%s) is dead, because %s; retry or skip it",
+                message.id,
+                message.topic,
+                cause,
+            )
+        if is_key_stored:
+            await self._try(lambda one: self._inbox.stored.unblock(one, source, message.key))
+        await delivery.ack()
+        await self._purge()
+        return state is State.DONE
+
+    def _begin(
+        self, message: Message, source: str, may_be_duplicate: bool, connection: Connection
+    ) -> tuple[State, bool]:
+        """Return the state before the handler, and whether the key has stored messages."""
+        stored = self._inbox.stored
+        head = stored.head(connection, source, message.key) if source else None
+        # A message that was written before the head passes it, because the head may depend on it.
+        is_behind = head and head.message_id != message.id and head.written_at <= message.created_at
+        blocked_by = head.message_id if head and is_behind else ""
+        state = State.PROCESSING
+        if blocked_by or may_be_duplicate:
+            state = self._inbox.begin(connection, message, _source=source)
+        if state is State.DEAD:
+            stored.store(connection, message, source or message.topic)
+        elif state is State.PROCESSING and blocked_by:
+            state = State.BLOCKED
+            stored.store(connection, message, source, blocked_by)
+        return state, head is not None
+
+    async def _record_failure(self, message: Message, source: str, error: BaseException) -> State:
+        reason = f"{type(error).__name__}: {error}"
+
+        def record(connection: Connection) -> State:
+            state = self._inbox.fail(connection, message, reason, _source=source)
+            if state is State.DEAD or (state is State.FAILED and source):
+                self._inbox.stored.store(connection, message, source or message.topic)
+            return state
+
+        logger.warning(
+            "message %s (%s) failed: %s", message.id, message.topic, reason, exc_info=error
+        )
+        # Until the message is stored, later messages of its key would pass it.
+        while (state := await self._try(record)) is None and source:  # noqa: ASYNC110
+            await asyncio.sleep(OUTAGE_DELAY_S)
+        return state or State.FAILED
+
+    async def _try(self, work: Callable[[Connection], ResultT]) -> ResultT | None:
+        """Run a transaction whose failure only delays a message; return None if it fails."""
+        try:
+            return await self._database.run(work)
+        except Exception as error:
+            self._outage_log.warn("inbox database error", driver_message(error))
+            return None
+
+    async def _purge(self) -> None:
+        """Delete a page of old rows if that is due. A page for each message exceeds any load."""
+        retention, now = self._inbox.retention, time.monotonic()
+        if retention is None or now < self._purge_at:
+            return
+        self._purge_at = now + min(_PURGE_INTERVAL_S, retention * _PURGE_MARGIN)
+        age = retention * (1 + _PURGE_MARGIN)
+        purge = partial(self._inbox.purge, older_than=age, _cursor=self._purge_cursor)
+        try:
+            if await self._database.run(purge) == PAGE_MAX:
+                self._purge_at = now
+            else:
+                self._purged_at = now
+        except Exception as error:
+            logger.warning("purging the inbox failed: %s: %s", type(error).__name__, error)
+        self._purge_lag = now - self._purged_at
+
+    async def _process(self, message: Message, source: str) -> BaseException | None:
+        """Run the handler and commit. Return an error that only looks like an outage or a stop."""
+        subject = f"the handler of {message.topic}"
+        handler = partial(self._handler, message)
+        work = partial(self._take_and_commit, message, source, handler, subject)
+        try:
+            return await self._database.call(work)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            # The handler has awaited something that was cancelled.
+            return error
+
+    def _take_and_commit(
+        self, message: Message, source: str, handler: Callable[[Connection], object], subject: str
+    ) -> Exception | None:
+        deadline, is_new = time.monotonic() + self._limits.deadline_ms / 1_000, False
+        try:
+            with (
+                running_callbacks(is_async=self._guarded.dialect.is_async),
+                self._guarded.begin(self._limits) as transaction,
+            ):
+                transaction.backend.limit_transaction(self._limits, transaction.send)
+                with lock_as_outage():
+                    is_new = self._inbox.take(transaction.handle, message, _source=source)
+                try:
+                    if is_new:
+                        reject_false(transaction.run(handler, subject), subject)
+                except Exception as error:
+                    if transaction.handle.invalidated or not is_outage(error):
+                        raise
+                    # The outage is of another database, which other messages may not need.
+                    return error
+                transaction.commit()
+        except Exception as error:
+            if not is_new or time.monotonic() < deadline:
+                raise
+            # A handler that is too slow loses its connection, but must not delay other keys.
+            return error
+        return None

@@ -1,0 +1,238 @@
+"""Connection, publisher and subscription for RabbitMQ. Needs the extra `rabbitmq`.
+
+RabbitMQ does not detect duplicates. Consumers need an inbox, which detects them by the message id.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qs, urlsplit
+
+import aio_pika
+from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ChannelInvalidStateError, PublishError
+from aiormq.abc import DeliveredMessage
+
+from trypact._database.outage_log import OutageLog
+from trypact._private_names import private_attribute
+from trypact._validation import require_number, require_url
+from trypact.errors import InvalidRequest
+from trypact.outbox._message import HEADERS, TRANSACTION_TOPIC, Message, headers_of
+from trypact.outbox._publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
+from trypact.outbox._subscription import Delivery, IdFunction, Record, Subscription, as_bytes
+
+if TYPE_CHECKING:
+    from aio_pika.abc import (
+        AbstractExchange,
+        AbstractIncomingMessage,
+        AbstractQueue,
+        AbstractRobustConnection,
+    )
+
+logger = logging.getLogger("trypact.outbox")
+
+# A `Record` has these properties of a message among its headers, each after "amqp.".
+_PROPERTIES = ("message_id", "correlation_id", "timestamp", "type", "app_id", "exchange")
+_HEADERS = HEADERS | {"id": "amqp.message_id"}
+# A quorum queue changes these headers with each delivery.
+_COUNTERS = ("x-delivery-count", "x-acquired-count")
+_DAY_S = 86_400
+# By default, aio-pika waits 3 minutes for a server that hangs, and for ever if it hangs during the
+# login.
+_OPTIONS = {"heartbeat": 2, "reconnect_interval": 1, "timeout": 3}
+
+
+async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnection":
+    """Return a connection of aio-pika that reconnects after any outage, and logs its cause.
+
+    The connection leaves a server that has not answered for 5 s. RabbitMQ closes it if the event
+    loop is blocked for 4 s; a larger `heartbeat` lengthens both times.
+
+    Args:
+        url: such as "amqps://HOST/?cafile=ca.pem". Its files are read again for each attempt.
+        options: passed to `aio_pika.connect_robust`. They and the parameters of the URL replace
+            those of this function. With `fail_fast=0`, the first attempt is retried too.
+    """
+    require_url("url", url)
+    given = parse_qs(urlsplit(url).query)
+    if "password" in given:
+        # aio-pika would ignore the parameter, and log it.
+        raise InvalidRequest(
+            "url: has the parameter 'password'; allowed: amqp://USER:PASSWORD@HOST"
+        )
+    own: dict[str, Any] = {name: value for name, value in _OPTIONS.items() if name not in given}
+    connection: AbstractRobustConnection = await aio_pika.connect_robust(url, **(own | options))
+    outage_log = OutageLog(logger)
+
+    def on_close(sender: object, error: BaseException | None) -> None:
+        if not connection.close_called:
+            is_silent = isinstance(error, asyncio.CancelledError)
+            cause = (
+                "the server does not answer" if is_silent else f"{type(error).__name__}: {error}"
+            )
+            outage_log.warn("the connection to RabbitMQ is closed", cause)
+
+    connection.close_callbacks.add(on_close)
+    connection.reconnect_callbacks.add(_limit_silence)
+    _limit_silence(connection)
+    return connection
+
+
+def _limit_silence(connection: Any) -> None:
+    """Leave a server after two missing heartbeats, as AMQP specifies, and one more second.
+
+    aiormq waits for 3 * (heartbeat + 1) seconds and has no option for it. A shorter heartbeat would
+    make RabbitMQ close the connections of a busy process.
+    """
+    if connection.transport is not None:
+        driver = connection.transport.connection
+        seconds = 2 * driver.heartbeat_timeout + 1
+        if driver.heartbeat_timeout and private_attribute(
+            driver, "_Connection__heartbeat_grace_timeout", "a silent server is detected later"
+        ):
+            driver._Connection__heartbeat_grace_timeout = seconds  # noqa: SLF001
+
+
+class RabbitPublisher:
+    """Publishes persistent messages to an exchange, with the topic as routing key.
+
+    A message is delivered when RabbitMQ has confirmed it. A message that no queue receives is
+    rejected.
+
+    Args:
+        exchange: a durable topic exchange of aio-pika.
+        timeout: seconds to wait for the confirmation of a message.
+
+        >>> from trypact.outbox import connect_rabbitmq
+        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
+        ...     channel = await connection.channel()
+        ...     exchange = await channel.declare_exchange("payments", "topic", durable=True)
+        ...     queue = await channel.declare_queue("billing", durable=True)
+        ...     _ = await queue.bind(exchange, "order.paid")
+        ...     await RabbitPublisher(exchange).publish([Message("order.paid", {"order": 17})])
+        [Delivered()]
+    """
+
+    def __init__(self, exchange: "AbstractExchange", *, timeout: float = 10.0) -> None:
+        require_number("timeout", timeout, 0, _DAY_S, "seconds")
+        self._exchange = exchange
+        self._timeout = timeout
+
+    async def publish(self, messages: Sequence[Message], /) -> list[PublishResult]:
+        """Publish concurrently, and wait for the confirmations."""
+        return list(await asyncio.gather(*map(self._publish, messages)))
+
+    async def _publish(self, message: Message) -> PublishResult:
+        if message.topic == TRANSACTION_TOPIC:
+            return NOT_FOR_BROKERS
+        try:
+            async with asyncio.timeout(self._timeout):
+                with _lost_connection_as_error():
+                    confirmation = await self._exchange.publish(_outgoing(message), message.topic)
+        except PublishError:
+            return self._unroutable(message)
+        except ChannelInvalidStateError:
+            return Unknown("the channel is closed")
+        except CONNECTION_EXCEPTIONS as error:
+            return Unknown(f"{type(error).__name__}: {error}")
+        if confirmation is None:
+            return Failed("the channel has no confirmations; allowed: publisher_confirms=True")
+        # An unroutable message is an exception or a result, depending on the channel's options.
+        if isinstance(confirmation, DeliveredMessage):
+            return self._unroutable(message)
+        return Delivered()
+
+    def _unroutable(self, message: Message) -> Failed:
+        return Failed(
+            f"no queue of the exchange {self._exchange.name!r} has a binding for"
+            f" {message.topic!r}; add one"
+        )
+
+
+@contextlib.contextmanager
+def _lost_connection_as_error() -> Iterator[None]:
+    """Raise ConnectionError where aio-pika cancels a wait because the server does not answer."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise ConnectionError("RabbitMQ does not answer") from None
+
+
+def _outgoing(message: Message) -> aio_pika.Message:
+    headers = headers_of(message)
+    return aio_pika.Message(
+        message.payload,
+        message_id=headers.pop(HEADERS["id"]),
+        headers=headers,
+        delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
+    )
+
+
+class RabbitSubscription(Subscription):
+    """An endless iterator over the messages of a queue.
+
+    Args:
+        queue: a durable queue of aio-pika. The `prefetch_count` of its channel limits the
+            unacknowledged messages.
+        idle: seconds after which an unacknowledged message returns to the queue.
+        message_id: returns the id of a `Record` of another producer, or None for the default.
+
+        >>> from trypact.outbox import connect_rabbitmq
+        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
+        ...     channel = await connection.channel()
+        ...     exchange = await channel.declare_exchange("losses", "topic", durable=True)
+        ...     queue = await channel.declare_queue("insurance", durable=True)
+        ...     _ = await queue.bind(exchange, "order.lost")
+        ...     _ = await RabbitPublisher(exchange).publish([Message("order.lost", {"order": 17})])
+        ...     async for delivery in RabbitSubscription(queue):
+        ...         print(delivery.message.topic)
+        ...         await delivery.ack()
+        ...         break
+        order.lost
+    """
+
+    def __init__(
+        self, queue: "AbstractQueue", *, idle: float = 60.0, message_id: IdFunction | None = None
+    ) -> None:
+        require_number("idle", idle, 0, _DAY_S, "seconds")
+        super().__init__(queue.name, message_id)
+        self._queue = queue
+        self._idle = idle
+        self._returning: set[asyncio.Task[None]] = set()
+
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
+        """Yield deliveries until the connection is closed."""
+        messages = self._queue.iterator()
+        try:
+            async for received in messages:
+                yield self._delivery(received)
+                if not received.processed:
+                    returning = asyncio.create_task(self._return(received))
+                    self._returning.add(returning)
+                    returning.add_done_callback(self._returning.discard)
+        finally:
+            # RabbitMQ itself ends the consumers of a lost connection.
+            with contextlib.suppress(*CONNECTION_EXCEPTIONS):
+                await messages.close()
+
+    def _delivery(self, received: "AbstractIncomingMessage") -> Delivery:
+        async def ack() -> None:
+            with _lost_connection_as_error():
+                await received.ack()
+
+        headers = {name: value for name, value in received.headers.items() if name not in _COUNTERS}
+        headers |= {f"amqp.{name}": getattr(received, name) for name in _PROPERTIES}
+        record = Record(received.routing_key or self._queue.name, received.body, as_bytes(headers))
+        message = self._message_of(record, _HEADERS, is_new=not received.redelivered)
+        return Delivery(message, bool(received.redelivered), ack)
+
+    async def _return(self, received: "AbstractIncomingMessage") -> None:
+        """Return a message to the queue unless it is acknowledged in time."""
+        await asyncio.sleep(self._idle)
+        if not received.processed:
+            # RabbitMQ itself returns the messages of a closed channel.
+            with contextlib.suppress(*CONNECTION_EXCEPTIONS):
+                await received.nack()

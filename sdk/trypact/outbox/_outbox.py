@@ -1,0 +1,279 @@
+"""The outbox: a table of messages, written in the local transaction of the business rows.
+
+A `Relay` publishes committed messages, in this process or another.
+"""
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, MetaData, Table, event
+
+from trypact._clock import now_us
+from trypact._database.dialects import backend_of
+from trypact._database.dialects.mysql import by_primary_key
+from trypact._database.django import is_django_connection, notify_after_commit
+from trypact._database.loaded_types import is_orm_session
+from trypact._database.queries import Queries, Query
+from trypact._database.scan_cursor import ScanCursor
+from trypact._database.schema import create_table
+from trypact._database.transactions import QueryPlan, run_queries, run_queries_async
+from trypact._protocol.ids import uuid7
+from trypact._replays import forbid_replay, is_derived
+from trypact.outbox._keys import Keys
+from trypact.outbox._message import OPEN_STATES, Message, State
+from trypact.outbox._tables import Statements, outbox_table
+
+# Key in `Connection.info`: the outboxes to notify when the connection returns to its pool.
+_WRITTEN = "trypact.outbox"
+PAGE_MAX = 1_000
+
+
+class Count(NamedTuple):
+    """The number of messages in a state."""
+
+    state: State
+    # Failed too often to be retried; `resend` publishes them again.
+    dead: bool
+    messages: int
+    # Write time of the oldest, in microseconds since 1970-01-01T00:00Z.
+    oldest_at: int
+
+
+class Entry(NamedTuple):
+    """The status of a message, for operators."""
+
+    id: str
+    topic: str
+    key: str
+    state: State
+    attempts: int
+    failures: int
+    # The last error, or what the delivery waits for.
+    last_error: str
+    created_at: int
+    # When a relay publishes it next; None if it is closed, dead, or NEW and blocked by its key.
+    due_at: int | None
+
+
+class Outbox:
+    """A table of messages in a service's own database.
+
+    Every method takes a connection with an open transaction, which it neither commits nor rolls
+    back. `add` accepts a Connection or Session of SQLAlchemy, or a psycopg connection; the other
+    methods take a Connection. With an AsyncConnection, use
+    `await connection.run_sync(outbox.create_tables)`.
+
+    Args:
+        table: the result of `outbox_table`, if the service's migrations create the table.
+        now: returns microseconds since 1970-01-01T00:00Z; the database clock by default.
+
+        >>> outbox = Outbox()
+        >>> with engine.begin() as connection:
+        ...     outbox.create_tables(connection)
+        ...     # ... write the business rows ...
+        ...     outbox.add(connection, Message("order.paid", {"order": 17}, id="order-17-paid"))
+        'order-17-paid'
+    """
+
+    def __init__(self, *, table: Table | None = None, now: Callable[[], int] | None = None) -> None:
+        self.table = outbox_table(MetaData()) if table is None else table
+        self.statements = Statements(self.table)
+        self.keys = Keys(self.table)
+        self._clock = now
+        # In the order of their subscription; the values are unused.
+        self._subscribers: dict[Callable[[], object], None] = {}
+        self._lock = threading.Lock()
+
+    def create_tables(self, connection: Connection) -> None:
+        """Create the table, or add the columns and indexes that an earlier version lacks.
+
+        Raises WrongTable if another table has its name.
+        """
+        create_table(connection, self.table)
+
+    # ------------------------------------------------------------ writing
+
+    def add(self, connection: Any, message: Message) -> str:
+        """Write a message and return its id. Relays publish it once the transaction has committed.
+
+        Relays that share this outbox are notified when SQLAlchemy returns the connection to its
+        pool, right after the commit. Other relays find the message at their next poll. With
+        psycopg, call `notify` after the commit to avoid that delay.
+
+        Raises TypeError if `connection` is not a connection, InvalidRequest if it is in autocommit
+        mode, and the errors of the database.
+        """
+        id_ = run_queries(connection, self._insert(message))
+        self._notify_after_commit(connection)
+        return id_
+
+    async def add_async(self, connection: Any, message: Message) -> str:
+        """Like `add`, for an AsyncConnection, an AsyncSession or an async psycopg connection."""
+        id_ = await run_queries_async(connection, self._insert(message))
+        self._notify_after_commit(getattr(connection, "sync_session", connection))
+        return id_
+
+    def add_many(self, connection: Connection, messages: Sequence[Message]) -> None:
+        """Like `add`, for several messages in one statement. Batch handlers use it."""
+        if any(is_derived(each.id) for each in messages):
+            for each in messages:
+                self.add(connection, each)
+        elif messages:
+            connection.execute(self.statements.add, [self._values(each) for each in messages])
+            self._notify_after_commit(connection)
+
+    def _insert(self, message: Message) -> QueryPlan[str]:
+        def queries(dialect: str) -> Queries[str]:
+            id_ = message.id
+            if is_derived(id_):
+                added = yield Query(self.statements.add_if_new(dialect), self._values(message))
+                if added.changed == 1:
+                    return id_
+                # An earlier run of the handler has committed too, so this is a further message.
+                # That happens when a pending operation is refused and then retried.
+                forbid_replay("adds a message that the outbox has already")
+                id_ = uuid7()
+            yield Query(self.statements.add, self._values(message) | {"id": id_})
+            return id_
+
+        return queries
+
+    def _values(self, message: Message) -> dict[str, Any]:
+        now = (self._clock or now_us)()
+        return {
+            "id": message.id,
+            "topic": message.topic,
+            "tag": message.tag,
+            "message_key": message.key,
+            "group_name": message.group,
+            "payload": message.payload,
+            "state": State.NEW.value,
+            "attempts": 0,
+            "failures": 0,
+            "last_error": "",
+            "claim": "",
+            "created_at": now,
+            "updated_at": now,
+            "due_at": 0,
+        }
+
+    # ------------------------------------------------------------ notifying relays
+
+    def notify(self) -> None:
+        """Make the relays that share this outbox check for messages now. Thread-safe."""
+        with self._lock:
+            callbacks = list(self._subscribers)
+        for callback in callbacks:
+            callback()
+
+    @contextmanager
+    def subscribe(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Call `callback` on every notification while the block runs, on any thread."""
+        with self._lock:
+            self._subscribers[callback] = None
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._subscribers.pop(callback, None)
+
+    def _notify_after_commit(self, connection: Any) -> None:
+        """Notify relays when the connection returns to its pool.
+
+        SQLAlchemy has an event before a COMMIT and none after it.
+        """
+        if is_orm_session(connection):
+            connection = connection.connection()
+        if is_django_connection(connection):
+            notify_after_commit(connection, self.notify)
+            return
+        connection = getattr(connection, "sync_connection", connection)
+        if not isinstance(connection, Connection):
+            return
+        # Even without subscribers: a relay may start before the commit.
+        pool = connection.engine.pool
+        # Not `event.contains`, which mistakes a new pool for a disposed one at the same address.
+        if _on_checkin not in tuple(pool.dispatch.checkin):
+            event.listen(pool, "checkin", _on_checkin)
+        connection.info.setdefault(_WRITTEN, set()).add(self)
+
+    # ------------------------------------------------------------ operations
+
+    def now(self, connection: Connection) -> int:
+        """Return microseconds since 1970-01-01T00:00Z, by the clock that claims use."""
+        if self._clock is not None:
+            return self._clock()
+        clock = backend_of(connection.dialect.name).clock
+        return now_us() if clock is None else int(connection.execute(clock).scalar_one())
+
+    def counts(self, connection: Connection) -> list[Count]:
+        """Return the number of messages in each state."""
+        return [
+            Count(State(state), bool(dead), count, oldest)
+            for state, dead, count, oldest in connection.execute(self.statements.count)
+        ]
+
+    def entries(
+        self,
+        connection: Connection,
+        states: Sequence[State] = OPEN_STATES,
+        limit: int = 100,
+    ) -> list[Entry]:
+        """Return up to `limit` messages in these states, oldest first; at most 1 000."""
+        values = {"states": [state.value for state in states], "limit": min(limit, PAGE_MAX)}
+        return [
+            Entry._make(row)._replace(state=State(row.state))
+            for row in connection.execute(self.statements.entries, values)
+        ]
+
+    def resend(self, connection: Connection, ids: Sequence[str] | None = None) -> int:
+        """Reset failed and dead messages to NEW, and return their number.
+
+        Args:
+            connection: a connection with an open transaction.
+            ids: the ids of failed or skipped messages. By default, all failed messages are reset.
+        """
+        values: dict[str, Any] = {"now": self.now(connection)}
+        if ids is None:
+            return connection.execute(self.statements.resend_all, values).rowcount
+        return connection.execute(self.statements.resend, {**values, "ids": list(ids)}).rowcount
+
+    def skip(self, connection: Connection, ids: Sequence[str]) -> int:
+        """Close undelivered messages, which unblocks their keys, and return their number.
+
+        A message that was already published may still be delivered. `resend` reopens a skipped
+        message until it is purged.
+        """
+        now, values = self.now(connection), {"ids": list(ids)}
+        count = connection.execute(self.statements.skip, {**values, "now": now}).rowcount
+        self.keys.unblock(connection, connection.scalars(self.statements.seqs, values).all(), now)
+        return count
+
+    def purge(
+        self, connection: Connection, older_than: float, *, _cursor: ScanCursor | None = None
+    ) -> int:
+        """Delete messages delivered or skipped at least `older_than` seconds ago.
+
+        Returns their number, at most 1 000; call it again until it returns 0.
+        """
+        cursor, before = _cursor or ScanCursor(), self.now(connection) - round(older_than * 1e6)
+
+        def find(state: State, since: int, limit: int) -> Sequence[Any]:
+            values = {"state": state.value, "since": since, "before": before, "limit": limit}
+            return connection.execute(self.statements.expired, values).all()
+
+        with cursor.search(connection) as since:
+            rows = find(State.DELIVERED, since, PAGE_MAX)
+        cursor.position = rows[0].updated_at if rows else before
+        seqs = [row.seq for row in (*rows, *find(State.SKIPPED, 0, PAGE_MAX - len(rows)))]
+        delete = by_primary_key(self.statements.delete)
+        return connection.execute(delete, {"seqs": seqs}).rowcount if seqs else 0
+
+
+def _on_checkin(_: Any, record: Any) -> None:
+    """Notify the outboxes that were written through a connection returning to its pool."""
+    if record is not None:
+        for outbox in record.info.pop(_WRITTEN, ()):
+            outbox.notify()

@@ -1,0 +1,232 @@
+"""The outbox table and its statements.
+
+`due_at` is the time at which a relay publishes the message: 0 for now, NULL if it is closed, dead,
+or blocked by an earlier message of its key. A claim sets `due_at` to the end of the claim. Until
+then no other relay selects the message; if the claiming relay crashes, another one selects it.
+"""
+
+from collections.abc import Iterable
+from functools import cache
+
+from sqlalchemy import (
+    BigInteger,
+    CheckConstraint,
+    Column,
+    Index,
+    Integer,
+    MetaData,
+    String,
+    Table,
+    Text,
+    bindparam,
+    case,
+    delete,
+    func,
+    insert,
+    literal_column,
+    select,
+    tuple_,
+    update,
+)
+
+from trypact._database.dialects import backend_of
+from trypact._database.dialects.mysql import BYTES, TABLE_OPTIONS, update_by_primary_key
+from trypact.outbox._message import (
+    CLOSED_STATES,
+    GROUP_BYTES_MAX,
+    ID_BYTES_MAX,
+    KEY_BYTES_MAX,
+    OPEN_STATES,
+    TAG_BYTES_MAX,
+    TOPIC_BYTES_MAX,
+    TRANSACTION_TOPIC,
+    State,
+)
+
+# States from which `resend` with ids resets a message.
+RESENDABLE = (State.FAILED, State.SKIPPED)
+
+
+def outbox_table(metadata: MetaData, name: str = "trypact_outbox") -> Table:
+    """Return the outbox table on a service's own MetaData, so that its migrations create it.
+
+    >>> import sqlalchemy as sa
+    >>> metadata = sa.MetaData()
+    >>> outbox = Outbox(table=outbox_table(metadata))
+    >>> metadata.create_all(engine)
+    >>> sorted(metadata.tables)
+    ['trypact_outbox']
+    """
+    states = ", ".join(f"'{state.value}'" for state in State)
+    table: Table = Table(
+        name,
+        metadata,
+        # Write order.
+        Column("seq", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
+        Column("id", String(ID_BYTES_MAX), nullable=False, unique=True),
+        Column("topic", String(TOPIC_BYTES_MAX), nullable=False),
+        Column("tag", String(TAG_BYTES_MAX), nullable=False),
+        Column("message_key", String(KEY_BYTES_MAX), nullable=False),
+        Column("group_name", String(GROUP_BYTES_MAX), nullable=False),
+        Column("payload", BYTES, nullable=False),
+        Column("state", String(16), nullable=False),
+        # Number of calls of the publisher.
+        Column("attempts", Integer, nullable=False),
+        # Number of `Failed` results since the last `Sent` or `resend`.
+        Column("failures", Integer, nullable=False),
+        # The last error, or what the delivery waits for.
+        Column("last_error", Text, nullable=False),
+        # Id of the current claim; empty for none.
+        Column("claim", String(36), nullable=False),
+        # Microseconds since 1970-01-01T00:00Z.
+        Column("created_at", BigInteger, nullable=False),
+        Column("updated_at", BigInteger, nullable=False),
+        Column("due_at", BigInteger, nullable=True),
+        CheckConstraint(f"state IN ({states})", name=f"{name}_state"),
+        **TABLE_OPTIONS,
+    )
+    Index(f"{name}_due", table.c.due_at, table.c.seq)
+    Index(f"{name}_key", table.c.message_key, table.c.state, table.c.seq)
+    Index(f"{name}_age", table.c.state, table.c.updated_at)
+    return table
+
+
+class Statements:
+    """The statements of one outbox."""
+
+    def __init__(self, table: Table) -> None:
+        columns = table.c
+        # `inline` does not fetch the generated `seq`, which saves a round trip.
+        self.add = insert(table).inline()
+        self.add_if_new = cache(lambda dialect: backend_of(dialect).insert_if_new(table).inline())
+        # A relay has a queue for each topic, and two for each tag of transactions: new and retried.
+        tagged = case((columns.last_error == "", columns.topic + columns.tag), else_=columns.tag)
+        queue = case((columns.topic == TRANSACTION_TOPIC, tagged), else_=columns.topic)
+        due = (
+            select(columns.seq, columns.due_at, columns.message_key)
+            .where(
+                columns.due_at <= bindparam("until"),
+                queue.not_in(bindparam("excluded", expanding=True)),
+            )
+            .order_by(columns.due_at, columns.seq)
+            .limit(bindparam("limit", type_=Integer))
+            .with_for_update(skip_locked=True)
+        )
+        since, first_seq = (bindparam(name, type_=BigInteger) for name in ("since", "first_seq"))
+        self.due = due.where(columns.due_at >= since, columns.seq >= first_seq)
+        # With old statistics, PostgreSQL would use the primary key for that condition.
+        position = tuple_(columns.due_at, columns.seq)
+        self.due_on_postgresql = due.where(position >= tuple_(since, first_seq))
+        self.last_seq = select(func.coalesce(func.max(columns.seq), 0))
+        # Checks `due_at` again: without row locks (SQLite) another relay may have claimed the row.
+        self.claim = (
+            update_by_primary_key(table)
+            .where(columns.seq.in_(bindparam("seqs", expanding=True)))
+            .where(columns.due_at <= bindparam("now", type_=BigInteger))
+            .values(
+                claim=bindparam("by"),
+                state=State.SENT.value,
+                attempts=columns.attempts + 1,
+                updated_at=bindparam("now"),
+                due_at=bindparam("until"),
+            )
+        )
+        self.claimed = (
+            select(table, queue.label("queue"))
+            .where(columns.seq.in_(bindparam("seqs", expanding=True)))
+            .where(columns.claim == bindparam("by"))
+            .order_by(columns.seq)
+        )
+        self._build_result_statements(table)
+        self._build_operator_statements(table)
+
+    def _build_result_statements(self, table: Table) -> None:
+        """Build the statements that record the results of claimed messages."""
+        columns = table.c
+        # The condition on `claim` ignores the results of a relay whose claim has expired.
+        still_claimed = columns.claim == bindparam("by")
+        # One statement for all delivered messages of a batch.
+        self.write_delivered = (
+            update_by_primary_key(table)
+            .where(columns.seq.in_(bindparam("seqs", expanding=True)), still_claimed)
+            .values(
+                claim="",
+                state=State.DELIVERED.value,
+                failures=0,
+                last_error="",
+                updated_at=bindparam("now"),
+                due_at=None,
+            )
+        )
+        self.write_result = (
+            update(table)
+            .where(columns.seq == bindparam("at_seq"), still_claimed)
+            .values(
+                claim="",
+                state=bindparam("state"),
+                attempts=bindparam("attempts"),
+                failures=bindparam("failures"),
+                last_error=bindparam("last_error"),
+                updated_at=bindparam("now"),
+                due_at=bindparam("due_at"),
+            )
+        )
+
+    def _build_operator_statements(self, table: Table) -> None:
+        """Build the statements for operators and retention."""
+        columns = table.c
+        dead = columns.due_at.is_(None) & (columns.state == literal_column(f"'{State.FAILED}'"))
+        self.count = select(
+            columns.state, dead.label("dead"), func.count(), func.min(columns.created_at)
+        ).group_by(columns.state, dead)
+        self.entries = (
+            select(
+                columns.id,
+                columns.topic,
+                columns.message_key,
+                columns.state,
+                columns.attempts,
+                columns.failures,
+                columns.last_error,
+                columns.created_at,
+                columns.due_at,
+            )
+            .where(columns.state.in_(bindparam("states", expanding=True)))
+            .order_by(columns.seq)
+            .limit(bindparam("limit", type_=Integer))
+        )
+        at_ids = columns.id.in_(bindparam("ids", expanding=True))
+        self.seqs = select(columns.seq).where(at_ids)
+        resend = update(table).values(
+            state=State.NEW.value,
+            failures=0,
+            last_error="",
+            due_at=0,
+            updated_at=bindparam("now"),
+        )
+        # Excludes SENT, which a relay may be publishing right now.
+        self.resend_all = resend.where(columns.state == State.FAILED.value)
+        self.resend = resend.where(columns.state.in_(_stored(RESENDABLE)), at_ids)
+        # Clearing the claim makes a relay that is publishing the message ignore its result.
+        self.skip = (
+            update(table)
+            .where(columns.state.in_(_stored(OPEN_STATES)), at_ids)
+            .values(state=State.SKIPPED.value, claim="", due_at=None, updated_at=bindparam("now"))
+        )
+        self.expired = (
+            select(columns.seq, columns.updated_at)
+            .where(
+                columns.state == bindparam("state"),
+                columns.updated_at.between(bindparam("since"), bindparam("before")),
+            )
+            .order_by(columns.updated_at)
+            .limit(bindparam("limit", type_=Integer))
+        )
+        self.delete = delete(table).where(
+            columns.seq.in_(bindparam("seqs", expanding=True)),
+            columns.state.in_(_stored(CLOSED_STATES)),
+        )
+
+
+def _stored(states: Iterable[State]) -> list[str]:
+    return [state.value for state in states]

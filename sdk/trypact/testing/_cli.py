@@ -1,0 +1,302 @@
+"""`trypact conformance`: runs the conformance suite against a participant in another process."""
+
+import asyncio
+import itertools
+import json
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+from trypact_coordinator.cli.connection import duration_ms
+from trypact_coordinator.cli.errors import USAGE, CommandError
+from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
+from trypact_coordinator.core.comparison import is_json
+
+from trypact import _clock as clock
+from trypact._enums import Kind
+from trypact._protocol.signatures import SECRET_VARIABLE, key_of
+from trypact._protocol.tables import print_line
+from trypact._protocol.urls import has_secret
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.case_run import ActionUnderTest, NotServed
+from trypact.testing._conformance_suite.cases import CASES, WAIVERS
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
+from trypact.testing._conformance_suite.target import RemoteTarget, Target, Unreachable
+
+# Characters shown of the output of a failed command.
+_OUTPUT_MAX = 300
+
+
+def _payload(text: str) -> str:
+    """Check that a payload which looks like JSON is valid. Raises BadParameter."""
+    if text.lstrip().startswith(("{", "[", '"')):
+        try:
+            json.loads(_numbered(text)(1))
+        except ValueError as error:
+            raise click.BadParameter(f"{text} is not valid JSON: {error}") from None
+    return text
+
+
+def _pair(text: str) -> tuple[str, str]:
+    key, has_value, value = text.partition("=")
+    if not (key and has_value):
+        raise click.BadParameter(f"{text} is not KEY=VALUE")
+    return key, value
+
+
+@click.command()
+@click.argument("address", metavar="HOST:PORT|URL")
+@click.argument("action")
+@click.option(
+    "--kind",
+    type=click.Choice([str(kind) for kind in Kind]),
+    default=str(Kind.TCC),
+    help="Kind of the tested branches. [default tcc]",
+)
+@click.option(
+    "--payload",
+    type=_payload,
+    default="",
+    metavar="TEXT",
+    help="A payload that the action accepts; %n becomes a different number for each branch.",
+)
+@click.option(
+    "--refused-payload", type=_payload, metavar="TEXT", help="A payload that the action refuses."
+)
+@click.option(
+    "--pending-payload", type=_payload, metavar="TEXT", help="A payload whose Try returns PENDING."
+)
+@click.option(
+    "--decline",
+    metavar="COMMAND",
+    help="Completes the pending Try of the branch b as refused; %x becomes its xid.",
+)
+@click.option(
+    "--metadata",
+    type=_pair,
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Metadata of each call. Can be repeated.",
+)
+@click.option(
+    "--shared-result",
+    type=_pair,
+    multiple=True,
+    metavar="ID=JSON",
+    help="The result of an earlier step, for each call. Can be repeated.",
+)
+@click.option(
+    "--probe",
+    metavar="COMMAND",
+    help="Prints the business state in any format; needed to check atomicity and effects.",
+)
+@click.option(
+    "--restart",
+    metavar="COMMAND",
+    help="Kills the participant, restarts it at the same address, and returns.",
+)
+@click.option(
+    "--waive",
+    type=click.Choice(list(WAIVERS)),
+    multiple=True,
+    metavar="CHECK",
+    help="A check that may be omitted: probe, refused-payload, decline or restart without that "
+    "option; try, confirm or cancel if that handler writes nothing; external-effects; "
+    "lost-updates; decimal-places; shared-commit. Can be repeated.",
+)
+@click.option(
+    "--request-timeout",
+    type=duration_ms,
+    default="10s",
+    metavar="DURATION",
+    help="Time for a call to succeed or be refused, retries included. [default 10s]",
+)
+@output_option
+def conformance(
+    address: str,
+    action: str,
+    kind: str,
+    payload: str,
+    refused_payload: str | None,
+    pending_payload: str | None,
+    decline: str | None,
+    metadata: tuple[tuple[str, str], ...],
+    shared_result: tuple[tuple[str, str], ...],
+    probe: str | None,
+    restart: str | None,
+    waive: tuple[str, ...],
+    request_timeout: int,
+    output: Format,
+) -> None:
+    """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
+
+    The test tries about 120 branches and confirms up to 40, or a few dozen more if the action has
+    `shares_commit`, so use a test database. The calls to a URL are signed with the secret in
+    TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not checked and has no
+    waiver.
+    """
+    if _is_url(address):
+        payloads = (payload, refused_payload or "", pending_payload or "")
+        _check_url(address, *payloads, *dict(shared_result).values())
+    subject = ActionUnderTest(
+        action,
+        Kind(kind),
+        _numbered(payload),
+        refused_payload=None if refused_payload is None else _numbered(refused_payload),
+        pending_payload=None if pending_payload is None else _numbered(pending_payload),
+        decline=None if decline is None else partial(_decline, decline),
+        probe=None if probe is None else partial(_output_of, "--probe", probe),
+        restart=None if restart is None else _restart_command(restart),
+        request_timeout=request_timeout / 1_000,
+        metadata=dict(metadata),
+        shared_results={step: result.encode() for step, result in shared_result},
+        waived=waive,
+        # Starts at the current time, so that repeated runs use different numbers.
+        numbers=itertools.count(clock.now_us() // 1_000_000),
+    )
+    report = asyncio.run(_run_cases(address, subject))
+    _print(report, output)
+    if report.failed:
+        raise CommandError(
+            f"{action} at {address} is not conformant",
+            f"{len(report.failed)} of {len(report.results)} cases fail: {', '.join(report.failed)}",
+            "See the failed calls above; docs/explanation/failure-modes.md explains the faults.",
+        )
+    if report.unwaived:
+        missing = [each.message for each in report.results if set(each.unchecked) - report.waived]
+        raise CommandError(
+            f"{action} at {address} was checked only in part",
+            "; ".join(dict.fromkeys(missing)),
+            f"Supply what is missing, or add --waive {' --waive '.join(report.unwaived)}",
+        )
+
+
+def _numbered(text: str) -> Callable[[int], bytes]:
+    return lambda number: text.replace("%n", str(number)).encode()
+
+
+def _is_url(address: str) -> bool:
+    return address.startswith(("http://", "https://"))
+
+
+def _check_url(url: str, *payloads: str) -> None:
+    """Raise a UsageError unless the URL can be called with these payloads."""
+    if has_secret(url):
+        raise click.UsageError("the URL must not contain a password or a token; calls are signed")
+    try:
+        parts = urlsplit(url)
+        is_complete = parts.port != 0 and parts.hostname
+    except ValueError:
+        is_complete = False
+    if not is_complete:
+        raise click.UsageError(f"{url} lacks a valid host or port")
+    for payload in payloads:
+        if not is_json(_numbered(payload)(1)):
+            raise click.UsageError(f"the payload {payload} is not JSON, which a URL needs")
+
+
+def _signing_key() -> bytes:
+    try:
+        key = key_of(os.environ.get(SECRET_VARIABLE, ""))
+    except ValueError as error:
+        raise click.UsageError(f"{SECRET_VARIABLE} {error}") from None
+    if not key:
+        raise click.UsageError(f"set {SECRET_VARIABLE} to the participant's signing secret")
+    return key
+
+
+async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
+    target: Target
+    if _is_url(address):
+        # Only these cases need aiohttp, which takes long to import.
+        from trypact.testing._conformance_suite.http_target import HttpTarget
+        from trypact.testing._conformance_suite.signature_cases import SIGNATURE_CASES
+
+        target, cases = HttpTarget(address, _signing_key()), (*CASES, *SIGNATURE_CASES)
+    else:
+        target, cases = RemoteTarget(address), CASES
+    try:
+        return await run_cases(target, subject, cases)
+    except Unreachable as error:
+        what = f"the participant at {address} is unreachable"
+        raise CommandError(what, str(error), "Pass the address that it registers.") from error
+    except NotServed as error:
+        what = f"{address} does not serve {subject.action} ({subject.kind})"
+        fix = "Pass the address of a participant, and an action and a --kind that it serves."
+        raise CommandError(what, str(error), fix, USAGE) from error
+    finally:
+        await target.close()
+
+
+def _print(report: Report, output: Format) -> None:
+    columns: list[Column] = [
+        ("STATUS", lambda row: row.status),
+        ("CASE", lambda row: row.name),
+        ("DESCRIPTION", lambda row: row.description),
+    ]
+    wide: list[Column] = [("MESSAGE", lambda row: row.message)]
+    print_rows(output, report.results, columns, wide, id_of=lambda row: str(row.name), view=_view)
+    if output not in (Format.TABLE, Format.WIDE):
+        return
+    for result in report.results:
+        if result.status is CaseStatus.FAILED:
+            click.echo(f"\n{result.name}: {result.description}")
+            for line in (*result.trace, f"=> {result.message}"):
+                click.echo(f"    {line}")
+    for paragraph in (*report.omissions, report.summary):
+        click.echo()
+        for line in paragraph.splitlines():
+            print_line(line)
+
+
+def _view(result: CaseResult) -> dict[str, Any]:
+    return {
+        "case": result.name,
+        "kind": str(result.kind),
+        "description": result.description,
+        "status": str(result.status),
+        "message": result.message,
+        "unchecked": list(result.unchecked),
+        "trace": list(result.trace),
+    }
+
+
+# ---------------------------------------------------------------- the user's commands
+
+
+async def _output_of(option: str, command: str) -> str:
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_shell(
+        command, stdout=pipe, stderr=asyncio.subprocess.STDOUT
+    )
+    output, _ = await process.communicate()
+    text = output.decode("utf-8", "replace").strip()
+    _require_success(process.returncode, option, command, text)
+    return text
+
+
+async def _decline(command: str, xid: str, database: str) -> None:
+    await _output_of("--decline", command.replace("%x", xid))
+
+
+def _restart_command(command: str) -> Callable[[], Awaitable[None]]:
+    async def run() -> None:
+        # No pipe: the restarted participant would inherit it and keep it open.
+        null = asyncio.subprocess.DEVNULL
+        process = await asyncio.create_subprocess_shell(command, stdout=null, stderr=null)
+        code = await process.wait()
+        _require_success(code, "--restart", command, f"it exited with code {code}")
+
+    return run
+
+
+def _require_success(code: int | None, option: str, command: str, output: str) -> None:
+    if code != 0:
+        raise CommandError(
+            f"the command of {option} failed: {command}",
+            output[-_OUTPUT_MAX:] or "it printed nothing",
+            "Run the command by itself and correct it.",
+        )

@@ -1,0 +1,182 @@
+"""Conformance suite: calls a participant in every order that a coordinator may produce.
+
+    report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
+
+The cases cover atomicity, crashes, lost updates, rounded amounts, shared commits, and duplicate,
+reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them
+against a participant in any language.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from trypact._enums import Kind
+from trypact._participant.participant import Participant
+from trypact.errors import InvalidRequest
+from trypact.payload import encode
+from trypact.testing._conformance_suite.case_run import (
+    ActionUnderTest,
+    CaseRun,
+    Failed,
+    Findings,
+    NotApplicable,
+    NotChecked,
+    NotServed,
+)
+from trypact.testing._conformance_suite.cases import CASES, Case
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
+from trypact.testing._conformance_suite.target import LocalTarget, Target
+from trypact.testing._log_folding import folded_log
+from trypact.testing._probes import read
+
+# If one of these cases fails, the later cases do not run.
+_PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
+
+
+async def conformance(
+    participant: Participant | Callable[[], Participant],
+    action: str | None = None,
+    payload: Any = None,
+    *,
+    refused_payload: Any = None,
+    pending_payload: Any = None,
+    metadata: Mapping[str, str] | None = None,
+    shared_results: Mapping[str, Any] | None = None,
+    probe: Callable[[], Any] | None = None,
+    waive: Collection[str] = (),
+    request_timeout: float = 10.0,
+) -> Report:
+    """Run all cases for one action of a participant in this process, for each of its kinds.
+
+    Args:
+        participant: the participant, or a function that returns it. With a function, crashes are
+            tested too: each restart calls it again.
+        action: for example "inventory.reserve"; optional if the participant has only one action.
+        payload: a payload that the action can accept about sixty times in a row, or a function that
+            returns such a payload for a number, which is different for each branch. Only
+            branches that change the same rows can show a lost update.
+        refused_payload: a payload that the action refuses, or a function that returns it.
+        pending_payload: the same for a payload whose Try returns PENDING, which is then declined.
+        metadata: the metadata of each call, for example its tenant.
+        shared_results: the results of earlier steps by branch id, for `Call.result_of`.
+        probe: reads the business state as any comparable value; async, or sync on a thread.
+        waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
+            "external-effects", "lost-updates", "decimal-places", "shared-commit", and "try",
+            "confirm" or "cancel" if that handler writes nothing, which a counter declares itself.
+        request_timeout: seconds within which a call must succeed or be refused, retries included.
+
+    Raises NotConformant, whose message is the report, if a case fails or if it is not checked
+    and has no waiver. Raises InvalidRequest for an unknown action.
+
+    >>> waive = ["probe", "refused-payload", "restart"]
+    >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, waive=waive)
+    >>> report.passed, report.failed
+    (True, ())
+    """
+    create = (lambda: participant) if isinstance(participant, Participant) else participant
+    target = LocalTarget(create)
+    action, kinds = _served(target.participant, action)
+    subject = ActionUnderTest(
+        action,
+        Kind.TCC,
+        _payloads(payload),
+        refused_payload=None if refused_payload is None else _payloads(refused_payload),
+        pending_payload=None if pending_payload is None else _payloads(pending_payload),
+        decline=None if pending_payload is None else target.decline,
+        probe=None if probe is None else partial(read, probe),
+        restart=None if isinstance(participant, Participant) else target.restart,
+        waived=waive,
+        request_timeout=request_timeout,
+        metadata=metadata or {},
+        shared_results={step: encode(result) for step, result in (shared_results or {}).items()},
+    )
+    return await _run_all_kinds(target, subject, kinds)
+
+
+async def _run_all_kinds(
+    target: LocalTarget, subject: ActionUnderTest, kinds: Sequence[Kind]
+) -> Report:
+    """Run the cases for each kind, and close the target. Raises NotConformant."""
+    try:
+        with folded_log():
+            reports = []
+            for kind in kinds:
+                fits = partial(target.fits_request, subject.action, kind)
+                of_kind = replace(subject, kind=kind, fits_request=fits)
+                reports.append(await run_cases(target, of_kind))
+    finally:
+        await target.close()
+    whole = replace(
+        reports[0],
+        results=tuple(each for one in reports for each in one.results),
+        needs_production_database=any(one.needs_production_database for one in reports),
+    )
+    if not whole.passed:
+        raise NotConformant(whole)
+    return whole
+
+
+def _served(participant: Participant, action: str | None) -> tuple[str, Sequence[Kind]]:
+    """Return the named or the only action, with its kinds. Raises InvalidRequest."""
+    served = {f"{participant.name}.{verb}": kinds for verb, kinds in participant.actions.items()}
+    if action is None and len(served) == 1:
+        (action,) = served
+    if action is None or action not in served:
+        allowed = ", ".join(served) or "none"
+        raise InvalidRequest(f"action: {action!r} is not served; allowed: {allowed}")
+    return action, served[action]
+
+
+async def run_cases(
+    target: Target, subject: ActionUnderTest, cases: Sequence[Case] = CASES
+) -> Report:
+    """Run the cases for the kind of the action.
+
+    Raises Unreachable, and NotServed if the participant does not have the action.
+    """
+    await target.wait_ready(subject.request_timeout)
+    description = await target.describe(subject.action, subject.kind)
+    findings = Findings(description)
+    results: list[CaseResult] = []
+    obstacle = ""
+    for case in cases:
+        if subject.kind in case.kinds and case.applies_to(description):
+            results.append(await _run(case, CaseRun(target, subject, findings), obstacle))
+            if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
+                obstacle = f"repair the fault of {case.name} first"
+    return Report(
+        subject.action,
+        tuple(results),
+        frozenset(subject.waived),
+        needs_production_database=description.is_on_sqlite and not description.counter_operations,
+    )
+
+
+async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:
+    result = partial(CaseResult, case.name, run.subject.kind, case.description)
+    if obstacle:
+        return result(CaseStatus.NOT_CHECKED, obstacle)
+    try:
+        case.require(run.subject)
+        await case.run(run)
+        if case.observes:
+            run.require_visible(case.observes)
+    except NotApplicable as reason:
+        return result(CaseStatus.NOT_APPLICABLE, str(reason))
+    except NotChecked as missing:
+        return result(CaseStatus.NOT_CHECKED, str(missing), unchecked=missing.waivers)
+    except Failed as failure:
+        # A plain Try or delivery was not served, so no case can run.
+        if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
+            raise
+        return result(CaseStatus.FAILED, str(failure), tuple(map(str, run.trace)))
+    return result(CaseStatus.PASSED)
+
+
+def _payloads(payload: Any) -> Callable[[int], bytes]:
+    if callable(payload):
+        return lambda number: encode(payload(number))
+    data = encode(payload)
+    return lambda number: data

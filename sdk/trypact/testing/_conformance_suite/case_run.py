@@ -1,0 +1,413 @@
+"""The run of one case: calls the participant, checks its answers and records the trace."""
+
+import asyncio
+import itertools
+import statistics
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from trypact_coordinator.core.events import (
+    Answer,
+    DatabaseChosen,
+    Ok,
+    Pending,
+    Refused,
+    Retry,
+    Unknown,
+)
+from trypact_coordinator.core.transaction import Failure, FenceStatus
+from trypact_coordinator.ports import FencePage, FenceQuery
+
+from trypact import _clock as clock
+from trypact._enums import Kind, Operation
+from trypact._ids import new_xid
+from trypact._protocol.signatures import SECRET_VARIABLE
+from trypact.fence._fence import bounded_slow_commit_ms
+from trypact.testing._conformance_suite.target import Description, Restart, Target, Unreachable
+from trypact.testing._history import EQUAL_FAILURES_MAX, describe_answer
+from trypact.testing._probes import OUTSIDE_THE_FENCE
+from trypact.v1 import participant_pb2
+
+# Deadline of each Try; long, because expired ones are a case of their own.
+TRY_TIMEOUT_US = 600_000_000
+# Delay after the first call, unless the participant chose one; doubles with each attempt.
+RETRY_DELAY_S = 0.05
+RETRY_DELAY_S_MAX = 1.0
+# Attempts of a call that must not succeed.
+REFUSAL_ATTEMPTS = 3
+# A slow commit lasts as long as this many measured calls.
+CALLS_PER_SLOW_COMMIT = 4
+# The failures with which a participant can report an error of its fence after the handler.
+_ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
+_NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
+
+NO_PROBE = "supply a probe that reads the data of the handlers"
+
+# Why an operation must succeed; shown when it is refused.
+TRY_MUST = "Pass a payload that this action accepts."
+CONFIRM_MUST = "Confirm must always succeed: the transaction is decided and cannot be undone."
+CANCEL_MUST = "Cancel must always succeed, or the effects of Try are never undone."
+DELIVER_MUST = "A delivery must always succeed: the coordinator retries it until then."
+
+
+@dataclass(frozen=True)
+class ActionUnderTest:
+    """An action of one kind, and the inputs for its cases."""
+
+    action: str
+    kind: Kind
+    # Returns a payload that the action accepts; the argument is different for each branch.
+    payload: Callable[[int], bytes]
+    # Returns a payload that the action refuses; None if there is none.
+    refused_payload: Callable[[int], bytes] | None = None
+    # Returns a payload whose Try returns PENDING; None if there is none.
+    pending_payload: Callable[[int], bytes] | None = None
+    # Completes the pending Try of the branch "b" as refused, given its xid and its database.
+    decline: Callable[[str, str], Awaitable[object]] | None = None
+    # Reads the business state as any comparable value; None if it cannot be read.
+    probe: Callable[[], Awaitable[Any]] | None = None
+    # Kills and restarts the participant; None if that is not possible.
+    restart: Restart | None = None
+    # Whether a payload fits the request type, which is known only in the participant's process.
+    fits_request: Callable[[bytes], bool] = lambda payload: True
+    # Seconds within which a call must succeed or be refused, retries included.
+    request_timeout: float = 10.0
+    # The metadata of each call, and its results of earlier steps.
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    shared_results: Mapping[str, bytes] = field(default_factory=dict)
+    # The names of the checks that may be omitted.
+    waived: Collection[str] = ()
+    numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+
+
+@dataclass
+class Findings:
+    """The facts about an action that decide which cases can fail. All its cases share them."""
+
+    description: Description = field(default_factory=Description)
+    # The operations that have not changed the probe in the case `atomicity`.
+    invisible: set[Operation] = field(default_factory=set)
+    # Whether a rehearsal has found a fence for effects that no rollback can undo.
+    has_external_effects: bool = False
+
+
+class Failed(Exception):
+    """The participant broke the rule of the case. The message has the rule and its reason."""
+
+
+class NotServed(Failed):
+    """The participant has no handler for the call. The message lists its actions."""
+
+
+class NotApplicable(Exception):
+    """The action cannot have the fault of the case, so it needs no waiver. The message says why."""
+
+
+class NotChecked(Exception):
+    """The case could not have found its fault. The message says what to supply."""
+
+    def __init__(self, message: str, *waivers: str) -> None:
+        super().__init__(message)
+        self.waivers = waivers
+
+
+def is_unanswered(answer: Answer) -> bool:
+    """Whether a call has got no reply, and therefore shows nothing about the participant."""
+    failures = (Failure.TIMED_OUT, Failure.UNREACHABLE)
+    return isinstance(answer, Unknown) and answer.failure in failures
+
+
+class TraceLine(NamedTuple):
+    """Consecutive attempts of a call with the same answer."""
+
+    # For example "Try" or "Rehearsal of Try".
+    name: str
+    branch_id: str
+    answer: str
+    first: int
+    last: int
+
+    def __str__(self) -> str:
+        attempts = f"#{self.first}" + (f" to #{self.last}" if self.last > self.first else "")
+        return f"{self.name} {attempts} of branch {self.branch_id} returned {self.answer}"
+
+
+class Branch(NamedTuple):
+    """The ids and the payload of a branch."""
+
+    xid: str
+    branch_id: str
+    payload: bytes
+
+
+class CaseRun:
+    """Calls the participant for one case, and records the calls."""
+
+    def __init__(
+        self, target: Target, subject: ActionUnderTest, findings: Findings | None = None
+    ) -> None:
+        self.subject = subject
+        self.trace: list[TraceLine | str] = []
+        self.target = target
+        self.findings = findings or Findings()
+        # The seconds that the successful calls without a slow commit have taken.
+        self._durations: dict[Operation, list[float]] = {each: [] for each in Operation}
+        # All branches of a case use the database that the participant has chosen for the first.
+        self.database = ""
+
+    def branch(self, branch_id: str = "b", payload: Callable[[int], bytes] | None = None) -> Branch:
+        """Return a branch of a new transaction, by default with the accepted payload."""
+        number = next(self.subject.numbers)
+        return Branch(
+            f"conformance-{new_xid()}", branch_id, (payload or self.subject.payload)(number)
+        )
+
+    # ------------------------------------------------------------ calls
+
+    def slow_commit_ms(self, operation: Operation) -> int:
+        """Return a wait that outlasts the calls of an operation, as this case has measured them."""
+        typical_s = statistics.median_low(self._durations[operation] or [0.0])
+        return bounded_slow_commit_ms(CALLS_PER_SLOW_COMMIT * typical_s * 1_000)
+
+    async def call(
+        self,
+        operation: Operation,
+        branch: Branch,
+        *,
+        attempt: int = 1,
+        not_after_us: int | None = None,
+        rehearsal: bool = False,
+        slow_commit_ms: int = 0,
+    ) -> Answer:
+        """Send one call and return its answer."""
+        body = self._body(operation, branch, attempt, not_after_us)
+        body.rehearsal = rehearsal
+        body.slow_commit = slow_commit_ms > 0
+        body.slow_commit_ms = slow_commit_ms
+        sent_at = asyncio.get_running_loop().time()
+        answer = await self.target.call(operation, body)
+        if isinstance(answer, DatabaseChosen):
+            body.database = self.database = self.database or answer.name
+            answer = await self.target.call(operation, body)
+        if isinstance(answer, Ok) and not slow_commit_ms:
+            self._durations[operation].append(asyncio.get_running_loop().time() - sent_at)
+        name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
+        self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
+        return answer
+
+    def _body(
+        self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None
+    ) -> participant_pb2.BranchCall:
+        body = participant_pb2.BranchCall(
+            xid=branch.xid,
+            branch_id=branch.branch_id,
+            kind=self.subject.kind.wire,
+            action=self.subject.action,
+            payload=branch.payload,
+            attempt=attempt,
+            metadata=self.subject.metadata,
+            shared_results=self.subject.shared_results,
+            database=self.database,
+        )
+        if operation is Operation.TRY:
+            deadline_us = clock.now_us() + TRY_TIMEOUT_US
+            body.not_after_us = deadline_us if not_after_us is None else not_after_us
+        return body
+
+    def _record(self, line: TraceLine) -> None:
+        """Add a line to the trace; merge it with the last one if only the attempt differs."""
+        last = self.trace[-1] if self.trace else None
+        if isinstance(last, TraceLine) and last[:3] == line[:3] and last.last + 1 == line.first:
+            self.trace[-1] = last._replace(last=line.last)
+        else:
+            self.trace.append(line)
+
+    async def call_until_final(
+        self,
+        operation: Operation,
+        branch: Branch,
+        *,
+        rehearse: bool = False,
+        or_pending: bool = False,
+        slow_commit_ms: int = 0,
+    ) -> Ok | Refused | Pending:
+        """Repeat a call until it succeeds or is refused, or with `or_pending` until it is accepted.
+
+        With `rehearse`, a rehearsal precedes each attempt. Its error may have another cause, so
+        only the success of the following attempt shows that it has reached the end of the handler.
+        """
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + self.subject.request_timeout
+        answers: list[Answer] = []
+        while True:
+            attempt = len(answers) + 1
+            is_rehearsed = rehearse and Pending() not in answers
+            answer = await self.rehearse(operation, branch, attempt) if is_rehearsed else None
+            # A postponed, refused or rejected rehearsal shows nothing, so it counts as the attempt.
+            if answer is None or (isinstance(answer, Unknown) and answer.failure in _ROLLED_BACK):
+                answer = await self.call(
+                    operation, branch, attempt=attempt, slow_commit_ms=slow_commit_ms
+                )
+            answers.append(answer)
+            repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
+            match answer:
+                case Ok() | Refused():
+                    return answer
+                case Pending() if or_pending:
+                    return answer
+                case Retry(after_ms):
+                    delay = min(after_ms / 1000, RETRY_DELAY_S_MAX)
+                case Unknown(error, Failure.NO_HANDLER):
+                    raise NotServed(error)
+                case Unknown(failure=Failure.CALL_KEY_REJECTED):
+                    raise Failed(
+                        "The participant accepts only the calls of its coordinator. Over gRPC, "
+                        f"start it without a coordinator. Over HTTP, set {SECRET_VARIABLE} to its "
+                        "secret."
+                    )
+                # An unavailable participant, or its database, may be starting.
+                case Unknown(unavailable=False) if repeated:
+                    raise Failed(
+                        f"{operation.value.capitalize()} returned the same error "
+                        f"{EQUAL_FAILURES_MAX} times in a row."
+                    )
+                case _:
+                    delay = min(RETRY_DELAY_S * 2**attempt, RETRY_DELAY_S_MAX)
+            if loop.time() + delay > ends_at:
+                raise Failed(
+                    f"{operation.value.capitalize()} neither succeeded nor was refused within "
+                    f"{self.subject.request_timeout:g} s."
+                )
+            await asyncio.sleep(delay)
+
+    async def rehearse(self, operation: Operation, branch: Branch, attempt: int = 1) -> Answer:
+        """Make the fence fail after the handler, and require an unchanged business state."""
+        before = await self.business_state()
+        # Twice, because a participant's first call often fails before its handler.
+        for is_first in (True, False):
+            answer = await self.call(operation, branch, attempt=attempt, rehearsal=True)
+            if isinstance(answer, Ok | Pending):
+                raise Failed(
+                    "The participant ignores the field `rehearsal` of the call, so its atomicity "
+                    "is unknown. Upgrade its Python SDK, or install the current routines of "
+                    "`trypact fence sql`. A fence of your own must roll back after the handler "
+                    "of such a call, and answer with an error."
+                )
+            if is_first and await self._has_intent(operation, branch):
+                self.findings.has_external_effects = True
+                before = await self.business_state()
+            message = _NOT_IDEMPOTENT if self.findings.has_external_effects else OUTSIDE_THE_FENCE
+            await self.expect_state(before, message)
+        return answer
+
+    async def _has_intent(self, operation: Operation, branch: Branch) -> bool:
+        """Whether the fence has committed a row before the handler, as `ExternalFence` does."""
+        page = await self._inspect([branch])
+        pending = FenceStatus[f"{operation.name}_PENDING"]
+        return isinstance(page, FencePage) and any(row.status is pending for row in page.rows)
+
+    async def inspect(self, *branches: Branch, since_us: int = 0, cursor: str = "") -> FencePage:
+        """Return the rows of branches, or else a page of changed rows. Raises NotApplicable."""
+        match await self._inspect(branches, since_us, cursor):
+            case Unknown(failure=Failure.NO_HANDLER):
+                raise NotApplicable("the participant does not serve Inspect, which is optional")
+            case Unknown(error):
+                self.trace.append(f"Inspect failed: {error}")
+                raise Failed(
+                    "Inspect must return a valid page. A participant without it must answer "
+                    "UNIMPLEMENTED over gRPC, and the error no_handler over HTTP."
+                )
+            case FencePage() as page:
+                return page
+
+    async def _inspect(
+        self, branches: Sequence[Branch], since_us: int = 0, cursor: str = ""
+    ) -> FencePage | Unknown:
+        keys = tuple((branch.xid, branch.branch_id) for branch in branches)
+        query = partial(FenceQuery, self.subject.action.partition(".")[0], keys, since_us, cursor)
+        page = await self.target.inspect(query(database=self.database))
+        if isinstance(page, FencePage) and page.databases:
+            # No call has chosen a database yet.
+            return await self.target.inspect(query(database=page.databases[0]))
+        return page
+
+    # ------------------------------------------------------------ checks
+
+    async def expect_ok(
+        self, operation: Operation, branch: Branch, reason: str, **options: Any
+    ) -> bytes:
+        """Require that a call succeeds, and return its result. `reason` is the rule's."""
+        answer = await self.call_until_final(operation, branch, **options)
+        if not isinstance(answer, Ok):
+            raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
+        return answer.result
+
+    async def expect_not_ok(
+        self, operation: Operation, branch: Branch, reason: str, **options: Any
+    ) -> None:
+        """Require that neither a call nor its repetitions succeed. `reason` is the rule's."""
+        is_answered = False
+        for attempt in range(1, REFUSAL_ATTEMPTS + 1):
+            answer = await self.call(operation, branch, attempt=attempt, **options)
+            if isinstance(answer, Ok | Pending):
+                name = "PENDING" if isinstance(answer, Pending) else "OK"
+                raise Failed(f"{operation.value.capitalize()} returned {name}. {reason}")
+            if isinstance(answer, Refused):
+                return
+            is_answered = is_answered or not is_unanswered(answer)
+        if not is_answered:
+            raise Failed(f"{operation.value.capitalize()} got no answer, so it may have succeeded.")
+
+    def require_visible(self, *operations: Operation) -> None:
+        """Raise NotChecked unless the probe shows the effects of these operations.
+
+        Raises NotApplicable if all of them are empty operations of a counter.
+        """
+        writing = [each for each in operations if not self.findings.description.is_empty(each)]
+        if not writing:
+            raise NotApplicable(f"the counter writes nothing in its {_names(operations)}")
+        if self.subject.probe is None:
+            raise NotChecked(NO_PROBE, "probe")
+        # A handler whose writes are lost looks like an empty handler, which is permitted.
+        if invisible := [each for each in writing if each in self.findings.invisible]:
+            raise NotChecked(
+                f"{_names(invisible)} did not change the probe; supply a probe that reads these "
+                "writes, and check that they are committed",
+                *("probe" if each is Operation.DELIVER else each.value for each in invisible),
+            )
+
+    async def expect_state(self, before: Any, message: str) -> None:
+        """Require that the business state is `before`; otherwise fail with the message."""
+        now = await self.business_state()
+        if now != before:
+            self.trace.append(f"the business state was {before!r} and is {now!r}")
+            raise Failed(message)
+
+    @staticmethod
+    def expect_equal(results: Sequence[bytes], message: str) -> None:
+        """Require that all results are equal; otherwise fail with the message."""
+        if any(result != results[0] for result in results):
+            raise Failed(message)
+
+    async def business_state(self) -> Any:
+        """Read the business state; None without a probe."""
+        return None if self.subject.probe is None else await self.subject.probe()
+
+    # ------------------------------------------------------------ restarts
+
+    async def restart(self) -> None:
+        """Kill and restart the participant, and wait until it accepts calls."""
+        if self.subject.restart is None:
+            raise Failed("There is no way to restart the participant.")
+        await self.subject.restart()
+        try:
+            await self.target.wait_ready(self.subject.request_timeout)
+        except Unreachable as error:
+            raise Failed(f"The participant is unreachable after its restart: {error}") from error
+        self.trace.append("the participant was killed and restarted")
+
+
+def _names(operations: Sequence[Operation]) -> str:
+    return " and ".join(each.value.capitalize() for each in operations)

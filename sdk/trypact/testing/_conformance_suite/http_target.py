@@ -1,0 +1,170 @@
+"""Calls the participant under test over HTTP."""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import aiohttp
+from trypact_coordinator.core import transaction
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import BranchSpec, Failure
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import http_wire, inspection
+from yarl import URL
+
+from trypact._clock import now_us
+from trypact._enums import Kind, Operation
+from trypact._protocol.limits import INSPECT_ANSWER_BYTES_MAX
+from trypact.testing._conformance_suite.target import (
+    CALL_TIMEOUT_S,
+    Description,
+    Unreachable,
+    empty_query,
+)
+from trypact.v1 import participant_pb2
+
+_PING_INTERVAL_S = 0.05
+_GATEWAY_ERRORS = (502, 503, 504)
+
+
+class Signing(NamedTuple):
+    """How calls are signed. Only the participant's key with the defaults is correct."""
+
+    keys: list[bytes]
+    # Is signed as the end of the body, but not sent.
+    suffix: bytes = b""
+    age_s: float = 0.0
+
+
+class HttpTarget:
+    """A participant in any language at a URL, called with requests that `key` signs."""
+
+    def __init__(self, url: str, key: bytes) -> None:
+        self._url = URL(url)
+        self.key = key
+        self._signing = Signing([key])
+        self._session = aiohttp.ClientSession(
+            # A connection from before a restart would fail the first call after it.
+            connector=aiohttp.TCPConnector(force_close=True),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(CALL_TIMEOUT_S),
+            auto_decompress=False,
+            skip_auto_headers=["accept-encoding"],
+        )
+
+    @contextlib.contextmanager
+    def signing_with(self, signing: Signing) -> Iterator[None]:
+        """Sign the calls of the block in another way."""
+        self._signing = signing
+        try:
+            yield
+        finally:
+            self._signing = Signing([self.key])
+
+    async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        """Send one call. Never raises: errors become Unknown."""
+        spec = BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload)
+        call = Call(
+            body.xid,
+            spec,
+            transaction.Operation[operation.name],
+            body.attempt,
+            transaction.Decision.CONFIRM,
+            timeout_ms=round(CALL_TIMEOUT_S * 1000),
+            not_after=body.not_after_us,
+            metadata=tuple(body.metadata.items()),
+            database=body.database,
+            shared_results=tuple(body.shared_results.items()),
+        )
+        data = http_wire.body_of(call)
+        if body.rehearsal:
+            # The coordinator's encoder lacks this field, so that no transaction can set it.
+            data = b'{"rehearsal":true,' + data.removeprefix(b"{")
+        if body.slow_commit:
+            fields = b'{"slow_commit":true,"slow_commit_ms":%d,' % body.slow_commit_ms
+            data = fields + data.removeprefix(b"{")
+        keys, suffix, age_s = self._signing
+        headers = http_wire.headers_of(call, data + suffix, keys, now_us() / 1e6 - age_s)
+        response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response
+        return http_wire.reject_false(call, http_wire.answer_of(*response, now_us() / 1e6))
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence. Never raises: errors become Unknown."""
+        data = inspection.body_of(query, round(CALL_TIMEOUT_S * 1000))
+        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
+        response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response
+        return inspection.page_of_response(query, response, now_us() / 1e6)
+
+    async def describe(self, action: str, kind: Kind) -> Description:
+        """Return the participant's description of an action, which is empty after an error."""
+        fields = json.loads(inspection.body_of(empty_query(action), round(CALL_TIMEOUT_S * 1000)))
+        data = json.dumps({**fields, "shared_commits_of": {"name": action, "kind": kind}}).encode()
+        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
+        response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return Description()
+        try:
+            described = json.loads(response.body)
+            return Description(
+                list(map(Operation, described["shared_operations"])),
+                list(map(Operation, described.get("counter_operations", ()))),
+                described.get("is_on_sqlite", False),
+            )
+        except (ValueError, TypeError, KeyError):
+            return Description()
+
+    async def _post(
+        self, data: bytes, headers: dict[str, str], body_bytes_max: int
+    ) -> http_wire.Response | Unknown:
+        try:
+            request = self._session.post(
+                self._url, data=data, headers=headers, allow_redirects=False
+            )
+            async with request as response:
+                try:
+                    content = await response.content.readexactly(body_bytes_max + 1)
+                except asyncio.IncompleteReadError as complete:
+                    content = complete.partial
+        except TimeoutError:
+            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+        except aiohttp.ClientError as error:
+            return Unknown(f"{type(error).__name__}: {error}", Failure.UNREACHABLE)
+        content_type, retry_after = (
+            response.headers.get(name, "") for name in ("content-type", "retry-after")
+        )
+        return http_wire.Response(response.status, content_type, retry_after, content)
+
+    async def wait_ready(self, seconds: float) -> None:
+        """Wait until the participant responds. Raises Unreachable.
+
+        An open port proves nothing, because it may belong to a proxy or to a process that ends.
+        """
+        problem = "no response"
+        try:
+            async with asyncio.timeout(seconds):
+                while problem := await self._ping():  # noqa: ASYNC110 - there is no event for it
+                    await asyncio.sleep(_PING_INTERVAL_S)
+        except TimeoutError:
+            raise Unreachable(
+                f"no participant responds at {self._url.host}:{self._url.port} within "
+                f"{seconds:g} s ({problem}); start the participant, or pass the URL that it serves"
+            ) from None
+
+    async def _ping(self) -> str:
+        """Send a request without a signature, as the coordinator does; return its problem or ""."""
+        headers = {"content-type": http_wire.JSON}
+        response = await self._post(b"{}", headers, http_wire.ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response.error
+        return f"HTTP {response.status}" if response.status in _GATEWAY_ERRORS else ""
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.close()

@@ -1,0 +1,250 @@
+"""The cases that run different branches at the same time, and look for a lost update.
+
+The fence orders the calls of one branch. Calls of different branches that change the same row
+depend on the handler's own locks, and a lock protects the row only if it lasts until the commit.
+
+Each case makes one operation concurrent and keeps the others sequential, because a lost Try and a
+lost Cancel would hide each other. It first sends pairs of calls that are made to overlap, and then
+a burst of ordinary calls, which may form a batch.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
+
+from trypact._enums import Operation
+from trypact.testing._conformance_suite.case_run import (
+    CANCEL_MUST,
+    CONFIRM_MUST,
+    DELIVER_MUST,
+    Branch,
+    CaseRun,
+    Failed,
+    NotChecked,
+    is_unanswered,
+)
+from trypact.testing._conformance_suite.overlap import PAIRS_MAX, WAIVER, Overlap, known_obstacle
+from trypact.testing._conformance_suite.state_numbers import common_steps, rounded_changes
+
+# The calls of a burst and of a pair, and the lone calls that are measured before them.
+CALLS = 6
+_PAIR = 2
+_MEASURED_CALLS = 2
+# The most branches that `_count` needs.
+_COUNTED_MAX = _MEASURED_CALLS + PAIRS_MAX * _PAIR + 2 * CALLS
+
+LOST_UPDATE = (
+    "Calls of different branches ran at the same time, and an update was lost. The fence commits "
+    "after the handler has returned, so a lock that the handler releases, or a cache that it "
+    "evicts, no longer protects the row. A read and a write without a row lock fail in the same "
+    "way. Lock the row with SELECT ... FOR UPDATE, or change it in one UPDATE. Otherwise take your "
+    "lock before the first read, and release it and evict the cache after the fence's commit or "
+    "rollback; see docs/how-to/fences.md#locks-and-caches."
+)
+TOO_FEW = (
+    f"supply a payload and data with which the action accepts {_COUNTED_MAX + 1} open branches"
+)
+NO_COUNTER = (
+    "supply payloads with one amount, and a probe with a number that each call changes by the same "
+    "step, without checksums, ids or timestamps"
+)
+_MUST_SUCCEED = {
+    Operation.CONFIRM: CONFIRM_MUST,
+    Operation.CANCEL: CANCEL_MUST,
+    Operation.DELIVER: DELIVER_MUST,
+}
+
+_Send = Callable[[Sequence[Branch]], Awaitable[list[Answer]]]
+
+
+class _Change(NamedTuple):
+    """The business state around a lone call, or around several concurrent calls."""
+
+    calls: int
+    before: Any
+    after: Any
+
+
+async def lost_update_in_try(case: CaseRun) -> None:
+    """Concurrent Tries of different branches all take effect."""
+    case.require_visible(Operation.TRY)
+    before, control = await case.business_state(), new_branches(case, CALLS)
+    in_turn = [await case.call(Operation.TRY, branch) for branch in control]
+    limit = sum(not isinstance(answer, Refused) for answer in in_turn)
+    await succeed_in_turn(case, Operation.CANCEL, control)
+    await case.expect_state(before, "The Cancels of several open branches did not undo them all.")
+    payloads = {branch.payload for branch in control}
+    overlap = Overlap(case, Operation.TRY, control[0])
+    for calls, send in _rounds(case, Operation.TRY, overlap):
+        branches = new_branches(case, calls)
+        # The Tries are not repeated, because an action may postpone or fail all but the first.
+        accepted = sum(map(_is_accepted, await send(branches)))
+        try:
+            await succeed_in_turn(case, Operation.CANCEL, branches)
+        except Failed as failure:
+            raise Failed(
+                f"{failure} It had succeeded after sequential Tries. {LOST_UPDATE}"
+            ) from None
+        await case.expect_state(before, LOST_UPDATE)
+        # Two claims of one seat are both undone, so only their answers show the lost update.
+        payloads.update(branch.payload for branch in branches)
+        if len(payloads) == 1 and accepted > limit:
+            case.trace.append(f"{accepted} concurrent Tries succeeded, but {limit} sequential")
+            raise Failed(LOST_UPDATE)
+    overlap.require()
+    is_one_seat = len(payloads) == 1 and limit == 1
+    if sum(map(_is_accepted, in_turn)) < _PAIR and not is_one_seat:
+        raise NotChecked(TOO_FEW, WAIVER)
+
+
+async def lost_update_in_cancel(case: CaseRun) -> None:
+    """Concurrent Cancels of different branches all take effect."""
+    case.require_visible(Operation.CANCEL)
+    before = await case.business_state()
+    measured = await _open_at_least(case, _PAIR, _MEASURED_CALLS)
+    await succeed_in_turn(case, Operation.CANCEL, measured)
+    overlap = Overlap(case, Operation.CANCEL, measured[0])
+    for calls, send in _rounds(case, Operation.CANCEL, overlap):
+        branches = await _open_at_least(case, _PAIR, calls)
+        await _finish(case, Operation.CANCEL, branches, send)
+        await case.expect_state(before, LOST_UPDATE)
+    overlap.require()
+
+
+async def lost_update_in_confirm(case: CaseRun) -> None:
+    """Concurrent Confirms of different branches all take effect."""
+    case.require_visible(Operation.CONFIRM)
+    # At least one branch is cancelled, so that the case does not use up a limited stock.
+    unused = iter(await _open_at_least(case, _COUNTED_MAX + 1, _COUNTED_MAX + 1))
+    overlap, changes = await _count(case, Operation.CONFIRM, unused)
+    await succeed_in_turn(case, Operation.CANCEL, list(unused))
+    _judge_counts(case, overlap, changes)
+
+
+async def lost_update_in_delivery(case: CaseRun) -> None:
+    """Concurrent deliveries of different branches all take effect."""
+    case.require_visible(Operation.DELIVER)
+    overlap, changes = await _count(case, Operation.DELIVER, iter(new_branches(case, _COUNTED_MAX)))
+    _judge_counts(case, overlap, changes)
+
+
+def _rounds(case: CaseRun, operation: Operation, overlap: Overlap) -> Iterator[tuple[int, _Send]]:
+    """Yield the number of calls of each round, and the function that sends them."""
+    while overlap.needs_pair:
+        case.trace.clear()
+        yield _PAIR, overlap.send
+    case.trace.clear()
+    yield CALLS, partial(_at_once, case, operation)
+
+
+async def _count(
+    case: CaseRun, operation: Operation, unused: Iterator[Branch]
+) -> tuple[Overlap, list[_Change]]:
+    """Observe an operation that no other undoes: in lone calls, in rounds, and alone again."""
+    initial = await case.business_state()
+    changes: list[_Change] = []
+
+    async def observe(branches: Sequence[Branch], send: _Send) -> None:
+        before = changes[-1].after if changes else initial
+        await _finish(case, operation, branches, send)
+        changes.append(_Change(len(branches), before, await case.business_state()))
+
+    send_plainly = partial(_at_once, case, operation)
+    measured = list(islice(unused, _MEASURED_CALLS))
+    for branch in measured:
+        await observe([branch], send_plainly)
+    overlap = Overlap(case, operation, measured[0])
+    for calls, send in _rounds(case, operation, overlap):
+        await observe(list(islice(unused, calls)), send)
+    for branch in islice(unused, CALLS):
+        await observe([branch], send_plainly)
+    return overlap, changes
+
+
+def _judge_counts(case: CaseRun, overlap: Overlap, changes: Sequence[_Change]) -> None:
+    """Compare the rounds with the lone calls, by the numbers that count the calls.
+
+    Each lone call changes such a number by the same step, before and after the rounds. That
+    excludes a number which has a cap, wraps around or is a timestamp.
+    """
+    lone = [rounded_changes(each.before, each.after) for each in changes if each.calls == 1]
+    rounds = [each for each in changes if each.calls > 1]
+    concurrent = [rounded_changes(each.before, each.after) for each in rounds]
+    steps = common_steps(lone)
+    has_counted_all = False
+    for at, step in steps.items():
+        counts = [round(change.get(at, 0) / step, 2) for change in concurrent]
+        # The id of the last writer may fall short in one round, but catches up in a later one.
+        if sum(counts) >= sum(each.calls for each in rounds):
+            has_counted_all = True
+            continue
+        for (calls, before, after), count in zip(rounds, counts, strict=True):
+            if count in range(1, calls):
+                case.trace[:] = [
+                    f"{calls} concurrent calls changed a number as much as {int(count)} in turn",
+                    f"the business state was {before!r} and is {after!r}",
+                ]
+                raise Failed(LOST_UPDATE)
+    overlap.require()
+    # If the payloads differ, a number without a steady step may be the balance itself.
+    is_unsteady = any(all(change.get(at) for change in lone) for at in lone[0].keys() - steps)
+    is_alike = len({branch.payload for branch in new_branches(case, CALLS)}) == 1
+    if not has_counted_all or (is_unsteady and not is_alike):
+        raise NotChecked(NO_COUNTER, WAIVER)
+
+
+def new_branches(case: CaseRun, count: int) -> list[Branch]:
+    """Return branches of new transactions."""
+    return [case.branch(f"b{number + 1}") for number in range(count)]
+
+
+def _is_accepted(answer: Answer) -> bool:
+    return isinstance(answer, Ok | Pending)
+
+
+async def open_branches(case: CaseRun, count: int) -> list[Branch]:
+    """Try branches in turn until a Try does not succeed, and return those before it."""
+    opened = []
+    for number in range(count):
+        branch = case.branch(f"b{number + 1}")
+        answer = await case.call(Operation.TRY, branch)
+        if answer == Pending() or is_unanswered(answer):
+            answer = await case.call_until_final(Operation.TRY, branch)
+        if not isinstance(answer, Ok):
+            await case.expect_ok(Operation.CANCEL, branch, CANCEL_MUST)
+            break
+        opened.append(branch)
+    return opened
+
+
+async def _open_at_least(case: CaseRun, needed: int, wanted: int) -> list[Branch]:
+    """Return up to `wanted` open branches. With too few, cancel them and raise NotChecked."""
+    branches = await open_branches(case, wanted)
+    if len(branches) < needed:
+        await succeed_in_turn(case, Operation.CANCEL, branches)
+        raise known_obstacle(case) or NotChecked(TOO_FEW, WAIVER)
+    return branches
+
+
+async def _at_once(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> list[Answer]:
+    return await asyncio.gather(*(case.call(operation, branch) for branch in branches))
+
+
+async def succeed_in_turn(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> None:
+    """Call an operation other than Try for one branch after another, and require success."""
+    for branch in branches:
+        await case.expect_ok(operation, branch, _MUST_SUCCEED[operation])
+
+
+async def _finish(
+    case: CaseRun, operation: Operation, branches: Sequence[Branch], send: _Send
+) -> None:
+    """Send concurrent calls, and repeat in turn those that have lost a conflict."""
+    answers = zip(branches, await send(branches), strict=True)
+    await succeed_in_turn(
+        case, operation, [one for one, answer in answers if not isinstance(answer, Ok)]
+    )

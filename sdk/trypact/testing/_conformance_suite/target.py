@@ -1,0 +1,220 @@
+"""Calls the participant under test: over gRPC, or in this process."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+import grpc
+import grpc.aio
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
+
+from trypact._call import IncomingCall
+from trypact._enums import Decision, Kind, Operation
+from trypact._participant.calls.inspection import describe_action
+from trypact._participant.participant import Participant
+from trypact._protocol.channels import connect_timeout
+from trypact.errors import Refuse, TrypactError
+from trypact.testing._in_process_participant import InProcessParticipant
+from trypact.testing._probes import read
+from trypact.v1 import participant_pb2, participant_pb2_grpc
+
+# Time limit of one call.
+CALL_TIMEOUT_S = 5.0
+_OPTIONS = (
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    # Otherwise a new channel could share a connection from before a restart.
+    ("grpc.use_local_subchannel_pool", 1),
+    # Reconnects quickly after a restart.
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.max_reconnect_backoff_ms", 200),
+    connect_timeout(round(CALL_TIMEOUT_S * 1000)),
+)
+
+Restart = Callable[[], Awaitable[None]]
+
+
+class Unreachable(TrypactError):
+    """The participant does not accept connections at its address."""
+
+
+class Description(NamedTuple):
+    """The facts that a participant in Python reports about an action."""
+
+    # The operations whose handlers have `shares_commit`.
+    shared_operations: Collection[Operation] = ()
+    # The operations that change the row of a counter; none for other actions.
+    counter_operations: Collection[Operation] = ()
+    is_on_sqlite: bool = False
+
+    def is_empty(self, operation: Operation) -> bool:
+        """Whether the action is a counter that writes nothing in an operation."""
+        return bool(self.counter_operations) and operation not in self.counter_operations
+
+
+def _description_of(response: participant_pb2.InspectResponse) -> Description:
+    return Description(
+        [each for each in Operation if each.number in response.shared_operations],
+        [each for each in Operation if each.number in response.counter_operations],
+        response.is_on_sqlite,
+    )
+
+
+class Target(Protocol):
+    """A participant that can be called like the coordinator does."""
+
+    async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        """Send one call. Never raises: errors become Unknown."""
+        ...
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence. Never raises: errors become Unknown."""
+        ...
+
+    async def describe(self, action: str, kind: Kind) -> Description:
+        """Return the participant's description of an action, which is empty after an error."""
+        ...
+
+    async def wait_ready(self, seconds: float) -> None:
+        """Wait until the participant accepts calls. Raises Unreachable."""
+        ...
+
+    async def close(self) -> None:
+        """Close the connection."""
+        ...
+
+
+def empty_query(action: str) -> FenceQuery:
+    """Return a query that selects no row, for a participant that ignores `shared_commits_of`."""
+    return FenceQuery(action.partition(".")[0], (("conformance", "none"),))
+
+
+class RemoteTarget:
+    """A participant in any language at an address, called with the unary gRPC methods."""
+
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
+        self._open_channel()
+
+    def _open_channel(self) -> None:
+        self._channel = grpc.aio.insecure_channel(self.endpoint, options=_OPTIONS)
+        self._stub: Any = participant_pb2_grpc.ParticipantServiceStub(self._channel)
+
+    async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        name = operation.value.capitalize()
+        request = getattr(participant_pb2, f"{name}Request")(call=body)
+        if operation is Operation.DELIVER:
+            request.decision = Decision.CONFIRM.wire
+        try:
+            reply = await getattr(self._stub, name)(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            return wire.from_exception(error)
+        return wire.decode(reply.answer)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        method: Any = self._channel.unary_unary(inspection.PATH, None, None)
+        request = inspection.request_of(query).SerializeToString()
+        try:
+            return inspection.page_of_message(query, await method(request, timeout=CALL_TIMEOUT_S))
+        except grpc.aio.AioRpcError as error:
+            return wire.from_exception(error)
+
+    async def describe(self, action: str, kind: Kind) -> Description:
+        request = inspection.request_of(empty_query(action))
+        request.shared_commits_of.name = action
+        request.shared_commits_of.kind = kind.wire
+        try:
+            response = await self._stub.Inspect(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError:
+            return Description()
+        return _description_of(response)
+
+    async def wait_ready(self, seconds: float) -> None:
+        """Wait for a new connection, because a channel stays READY until it notices a loss."""
+        await self.close()
+        self._open_channel()
+        try:
+            async with asyncio.timeout(seconds):
+                await self._channel.channel_ready()
+        except TimeoutError:
+            raise Unreachable(
+                f"no gRPC server accepts connections at {self.endpoint} within {seconds:g} s; "
+                "start the participant, or pass the address that it listens on"
+            ) from None
+
+    async def close(self) -> None:
+        await self._channel.close(None)
+
+
+class LocalTarget:
+    """A participant in this process, without a socket.
+
+    Args:
+        make: returns the participant; called again for each restart.
+    """
+
+    def __init__(self, make: Callable[[], Participant]) -> None:
+        self._make = make
+        self._start()
+
+    def _start(self) -> None:
+        self._process = InProcessParticipant(self._make(), instances=2)
+
+    @property
+    def participant(self) -> Participant:
+        """The current participant."""
+        return self._process.participant
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        return await self._process.inspect(query)
+
+    async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        decision = Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                return await self._process.call(body, operation, decision.number)
+        except TimeoutError:
+            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+
+    async def describe(self, action: str, kind: Kind) -> Description:
+        return _description_of(describe_action(self.participant.runner, action, kind))
+
+    def fits_request(self, action: str, kind: Kind, payload: bytes) -> bool:
+        """Whether a payload fits the action's request type, with the places that it declares."""
+        operation = Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
+        call = IncomingCall("", "", action, kind, operation, payload=payload)
+        try:
+            self.participant.runner.actions.handler_of(call).argument(call)
+        except Refuse:
+            return False
+        return True
+
+    async def decline(self, xid: str, database: str) -> None:
+        """Complete the pending Try of the branch "b" as refused, as a completer does."""
+
+        def refuse(connection: object) -> NoReturn:
+            raise Refuse("declined")
+
+        fence = self.participant.runner.databases.fence(database)
+        complete = partial(fence.run_and_complete, xid, "b", Operation.TRY, refuse)
+        if fence.is_async:
+            from sqlalchemy.util import greenlet_spawn
+
+            await greenlet_spawn(complete)
+        else:
+            await read(complete)
+
+    async def wait_ready(self, seconds: float) -> None:
+        """Return at once, because a participant in this process is ready after its restart."""
+
+    async def restart(self) -> None:
+        """Replace the participant by a new one, without the state of its memory."""
+        await self._process.close()
+        self._start()
+
+    async def close(self) -> None:
+        await self._process.close()

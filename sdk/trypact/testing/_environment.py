@@ -1,0 +1,503 @@
+"""A coordinator, its participants and a client in one process, on virtual time.
+
+    async with trypact.testing.Environment([inventory, balance]) as env:
+        env.faults("balance.pay").lose_reply()
+        outcome = await env.execute("order.submit", [tcc("inventory.reserve", ...), ...])
+        await env.advance(minutes=30)
+        await assert_atomic(env)
+
+The coordinator is the real one, with a journal in memory and no network. The participants are real
+too: handlers, threads, fences and databases. `Environment` is a `trypact.Client`, so pass it to the
+code under test.
+"""
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any, NoReturn, Self, TypeVar
+
+import structlog
+from msgspec.structs import replace
+from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.events import Answer, Ok, Unknown
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import entry_event
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.ports import DueTransaction, FencePage, FenceQuery, Write, WriteStatus
+from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
+from trypact_coordinator.server import errors as wire_errors
+from trypact_coordinator.server import wire
+from trypact_coordinator.server.registry_service import RegistryService
+from trypact_coordinator.server.transaction_service import TransactionService
+from trypact_coordinator.transport.wire import write_call
+
+from trypact import _clock as clock
+from trypact._client.async_client import Client
+from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, failure_of
+from trypact._enums import Operation
+from trypact._participant.handlers.classes import METHODS
+from trypact._participant.participant import Participant
+from trypact._participant.registration import registration_request
+from trypact.errors import CoordinatorUnavailable, InvalidRequest
+from trypact.testing._crashable_coordinator import (
+    CoordinatorCrashed,
+    CrashableCoordinator,
+    CrashableJournal,
+)
+from trypact.testing._faults import Script
+from trypact.testing._history import EQUAL_FAILURES_MAX, History, describe_call
+from trypact.testing._in_process_participant import InProcessParticipant
+from trypact.testing._log_folding import folded_log
+from trypact.testing._probes import Probe, ProbedAction
+from trypact.testing._sync_environment import SyncEnvironment, opened_on_thread
+from trypact.testing._virtual_time import VirtualTimeBridge
+from trypact.v1 import participant_pb2
+
+ResultT = TypeVar("ResultT")
+
+_FOREVER_MS = 1 << 40
+# Later than every timer.
+_NEVER_US = 1 << 62
+# The operations of message and notice actions.
+DELIVERED = (Operation.DELIVER,)
+POLICY = Policy()
+SETTINGS = RuntimeSettings(
+    # Transactions stay in memory, so timers are exact and the sweeper finds nothing.
+    evict_after_ms=_FOREVER_MS,
+    sweep_every_ms=3_600_000,
+    recovery_scan_interval_ms=_FOREVER_MS,
+    retention_ms=_FOREVER_MS,
+    reconcile_every_ms=_FOREVER_MS,
+    clean_fences_every_ms=0,
+    any_fence=True,
+    heartbeat_timeout_ms=_FOREVER_MS,
+    # No other coordinator uses the journal. Each heartbeat would delay tests that advance by days.
+    lease_ms=_FOREVER_MS,
+    renewal_interval_max_ms=_FOREVER_MS,
+    heartbeat_interval_ms=_FOREVER_MS,
+    registry_exchange_interval_ms=_FOREVER_MS,
+)
+# A fence compares a Try's deadline with the real clock, but only virtual time may make it late.
+_REAL_TIME_ALLOWANCE_US = 3_600 * 1_000_000
+
+
+class Environment(Client):
+    """A coordinator in this process, and a client of it. Use it with `async with`.
+
+    In a test without an event loop, `with` returns a `SyncEnvironment`.
+
+    Virtual time advances while any task or async handler waits for the environment, and stands
+    still while a handler or a completer runs. Handlers run one at a time, on real time; to test
+    concurrent handlers, use `conformance`.
+
+    Args:
+        participants: the participants to register. Their names must be unique.
+        seed: determines the order of events at the same virtual time.
+        request_timeout: virtual seconds that a method of the client may take. The default is
+            longer than that of `Client`, so that a test sees the default deadline of 60 s.
+        probes: for each action whose writes `assert_atomic` checks, a function that reads them; see
+            `conformance`. The action's handlers then run twice, first in a rehearsal that is rolled
+            back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
+
+    Raises InvalidRequest for invalid participants, and for a probe of an unknown action.
+
+    >>> async with Environment([inventory]) as env:
+    ...     outcome = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
+    ...     await env.advance(minutes=30)
+    >>> outcome.state
+    <State.CONFIRMED: 'confirmed'>
+    """
+
+    # Runs the handlers; by default, each participant has a pool.
+    _threads: Executor | None = None
+
+    def __init__(
+        self,
+        participants: Iterable[Participant],
+        *,
+        seed: int = 0,
+        request_timeout: float = 90.0,
+        probes: Mapping[str, Probe] | None = None,
+    ) -> None:
+        super().__init__("inproc:environment", request_timeout=request_timeout)
+        self._participants: dict[str, Participant] = {}
+        if isinstance(participants, Participant):
+            raise InvalidRequest("participants: is one Participant; allowed: a list of them")
+        for each in participants:
+            if not isinstance(each, Participant):
+                kind = type(each).__name__
+                raise InvalidRequest(f"participants: holds a {kind}; allowed: Participants")
+            if self._participants.setdefault(each.name, each) is not each:
+                raise InvalidRequest(
+                    f"participants: two are called {each.name!r}; allowed: one of each name"
+                )
+        self.probed = {action: ProbedAction(probe) for action, probe in (probes or {}).items()}
+        for action in self.probed:
+            self._operations_of(action)
+        self._seed = seed
+        # By action and operation; None stands for all operations.
+        self._scripts: dict[tuple[str, str | None], Script] = defaultdict(Script)
+        self.history = History()
+        self._endpoints: dict[str, InProcessParticipant] = {}
+        # Keeps crashed ones referenced: collecting their pending tasks would log warnings.
+        self._coordinators: list[CrashableCoordinator] = []
+        self._store = MemoryStore(self._now_us)
+        self._bridge: VirtualTimeBridge
+        self._coordinator: CrashableCoordinator
+        self._open = False
+        self._log_silencer = contextlib.ExitStack()
+
+    # ------------------------------------------------------------ start and end
+
+    def __enter__(self) -> SyncEnvironment:
+        self._on_thread = opened_on_thread(self, self._run, self._rpc_client.request_timeout)
+        return self._on_thread.__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._on_thread.__exit__(None, None, None)
+
+    async def __aenter__(self) -> Self:
+        if self._coordinators:
+            raise InvalidRequest("this environment was already used; create a new one")
+        self._log_silencer.enter_context(_silenced_coordinator_log())
+        self._log_silencer.enter_context(folded_log())
+        self._bridge = bridge = self._new_bridge()
+        self._started_at_us = clock.now_us()
+        self._rpc_client = RpcClient(
+            self.endpoint,
+            self._rpc_client.request_timeout,
+            bridge.loop.time,
+            lambda: 0.5,
+        )
+        for name, participant in self._participants.items():
+            self._endpoints[name] = InProcessParticipant(participant, threads=self._threads)
+        self._open = True
+        try:
+            await bridge.run_in_virtual_time(self._start())
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    def _new_bridge(self) -> VirtualTimeBridge:
+        return VirtualTimeBridge(self._seed, self._before_event)
+
+    async def close(self) -> None:
+        """Stop the coordinator and the participants, and discard the journal."""
+        await super().close()
+        if not self._open:
+            return
+        self._open = False
+        await self._bridge.close()
+        for endpoint in self._endpoints.values():
+            await endpoint.close()
+        self._log_silencer.close()
+
+    async def _start(self) -> None:
+        """Start a coordinator with the records of the store; runs on the virtual loop."""
+        self._coordinator = process = CrashableCoordinator(
+            f"coordinator {len(self._coordinators) + 1}",
+            self._bridge.loop,
+            _ObservedJournal(self._store, self._on_record),
+            dict.fromkeys(self._endpoints, self._serve),
+            POLICY,
+            SETTINGS,
+            lambda line: None,  # the history has its own trace
+            inspectors=dict.fromkeys(self._endpoints, self._inspect),
+        )
+        self._coordinators.append(process)
+        self.note(f"{process.name} started")
+        process.crashed.add_done_callback(partial(self._on_crashed, process.name))
+        with contextlib.suppress(CoordinatorCrashed):
+            await process.start()
+            for name, served in self._participants.items():
+                request = registration_request(
+                    name, name, name, served.actions, served.topics, served.call_timeouts
+                )
+                try:
+                    instance = wire.instance_of(request, process.coordinator.clock.now())
+                    await process.call(process.coordinator.registration.register(instance))
+                except CoordinatorError as error:
+                    raise InvalidRequest(f"participant {name} was rejected: {error}") from error
+
+    def _on_crashed(self, name: str, moment: "asyncio.Future[str]") -> None:
+        # The future is cancelled if the loop ends first.
+        if not moment.cancelled():
+            self.note(f"{name} crashed {moment.result()}")
+
+    def note(self, text: str) -> None:
+        """Add a line to the trace."""
+        self.history.note(self._bridge.loop.now_us, text)
+
+    # ------------------------------------------------------------ time
+
+    @property
+    def elapsed(self) -> float:
+        """Virtual seconds since the environment was opened."""
+        return self._bridge.loop.time()
+
+    async def advance(
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
+    ) -> None:
+        """Advance virtual time, and run everything that becomes due."""
+        total = ((days * 24 + hours) * 60 + minutes) * 60 + seconds
+        if not 0 <= total < float("inf"):
+            raise InvalidRequest(f"advance: is {total} s; allowed: at least 0")
+        self._require_open()
+        await self._bridge.run_in_virtual_time(asyncio.sleep(total))
+        await self._bridge.wait_idle()
+
+    async def run_until_idle(self, *, hours: float = 24) -> Sequence[Transaction]:
+        """Advance virtual time until all transactions are closed, deliveries included.
+
+        Returns the transactions that are still open after that many virtual hours. It returns
+        earlier if each of them is stuck, with a participant that has returned the same refusal or
+        error five times in a row. Raises CoordinatorUnavailable if the coordinator has crashed.
+        """
+        self._require_running()
+        return await self._bridge.run_in_virtual_time(self._run_until_idle(hours * 3600))
+
+    async def _run_until_idle(self, seconds: float) -> Sequence[Transaction]:
+        ends_at = self.elapsed + seconds
+        delay = 0.05
+        open_count = 0
+        while (still_open := self.open_transactions()) and self.elapsed < ends_at:
+            if len(still_open) != open_count:
+                # The test, or a transaction that has closed, may have removed a failure's cause.
+                open_count = len(still_open)
+                self.history.equal_failures.clear()
+            if all(map(self._keeps_failing, still_open)):
+                break
+            await asyncio.sleep(delay)
+            delay = min(delay * 1.5, 60.0)
+        return still_open
+
+    def _keeps_failing(self, tx: Transaction) -> bool:
+        failures = self.history.equal_failures
+        return any(
+            branch.stuck and failures[tx.xid, branch.spec.id] >= EQUAL_FAILURES_MAX
+            for branch in tx.branches
+        )
+
+    def _paused(self) -> contextlib.AbstractContextManager[None]:
+        return self._bridge.paused() if self._open else super()._paused()
+
+    def _now_us(self) -> int:
+        return self._started_at_us + self._bridge.loop.now_us
+
+    def _before_event(self) -> None:
+        """Do nothing; a simulation crashes the coordinator here."""
+
+    # ------------------------------------------------------------ faults
+
+    def faults(self, action: str, operation: Operation | str | None = None) -> Script:
+        """Return the fault script for the calls of an action, to add faults to.
+
+        Args:
+            action: for example "inventory.reserve".
+            operation: "try", "confirm", "cancel" or "deliver"; by default all of them. The script
+                for an operation is applied before the script for the whole action.
+        """
+        operations = self._operations_of(action)
+        if operation is not None and operation not in operations:
+            raise InvalidRequest(
+                f"operation: {action} has no {operation!r}; allowed: {', '.join(operations)}"
+            )
+        return self._scripts[action, operation]
+
+    def _operations_of(self, action: str) -> list[Operation]:
+        """Return the operations of an action. Raises InvalidRequest unless it is served."""
+        served = {
+            f"{name}.{verb}": kinds
+            for name, participant in self._participants.items()
+            for verb, kinds in participant.actions.items()
+        }
+        if action not in served:
+            raise InvalidRequest(f"action: {action!r} is not served; allowed: {', '.join(served)}")
+        return [each for kind in served[action] for each in METHODS.get(kind, DELIVERED)]
+
+    def clear_faults(self) -> None:
+        """Remove all fault scripts."""
+        self._scripts.clear()
+
+    def crash(self) -> None:
+        """Crash the coordinator now, like `kill -9`; see `restart`."""
+        self._require_running()
+        self._coordinator.crash("in env.crash()")
+
+    def crash_at(self, failpoint: str, *, visit: int = 1) -> None:
+        """Crash the coordinator when it reaches a failpoint, for example "after-decision".
+
+        Args:
+            failpoint: "before-" or "after-", followed by "begin", "pivot", "decision" or "finish".
+            visit: crash at the n-th transaction that reaches the failpoint.
+        """
+        names = [each.value for each in Failpoint]
+        if failpoint not in names:
+            raise InvalidRequest(f"failpoint: is {failpoint!r}; allowed: {', '.join(names)}")
+        if visit < 1:
+            raise InvalidRequest(f"visit: is {visit}; allowed: at least 1")
+        self._require_running()
+        self._coordinator.failpoints.arm(f"{failpoint}:{visit}")
+        self.note(f"{self._coordinator.name} will crash at the failpoint {failpoint}")
+
+    async def restart(self) -> None:
+        """Start a new coordinator with the durable records; crash the current one first."""
+        self._require_open()
+        if self._coordinator.alive:
+            self.crash()
+        self._store.crash()
+        await self._bridge.run_in_virtual_time(self._start())
+
+    @property
+    def running(self) -> bool:
+        """Whether the coordinator runs, that is, has not crashed."""
+        return self._coordinator.alive
+
+    def _require_open(self) -> None:
+        if not self._open:
+            raise CoordinatorUnavailable(
+                "this environment is not open; use it inside its `async with` block"
+            )
+
+    def _require_running(self) -> None:
+        self._require_open()
+        if not self.running:
+            raise CoordinatorUnavailable(
+                "the coordinator of this environment has crashed; start it with env.restart()"
+            )
+
+    def _on_record(self, transaction: Transaction, before: Transaction | None) -> None:
+        """Add the new events of a durable record to the trace."""
+        for entry in transaction.timeline[len(before.timeline) if before else 0 :]:
+            event = f"{entry_event(entry)} {entry.branch_id}".rstrip()
+            self.history.note(self._bridge.loop.now_us, f"  journal: {event}", transaction.xid)
+
+    # ------------------------------------------------------------ transport to participants
+
+    async def _serve(self, call: Call) -> Answer:
+        """Deliver a call with the next fault of its operation, or else of its action."""
+        # A fault is meant for the call that runs, and not for the choice of its database.
+        if (
+            call.database
+            or not self._participants[call.branch.participant].runner.databases.are_named
+        ):
+            for operation in (call.operation.name.lower(), None):
+                if fault := self._scripts[call.branch.action, operation].next():
+                    self.history.record_fault(self._bridge.loop.now_us, call, fault.name)
+                    return await fault.apply(call, self._deliver)
+        return await self._deliver(call)
+
+    async def _deliver(self, call: Call, *, crash: bool = False) -> Answer:
+        """Deliver a call without faults, and convert its times; see `faults.Deliver`."""
+        ahead_us = self._now_us() - clock.now_us()
+        not_after = call.not_after and max(1, call.not_after - ahead_us)
+        if call.not_after >= self._now_us():
+            not_after += _REAL_TIME_ALLOWANCE_US
+        endpoint = self._endpoints[call.branch.participant]
+
+        async def send(*, rehearsal: bool) -> Answer:
+            body = participant_pb2.BranchCall(rehearsal=rehearsal)
+            write_call(body, replace(call, not_after=not_after))
+            return await endpoint.call(body, Operation[call.operation.name], call.decision.value)
+
+        work = partial(send, rehearsal=crash)
+        if not crash and (probed := self.probed.get(call.branch.action)):
+            # In one step, so that no other handler runs between the readings of the probe.
+            work = partial(probed.call, call, send)
+        answer = await self._bridge.run_in_real_time(describe_call(call), work)
+        if isinstance(answer, Ok) and answer.expires_at_us:
+            answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
+        self.history.record_answer(self._bridge.loop.now_us, call, answer)
+        return answer
+
+    async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read a participant's fence, without faults. The page has instants of real time."""
+        read = partial(self._endpoints[query.participant].inspect, query)
+        return await self._bridge.run_in_real_time(f"Inspect of {query.participant}", read)
+
+    # ------------------------------------------------------------ inspection
+
+    def transactions(self) -> Sequence[Transaction]:
+        """Return all transactions of the journal, sorted by xid."""
+        return [held[0] for _, held in sorted(self._store.transactions.items())]
+
+    def open_transactions(self) -> Sequence[Transaction]:
+        """Return the transactions that are not closed."""
+        return [tx for tx in self.transactions() if tx.is_open]
+
+    def timeline(self, xid: str | None = None) -> str:
+        """Format the history of a transaction, or of all transactions."""
+        return "\n\n".join(
+            self.history.timeline(tx) for tx in self.transactions() if xid in (None, tx.xid)
+        )
+
+    # ------------------------------------------------------------ client transport
+
+    async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
+        self._require_open()
+        return await self._bridge.run_in_virtual_time(super()._run(steps))
+
+    async def _send(self, send: SendRequest) -> Any:
+        process = self._coordinator
+        is_registry = "RegistryService" in send.rpc.path
+        service = (RegistryService if is_registry else TransactionService)(process.coordinator)
+        method = send.rpc.path.rpartition("/")[2]
+        work: Coroutine[Any, Any, Any] = getattr(service, method)(send.request, None)
+        try:
+            async with asyncio.timeout(send.timeout):
+                return await process.call(work)
+        except CoordinatorCrashed:
+            return RpcFailure("UNAVAILABLE", "the coordinator has crashed")
+        except TimeoutError:
+            return RpcFailure("DEADLINE_EXCEEDED", f"no answer within {send.timeout:g} s")
+        except CoordinatorError as error:
+            status = wire_errors.status_of(error)
+            details = ((wire_errors.DETAILS_KEY, status.SerializeToString()),)
+            return failure_of(error.status, status.message, details)
+
+
+class _ObservedJournal(CrashableJournal):
+    """A journal that reports each durable record, and returns all timers at once."""
+
+    def __init__(
+        self, store: MemoryStore, on_record: Callable[[Transaction, Transaction | None], None]
+    ) -> None:
+        super().__init__(store)
+        self._on_record = on_record
+
+    async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
+        """Return future timers too, so that a new coordinator need not poll."""
+        return await super().due(_NEVER_US, after, limit)
+
+    def _apply(self, write: Write) -> WriteStatus:
+        transaction = write.record.transaction
+        before, _ = self.store.transactions.get(transaction.xid, (None, 0))
+        status = super()._apply(write)
+        if status is WriteStatus.APPLIED:
+            self._on_record(transaction, before)
+        return status
+
+
+@contextlib.contextmanager
+def _silenced_coordinator_log() -> Iterator[None]:
+    """Drop the coordinator's log, unless the test has configured structlog."""
+    if structlog.is_configured():
+        yield
+        return
+    structlog.configure(processors=[_drop])
+    try:
+        yield
+    finally:
+        structlog.reset_defaults()
+
+
+def _drop(logger: object, name: str, event: object) -> NoReturn:
+    """Drop a log record."""
+    raise structlog.DropEvent

@@ -1,0 +1,175 @@
+"""Fault injection: a script of faults for the calls of an action.
+
+    env.faults("inventory.reserve").lose_reply().refuse_once("sold out")
+    env.faults("balance.pay", operation="confirm").fail(3).then_hang()
+
+Each step applies to one call, or to `times` calls. Calls after the last step are delivered without
+a fault, unless a `then_...` method sets a fault for them.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple, Protocol, Self
+
+from trypact_coordinator.core.events import Answer, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.step_result import Call
+
+from trypact._protocol.text import shorten
+from trypact.errors import InvalidRequest
+from trypact.testing._crashable_coordinator import wait_forever
+
+
+class Deliver(Protocol):
+    """Delivers a call to its participant."""
+
+    async def __call__(self, call: Call, *, crash: bool = False) -> Answer:
+        """Return the answer. With `crash`, the participant crashes before the handler's commit."""
+        ...
+
+
+class Fault(NamedTuple):
+    """A fault for one call."""
+
+    # For the trace.
+    name: str
+    apply: Callable[[Call, Deliver], Awaitable[Answer]]
+
+
+class Script:
+    """The faults for the next calls of an action; see `Environment.faults`.
+
+    >>> async with Environment([inventory]) as env:
+    ...     script = env.faults("inventory.reserve", "try").lose_reply().then_refuse("sold_out")
+    ...     try:
+    ...         await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
+    ...     except TransactionCancelled as error:
+    ...         print(error.reason)
+    sold_out
+    """
+
+    def __init__(self) -> None:
+        self._steps: deque[Fault] = deque()
+        self._remaining: Fault | None = None
+
+    def next(self) -> Fault | None:
+        """Return the fault for the next call; None for no fault."""
+        return self._steps.popleft() if self._steps else self._remaining
+
+    # ------------------------------------------------------------ the next calls
+
+    def pass_through(self, times: int = 1) -> Self:
+        """Deliver calls without a fault."""
+        return self._add(Fault("none for this call", lambda call, deliver: deliver(call)), times)
+
+    def refuse_once(self, reason: str = "refused by a fault script") -> Self:
+        """Refuse a call. The participant does not receive it."""
+        return self._add(_refuse(reason), 1)
+
+    def fail(self, times: int = 1) -> Self:
+        """Fail calls as if the participant were unreachable."""
+        return self._add(_FAIL, times)
+
+    def hang(self, times: int = 1) -> Self:
+        """Lose calls before they reach the participant; they end with their timeout."""
+        return self._add(_HANG, times)
+
+    def lose_reply(self, times: int = 1) -> Self:
+        """Deliver calls and lose their replies; they end with their timeout."""
+        return self._add(Fault("reply lost", _lose_reply), times)
+
+    def lose_commit(self, times: int = 1) -> Self:
+        """Crash the participant after its handler, before the local transaction commits.
+
+        Effects outside of the local transaction remain, and happen again with the next attempt.
+        """
+        return self._add(Fault("participant crashed before its commit", _lose_commit), times)
+
+    def duplicate(self, times: int = 1) -> Self:
+        """Deliver calls twice, and return the second answer."""
+        return self._add(Fault("delivered twice", _duplicate), times)
+
+    def delay(self, seconds: float, times: int = 1) -> Self:
+        """Deliver calls late. After the timeout of a call, only a result or refusal counts."""
+        _require_not_negative("seconds", seconds)
+        return self._add(Fault(f"delayed by {seconds:g} s", partial(_delay, seconds)), times)
+
+    def retry_later(self, seconds: float = 1.0, times: int = 1) -> Self:
+        """Answer RETRY. The participant does not receive the calls."""
+        _require_not_negative("seconds", seconds)
+        retry = Retry(round(seconds * 1000))
+        return self._add(Fault(f"RETRY in {seconds:g} s", _always(retry)), times)
+
+    def pending(self, times: int = 1) -> Self:
+        """Answer PENDING, so that the coordinator polls. The participant receives no call."""
+        return self._add(Fault("PENDING", _always(Pending())), times)
+
+    # ------------------------------------------------------------ all further calls
+
+    def then_hang(self) -> Self:
+        """Lose all further calls."""
+        return self._then(_HANG)
+
+    def then_fail(self) -> Self:
+        """Fail all further calls."""
+        return self._then(_FAIL)
+
+    def then_refuse(self, reason: str = "refused by a fault script") -> Self:
+        """Refuse all further calls."""
+        return self._then(_refuse(reason))
+
+    def _add(self, fault: Fault, times: int) -> Self:
+        if times < 1:
+            raise InvalidRequest(f"times: is {times}; allowed: at least 1")
+        self._steps.extend([fault] * times)
+        return self
+
+    def _then(self, fault: Fault) -> Self:
+        self._remaining = fault
+        return self
+
+
+async def _lose_reply(call: Call, deliver: Deliver) -> Answer:
+    await deliver(call)
+    return await wait_forever()
+
+
+async def _lose_commit(call: Call, deliver: Deliver) -> Answer:
+    await deliver(call, crash=True)
+    return PARTICIPANT_CRASHED
+
+
+async def _duplicate(call: Call, deliver: Deliver) -> Answer:
+    await deliver(call)
+    return await deliver(call)
+
+
+async def _delay(seconds: float, call: Call, deliver: Deliver) -> Answer:
+    await asyncio.sleep(seconds)
+    return await deliver(call)
+
+
+def _always(answer: Answer) -> Callable[[Call, Deliver], Awaitable[Answer]]:
+    async def apply(call: Call, deliver: Deliver) -> Answer:
+        return answer
+
+    return apply
+
+
+def _refuse(reason: str) -> Fault:
+    return Fault("REFUSED", _always(Refused(shorten(reason))))
+
+
+# The answer that the coordinator receives after a crash of the participant.
+PARTICIPANT_CRASHED = Unknown("UNAVAILABLE: injected fault: participant crashed before its commit")
+_FAIL = Fault(
+    "participant unreachable",
+    _always(Unknown("UNAVAILABLE: injected fault: participant unreachable")),
+)
+_HANG = Fault("call lost", lambda call, deliver: wait_forever())
+
+
+def _require_not_negative(field: str, value: float) -> None:
+    if not 0 <= value < float("inf"):
+        raise InvalidRequest(f"{field}: is {value}; allowed: at least 0")

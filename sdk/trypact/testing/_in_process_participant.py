@@ -1,0 +1,87 @@
+"""Runs a participant in the test's process: real fence, handlers and threads, no socket."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from concurrent.futures import Executor
+
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
+
+from trypact._enums import Operation
+from trypact._participant.calls.inspection import FenceInspector
+from trypact._participant.calls.scheduler import Scheduler
+from trypact._participant.grpc.server import ParticipantServicer
+from trypact._participant.participant import Participant
+from trypact.v1 import participant_pb2, transaction_pb2
+
+logger = logging.getLogger("trypact.testing")
+
+# Real seconds that running handlers have to return when the participant is closed.
+SHUTDOWN_GRACE_S = 5.0
+
+
+class InProcessParticipant:
+    """Handles calls like a participant process. Create it in a running event loop.
+
+    Args:
+        participant: the participant.
+        instances: the number of simulated instances, which receive the calls in turn. An instance
+            runs the calls of a branch one after another, so one alone cannot test the fence's
+            locks.
+        threads: runs blocking handlers; by default, a pool for each instance.
+    """
+
+    def __init__(
+        self, participant: Participant, instances: int = 1, threads: Executor | None = None
+    ) -> None:
+        self.participant = participant
+        loop = asyncio.get_running_loop()
+        self._schedulers = [
+            Scheduler(participant.runner, loop, threads, participant.route_context)
+            for _ in range(instances)
+        ]
+        self._servicers = itertools.cycle(map(ParticipantServicer, self._schedulers))
+        self._inspector = FenceInspector(participant.runner, threads)
+        self._calls = 0
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    async def call(
+        self, body: participant_pb2.BranchCall, operation: Operation, decision: int
+    ) -> Answer:
+        """Answer one call. Its handler continues if the caller is cancelled."""
+        reply: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
+
+        def on_reply(answer: transaction_pb2.Answer) -> None:
+            self._calls -= 1
+            if not self._calls:
+                self._idle.set()
+            if not reply.done():
+                reply.set_result(answer)
+
+        self._calls += 1
+        self._idle.clear()
+        next(self._servicers).handle_call(body, operation, decision, on_reply)
+        return wire.decode(await reply)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence."""
+        response = await self._inspector.answer(inspection.request_of(query))
+        return inspection.page_of_message(query, response.SerializeToString())
+
+    async def close(self) -> None:
+        """Wait for running handlers. A thread that does not return is abandoned."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SHUTDOWN_GRACE_S):
+                await self._idle.wait()
+        if self._idle.is_set() or self.participant.fence.is_async:
+            for scheduler in self._schedulers:
+                await scheduler.close()
+            await self._inspector.close()
+        else:
+            logger.warning(
+                "a handler of %s does not return; its thread is abandoned", self.participant.name
+            )
