@@ -64,11 +64,15 @@ def show(what: str, outcome: str) -> None:
     print(f"{what}: {outcome}, {shelf()[0]} free, {shelf()[1]} held")
 
 
-async def main() -> None:
+def create_tables() -> None:
     fence.create_tables()
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE shelf (free INT, held INT, sold INT)"))
         connection.execute(text("INSERT INTO shelf VALUES (10, 0, 0)"))
+
+
+async def main() -> None:
+    create_tables()
     reserve = tcc("warehouse.reserve", {"pieces": 1})
 
     async with Environment([make_warehouse()]) as env:

@@ -72,7 +72,7 @@ EXAMPLES = [
         "testing_a_participant.py",
         "reserve",
         '{"pieces": %s}',
-        serve="fence.create_tables(); make_warehouse().run()",
+        serve="create_tables(); make_warehouse().run()",
     ),
     Example("testing_simulate.py", "pay", '{"cents": %s}', serve="Bank().open()[0].run()"),
     Example("two_databases.py", "change"),
