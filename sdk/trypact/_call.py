@@ -145,6 +145,8 @@ class IncomingCall(NamedTuple):
     # Whether the fence must wait between the handler and the commit, for a test of lost updates.
     slow_commit: bool = False
     slow_commit_ms: int = 0
+    # The argument of the handler, if the participant has already decoded it for the `effect`.
+    decoded: Call[object] | None = None
 
 
 class PendingType(Enum):
@@ -291,6 +293,8 @@ def encode_checked(
     Raises the errors of `encode_value`, ResultTooLarge, and with `needs_json` the error of
     `require_json`.
     """
+    if result is None:
+        return b""
     require_finished(result, source)
     data, expires_at_us, _ = encode_value(result, source, is_try=is_try, is_saga=is_saga)
     if len(data) > RESULT_BYTES_MAX:

@@ -240,7 +240,7 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
     if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
-        return row._replace(effect=reason.removeprefix(EFFECT_PREFIX))
+        return Row(action, kind, row.status, result, effect=reason.removeprefix(EFFECT_PREFIX))
     if row.status is Status.TRY_PENDING:
         for failed, prefix in _DECLINED_PREFIX.items():
             if reason.startswith(prefix):

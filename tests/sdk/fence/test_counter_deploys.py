@@ -289,7 +289,7 @@ def test_where_blocks_neither_a_replay_nor_a_cancel_when_its_column_has_changed(
 
 
 @on(SERVERS)
-def test_cancel_is_stuck_when_a_migration_would_round_its_amount(inventory: Inventory) -> None:
+def test_cancel_waits_when_a_migration_would_round_its_amount(inventory: Inventory) -> None:
     create(inventory, 100, type_="NUMERIC(9, 2)")
     tried = new_try(MOVE, {"id": 1, "n": "1.50"})
     assert instance(inventory, counter.take("purse", **NAMES), Payment).answers(tried) == [Ok()]

@@ -250,7 +250,8 @@ class StatementForm(Form):
             if handler.sql and handler.sql.records_effect:
                 # An invalid request fails again after the claim, where it affects no other call.
                 with suppress(Exception):
-                    return call._replace(effect=handler.sql.effect(handler.argument(call)))
+                    decoded = handler.argument(call)
+                    return call._replace(effect=handler.sql.effect(decoded), decoded=decoded)
         return call
 
     def _lock_wait_ms(self, calls: Sequence[IncomingCall]) -> int:

@@ -82,7 +82,7 @@ class BoundHandler:
 
     def decode(self, claim: Claim, handle: Any) -> Call[object]:
         """Return the handler's argument. Raises Refuse for an invalid payload or table."""
-        call = self.argument(claim.call, claim.try_result)
+        call = claim.call.decoded or self.argument(claim.call, claim.try_result)
         if self.sql and call.operation in WITH_RESULT:
             try:
                 self.sql.check_request(call, self._connection(handle))

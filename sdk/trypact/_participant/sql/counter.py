@@ -8,7 +8,7 @@ property of the request would prevent.
 """
 
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from functools import partial
@@ -25,8 +25,8 @@ from trypact._participant.sql.counter_columns import (
     request_fields,
 )
 from trypact._participant.sql.counter_declaration import CounterDeclaration, Meaning
-from trypact._participant.sql.counter_plan import CounterPlan, lines_of, may_need_trial
-from trypact._participant.sql.counter_sql import CounterSql
+from trypact._participant.sql.counter_plan import CounterPlan, Line, lines_of, may_need_trial
+from trypact._participant.sql.counter_sql import NO_CHANGE, CounterSql
 from trypact._participant.sql.execution import AFTER_TRY, Execution
 from trypact._participant.sql.problems import FirstWarnings, Problem, UnfitTable
 from trypact.errors import Refuse, RetryLater
@@ -153,19 +153,29 @@ class CounterAction:
 
     def execution(self, call: Call[object], effect: str, connection: SqlConnection) -> Execution:
         """Raise RetryLater for a Confirm or Cancel that cannot follow its Try."""
-        if call.is_replay and call.operation is Operation.TRY:
+        counter = self
+        if call.operation in AFTER_TRY:
+            if effect:
+                return self._recorded_execution(call, effect, connection)
+            if self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
+                # A counter of 0.4 has already decreased the column, but a statement may have not.
+                raise _wait(call, "its Try has left no record, so it was no counter with `total`")
+        elif call.is_replay:
             # The Try has passed `where` before, and the restore may have reset these columns too.
-            plan = self._counter_of(self._declared.record).current_plan(call, connection)
-        elif call.operation not in AFTER_TRY:
-            plan = self.current_plan(call, connection)
-        elif effect:
-            plan = self._recorded_plan(call, effect, connection)
-        elif self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
-            # A counter of 0.4 has already decreased the column, but a statement may have not.
-            raise _wait(call, "its Try has left no record, so it was no counter with `total`")
-        else:
-            plan = self.current_plan(call, connection)
-        return plan.execution(call, connection)
+            counter = self._counter_of(self._declared.record)
+        return counter.own_execution(call, connection)
+
+    def own_execution(
+        self, call: Call[object], connection: SqlConnection, checksum: str = ""
+    ) -> Execution:
+        """Return the execution by this declaration, for lines that have the given checksum."""
+        plan = self._planner.current(call.database, read_on(connection))[call.operation]
+        if self.sql.changes[call.operation] == NO_CHANGE:
+            return Execution(plan, call, ())
+        lines = lines_of(self._declared, call.request)
+        if checksum and _checksum(lines) != checksum:
+            raise _wait(call, "the request now gives other keys or amounts than in its Try")
+        return plan.execution(call, lines, connection)
 
     def has_lines(self, operation: Operation) -> bool:
         return bool(self._declared.each)
@@ -178,40 +188,25 @@ class CounterAction:
         # Any other statement meets a new rule of the table by itself.
         needs_rules = may_need_trial(self.sql, call.operation)
         find = self._planner.current if needs_rules else self._planner.latest
-        run = find(call.database, fence.read)[call.operation].only_run(call)
-        effect = "" if call.operation is Operation.DELIVER else self.effect(call)
+        lines = lines_of(self._declared, call.request)
+        run = find(call.database, fence.read)[call.operation].only_run(lines)
+        effect = "" if call.operation is Operation.DELIVER else self._effect_of(lines)
         return LoneStatement(run.sql, run.values, "", effect) if run else None
-
-    def current_plan(self, call: Call[object], connection: SqlConnection) -> CounterPlan:
-        """Return the plan of this declaration for a call. Raises UnfitTable."""
-        return self._planner.current(call.database, read_on(connection))[call.operation]
 
     # ------------------------------------------------------------ effects
 
     def effect(self, call: Call[object]) -> str:
-        return f"{self.checksum(call)} {self._declared.record}"
+        return self._effect_of(lines_of(self._declared, call.request))
 
-    def checksum(self, call: Call[object]) -> str:
-        """Return the checksum of a call's keys and amounts. This is a stored format.
+    def _effect_of(self, lines: Sequence[Line]) -> str:
+        return f"{_checksum(lines)} {self._declared.record}"
 
-        It depends neither on the types of the values nor on the order of the lines.
-        """
-        lines = sorted(
-            "\0".join(map(str, (*line.key.values(), float(Decimal(line.amount)))))
-            for line in lines_of(self._declared, call.request)
-        )
-        text = "\n".join(lines).encode(errors="backslashreplace")
-        return f"{zlib.crc32(text):08x}"
-
-    def _recorded_plan(
+    def _recorded_execution(
         self, call: Call[object], effect: str, connection: SqlConnection
-    ) -> CounterPlan:
+    ) -> Execution:
         checksum, _, record = effect.partition(" ")
         try:
-            tried = self._counter_of(record)
-            if tried.writes(call.operation) and tried.checksum(call) != checksum:
-                raise _wait(call, "the request now gives other keys or amounts than in its Try")
-            return tried.current_plan(call, connection)
+            return self._counter_of(record).own_execution(call, connection, checksum)
         except (Refuse, UnfitTable, ValueError) as error:
             if record == self._declared.record:
                 raise
@@ -226,6 +221,18 @@ class CounterAction:
             fields = self._fields if record == self._declared.record else UNKNOWN_FIELDS
             self._by_record[record] = CounterAction(self._name, declared, self._kind, fields)
         return self._by_record[record]
+
+
+def _checksum(lines: Sequence[Line]) -> str:
+    """Return the checksum of keys and amounts. This is a stored format.
+
+    It depends neither on the types of the values nor on the order of the lines.
+    """
+    texts = [
+        "\0".join(map(str, (*key.values(), float(Decimal(amount))))) for _, key, amount in lines
+    ]
+    text = "\n".join(sorted(texts)).encode(errors="backslashreplace")
+    return f"{zlib.crc32(text):08x}"
 
 
 def _wait(call: Call[object], why: str) -> RetryLater:

@@ -177,6 +177,8 @@ class KeyColumn:
     def bound(self, value: object) -> object:
         """Return a value in the form that the column has. Raises ValueError if it has none."""
         class_: type = type(value)
+        if type(value) is int and int in self.types and 0 <= value < self._end:
+            return value
         if (key_type(class_) or object) not in self.types:
             raise ValueError(f"is not {_KEY_TYPES[self.types[0]]}")
         if isinstance(value, int) and self._is_integer and not -(2**63) <= value < self._end:

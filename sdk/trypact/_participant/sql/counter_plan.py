@@ -1,6 +1,6 @@
 """The plan of a counter: the values of its statements, and the cause when one matches no row."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import NamedTuple, cast
 
@@ -12,7 +12,14 @@ from trypact._enums import Operation
 from trypact._participant.sql.counter_columns import EXACT, CounterColumns, Number, plain_value
 from trypact._participant.sql.counter_declaration import CounterDeclaration, Meaning
 from trypact._participant.sql.counter_sql import CEILING, NO_CHANGE, Change, CounterSql
-from trypact._participant.sql.execution import AFTER_TRY, Plan, Run, UnprovenRefusal, lock_order
+from trypact._participant.sql.execution import (
+    AFTER_TRY,
+    Execution,
+    Plan,
+    Run,
+    UnprovenRefusal,
+    lock_order,
+)
 from trypact._participant.sql.fields import (
     element_field,
     element_label,
@@ -43,9 +50,10 @@ class Line(NamedTuple):
     amount: Number
 
 
-def lines_of(declared: CounterDeclaration, request: object) -> Iterator[Line]:
-    """Yield the lines whose amount is not 0. Raises Refuse for an invalid request."""
+def lines_of(declared: CounterDeclaration, request: object) -> list[Line]:
+    """Return the lines whose amount is not 0. Raises Refuse for an invalid request."""
     each = declared.each
+    lines = []
     for index, element in enumerate(elements_of(request, each)):
         amount = element_field(request, each, element, declared.amount)
         if not (type(amount) is int or (isinstance(amount, Decimal) and amount.is_finite())):
@@ -55,7 +63,8 @@ def lines_of(declared: CounterDeclaration, request: object) -> Iterator[Line]:
                 column: plain_value(element_field(request, each, element, field))
                 for column, field in declared.key.items()
             }
-            yield Line(index, key, amount)
+            lines.append(Line(index, key, amount))
+    return lines
 
 
 class CounterPlan(Plan):
@@ -79,6 +88,7 @@ class CounterPlan(Plan):
         self._declared = sql.declared
         self._operation = operation
         self._change = sql.changes[operation]
+        self._statement = sql.statements[operation]
         self._columns = columns
         self._warnings = warnings
         self._fixed = {sql.where[name]: value for name, value in columns.fixed_values.items()}
@@ -88,39 +98,45 @@ class CounterPlan(Plan):
 
     # ------------------------------------------------------------ values
 
-    def runs(self, call: Call[object], connection: SqlConnection) -> Iterator[Run]:
-        for run in self._runs(call, connection):
+    def execution(
+        self, call: Call[object], lines: Sequence[Line], connection: SqlConnection
+    ) -> Execution:
+        """Return the execution for the lines of a call. Raises Refuse for invalid ones."""
+        execution = Execution.in_lock_order(self, call, self._runs(lines, connection))
+        for run in execution.runs:
             if self._is_too_large(run):
                 # A driver may be unable to send the amount.
                 raise self._refusal_for_row(run, connection)
-            yield run
+        return execution
 
-    def only_run(self, call: Call[object]) -> Run | None:
+    def only_run(self, lines: Sequence[Line]) -> Run | None:
         """Return the run of a call that needs exactly one statement."""
         if self._change == NO_CHANGE:
-            return Run((), 0, self._sql.statements[self._operation], {})
-        runs = list(self._runs(call, None))
-        return runs[0] if len(runs) == 1 and not self._is_too_large(runs[0]) else None
+            return Run((), 0, self._statement, {})
+        if len(lines) != 1 or self._has_trial or lines[0].amount > self._amount_max:
+            return None
+        key = self._bound_key(lines[0], None)
+        self._check_amount(lines[0], key)
+        return Run((), 0, self._statement, self._values(self._change, key, lines[0].amount))
 
-    def _runs(self, call: Call[object], connection: SqlConnection | None) -> Iterator[Run]:
-        if self._change == NO_CHANGE:
-            return
+    def _runs(self, lines: Sequence[Line], connection: SqlConnection) -> Iterator[Run]:
         columns = self._columns
         # A check or a trial leaves no change, so it needs the sum of its row's lines so far.
         sums: dict[tuple[object, ...], Number] = {}
-        for line in lines_of(self._declared, call.request):
+        needs_sums = len(lines) > 1 and (self._change.is_check or self._has_trial)
+        for line in lines:
             key = self._bound_key(line, connection)
             self._check_amount(line, key)
             in_order = [line.key[name] for name in columns.lock_order]
             order = lock_order(self._declared.table_name.alias, in_order, columns.backend)
             total = line.amount
-            if (self._change.is_check or self._has_trial) and total <= self._amount_max:
+            if needs_sums and total <= self._amount_max:
                 row = tuple(columns.key[name].folded(key[self._sql.key[name]]) for name in line.key)
                 total = sums[row] = _sum(sums.get(row, 0), total)
             values = self._values(
                 self._change, key, total if self._change.is_check else line.amount
             )
-            yield Run(order, line.element, self._sql.statements[self._operation], values)
+            yield Run(order, line.element, self._statement, values)
             if self._has_trial:
                 confirm = self._sql.statements[Operation.CONFIRM]
                 values = self._values(self._sql.changes[Operation.CONFIRM], key, total)

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
 from enum import Enum
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias
 
 from sqlalchemy import Delete, Insert, Select, TextClause, Update
@@ -20,6 +21,7 @@ from trypact.errors import Refuse
 # These operations have to finish whatever their Try has accepted.
 AFTER_TRY = (Operation.CONFIRM, Operation.CANCEL)
 _TRIAL = "SAVEPOINT trypact_trial"
+_LOCK_ORDER = attrgetter("lock_order")
 
 AnySql: TypeAlias = "Insert | Update | Delete | TextClause | Select[Any]"
 # The row of a statement's RETURNING clause.
@@ -49,24 +51,12 @@ class Run(NamedTuple):
 
 
 class Plan(ABC):
-    """One operation of a statement or a counter in one database."""
+    """One operation of a statement or a counter in one database. It judges its runs' results."""
 
     # Whether its result may depend on `now()`, which the calls of a batch share.
     reads_clock = False
     # Whether a run may succeed only after the call's runs on other rows.
     reads_other_rows = False
-
-    def execution(self, call: Call[object], connection: SqlConnection) -> "Execution":
-        """Return the execution for a call. Raises Refuse for invalid values.
-
-        If all instances and the application lock rows in its order, they cannot deadlock.
-        """
-        runs = sorted(self.runs(call, connection), key=lambda run: run.lock_order)
-        return Execution(self, call, runs)
-
-    @abstractmethod
-    def runs(self, call: Call[object], connection: SqlConnection) -> Iterable[Run]:
-        """Return the runs for a call, in the order of its request."""
 
     @abstractmethod
     def accepts(self, result: Result) -> bool:
@@ -95,6 +85,11 @@ class Execution(NamedTuple):
     plan: Plan
     call: Call[object]
     runs: Sequence[Run]
+
+    @classmethod
+    def in_lock_order(cls, plan: Plan, call: Call[object], runs: Iterable[Run]) -> "Execution":
+        """Sort the runs. If the application locks rows in this order too, nothing deadlocks."""
+        return cls(plan, call, sorted(runs, key=_LOCK_ORDER))
 
     def run(self, connection: SqlConnection) -> Returned:
         """Run the call by itself. After a Refuse, the caller has to roll back."""
@@ -155,6 +150,8 @@ def lock_order(table: str, key: Iterable[object], backend: Backend) -> tuple[obj
 
 
 def _sort_key(value: object, backend: Backend) -> tuple[bool, float | Decimal | str]:
+    if type(value) is int:
+        return False, value
     value = value.value if isinstance(value, Enum) else value
     if isinstance(value, datetime) and value.tzinfo:
         value = value.timestamp()

@@ -20,6 +20,8 @@ def elements_of(request: object, each: str | None) -> Collection[object]:
 
 def element_field(request: object, each: str | None, element: object, name: str) -> object:
     """Return a field of an element of `each`, or else of the request. Raises Refuse."""
+    if each is None:
+        return read_field(request, name)
     if name == each:
         return element
     kind: type = type(element)

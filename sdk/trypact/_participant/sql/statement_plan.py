@@ -12,7 +12,7 @@ from trypact._database.errors import constraint_name, driver_message, is_violati
 from trypact._database.queries import Result
 from trypact._participant.sql.checks import inexact_ids
 from trypact._participant.sql.columns import Catalog
-from trypact._participant.sql.execution import AFTER_TRY, Plan, Returned, Run, lock_order
+from trypact._participant.sql.execution import AFTER_TRY, Execution, Plan, Returned, Run, lock_order
 from trypact._participant.sql.expressions import ParsedStatement
 from trypact._participant.sql.fields import (
     element_field,
@@ -76,7 +76,11 @@ class StatementPlan(Plan):
 
     # ------------------------------------------------------------ values
 
-    def runs(self, call: Call[object], connection: SqlConnection) -> Iterator[Run]:
+    def execution(self, call: Call[object], connection: SqlConnection) -> Execution:
+        """Return the execution for a call. Raises Refuse for invalid values."""
+        return Execution.in_lock_order(self, call, self._runs(call, connection))
+
+    def _runs(self, call: Call[object], connection: SqlConnection) -> Iterator[Run]:
         for index, values in enumerate(self._values(call)):
             key = [values[name] for name in self._row_key]
             for name, parameter in self.declared.parameters.items():
