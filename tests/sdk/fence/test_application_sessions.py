@@ -284,30 +284,32 @@ def test_handler_can_only_refuse_after_discarding_writes(
     assert free(engine) == 10
 
 
-@pytest.mark.parametrize("earlier", ["nothing", "change", "flushed change", "entity"])
-def test_handler_succeeds_after_rollback_of_duplicate_unless_it_loses_another_write(
-    engine: sa.Engine, earlier: str
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ["UPDATE stock SET free = -1"],
+        ["INSERT INTO stock VALUES ('ink', 1, 0), ('pen', 1, 0)"],
+        ["SELECT take()", "INSERT INTO stock VALUES ('pen', 1, 0)"],
+        ["CALL sell()"],
+    ],
+    ids=["check", "several rows", "function", "procedure"],
+)
+def test_handler_cannot_succeed_after_rollback_of_failed_write_or_procedure(
+    engine: sa.Engine, statements: list[str]
 ) -> None:
     def handler(call: Any, session: Session) -> None:
-        if earlier == "entity":
-            session.add(Item(sku="ink", free=1, held=0))
-        elif earlier != "nothing":
-            sell(session)
-        if earlier == "flushed change":
-            session.flush()
-        try:
-            session.add(Stock(sku="pen", free=0, held=0))
-            session.commit()
-        except IntegrityError:
-            session.rollback()
-        sell(session)
+        with suppress(IntegrityError):
+            for statement in statements:
+                session.execute(sa.text(statement))
+        session.rollback()
 
-    shop = shop_of(engine, handler)
-    if earlier == "nothing":
-        assert (answer_one(shop, TRY), free(engine)) == (Ok(), 9)
-    else:
-        with pytest.raises(ParticipantError, match="discarded writes"):
-            answer_one(shop, TRY)
+    body = "LANGUAGE sql AS 'UPDATE stock SET free = free - 1'"
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE stock ADD CHECK (free >= 0)")
+        connection.exec_driver_sql(f"CREATE FUNCTION take() RETURNS void {body}")
+        connection.exec_driver_sql(f"CREATE PROCEDURE sell() {body}")
+    with pytest.raises(ParticipantError, match=r"discarded writes.*commit\(\).*begin_nested"):
+        answer_one(shop_of(engine, handler), TRY)
 
 
 def test_handler_succeeds_after_rollback_of_savepoint_or_reads(engine: sa.Engine) -> None:

@@ -120,6 +120,7 @@ class SqlConnection(ABC):
         self.dialect = dialect
         self.driver = driver
         self.backend = backend_of(dialect.name)
+        self.is_mysql = self.backend.dialect == "mysql"
         self.schemas = schemas
 
     def execute(self, statement: Executable, values: Mapping[str, object]) -> Result:
@@ -325,8 +326,8 @@ class SqlTransaction(SqlConnection):
 
     def check_other_statement(self, text: str, where: str = "on another connection") -> None:
         """Reject a handler's statement on another connection if it writes."""
-        if may_write(text, is_mysql=self.backend.is_mysql) and not others_allowed.get():
-            if is_write(text, is_mysql=self.backend.is_mysql):
+        if may_write(text, is_mysql=self.is_mysql) and not others_allowed.get():
+            if is_write(text, is_mysql=self.is_mysql):
                 raise self.note_other_write(f"writes {where}")
             _warn_of_procedure(self._subject)
         if self.before_other_statement is not None:
@@ -343,11 +344,11 @@ class SqlTransaction(SqlConnection):
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
         self.fresh_savepoint = ""
-        self.has_written = self.has_written or may_write(text, is_mysql=self.backend.is_mysql)
-        if words := find_transaction_end(text, is_mysql=self.backend.is_mysql):
+        self.has_written = self.has_written or may_write(text, is_mysql=self.is_mysql)
+        if words := find_transaction_end(text, is_mysql=self.is_mysql):
             self.reject_end(words)
         # In MySQL, a temporary table even hides a table that is named with its database.
-        if self.backend.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
+        if self.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
         if self.before_statement is not None:
             self.before_statement(text)

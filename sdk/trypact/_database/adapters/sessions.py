@@ -42,7 +42,7 @@ _NO_ENGINE = (
 _DISCARDED = (
     "discarded writes of its session by a rollback, close(), remove() or the end of an application "
     "context; allowed: commit() first, raising Refuse, or `with session.begin_nested()` around "
-    "writes that may be undone"
+    "writes that may fail or be undone"
 )
 
 
@@ -139,10 +139,8 @@ class HandlerSessions:
         self._scopes: set[object] = set()
         self._others: set[Session] = set()
         self._cleanup = ExitStack()
-        # The number of statements that have written since the session's last commit.
-        self.writes = 0
-        # The new entity whose INSERT has violated a constraint since then.
-        self._rejected: object = None
+        # Whether a statement may have written since the session's last commit.
+        self.has_written = False
         # Whether the handler has returned, so that the session commits for the last time.
         self._is_ending = False
         # The session's savepoints for which an existing one stands in, each with that one's name.
@@ -259,30 +257,16 @@ class HandlerSessions:
         self._engines.add(bind.engine)
         return connection if bind is connection.engine else bind
 
-    def note_rejected_write(self, statement: object) -> None:
-        """Let the handler roll back a write that has violated a constraint, and so has no effect.
-
-        Existing code does that to insert a row unless it exists.
-        """
-        self.writes -= 1
-        if self._sync and isinstance(statement, expression.Insert):
-            for entity in self._sync.new:
-                if statement.table in object_mapper(entity).tables:
-                    self._rejected = entity
-
     def check_discarded(self, session: Session) -> None:
         """Forbid a successful answer if the handler's session is about to lose writes."""
-        if session is not self._sync or not session.in_transaction():
-            return
-        if self.writes or any(each is not self._rejected for each in _changed(session).values()):
+        is_open = session is self._sync and session.in_transaction()
+        if is_open and (self.has_written or _changed(session)):
             self._transaction.note_violation(_DISCARDED)
 
     def watch(self, session: Session, *, begins: bool) -> None:
         """Note the use of a session. Any other than the handler's must not keep changes."""
         if session is self._sync:
-            if begins:
-                self.writes = 0
-                self._rejected = None
+            self.has_written &= not begins
         elif session not in self._others and not others_allowed.get():
             self._others.add(session)
             before, expunge_all = {} if begins else _changed(session), session.expunge_all

@@ -15,7 +15,7 @@ from trypact._database.adapters.covered_engines import CoveredEngines
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
 from trypact._database.adapters.session_events import defer_commit_events
-from trypact._database.adapters.sql_text import is_write
+from trypact._database.adapters.sql_text import may_write
 from trypact._database.dialects.backend import READ_ONLY
 from trypact._database.dialects.postgresql import is_in_transaction
 from trypact._database.engine_connections import EngineConnections
@@ -24,7 +24,6 @@ from trypact._database.errors import (
     BEGIN_FIRST,
     ErrorClass,
     classify,
-    is_violation,
     may_be_outdated,
     not_a_connection,
 )
@@ -275,12 +274,7 @@ def _check_statement(connection: Connection, cursor: "DBAPICursor", text: str, *
 def _note_error(context: "ExceptionContext") -> None:
     error = context.sqlalchemy_exception
     if isinstance(error, DBAPIError) and (transaction := _transaction_of(context.connection)):
-        text = context.statement or ""
-        transaction.note_error(error, text)
-        is_rejected = is_violation(error) and is_write(text, is_mysql=transaction.backend.is_mysql)
-        execution = context.execution_context
-        if is_rejected and transaction.sessions and execution and not execution.executemany:
-            transaction.sessions.note_rejected_write(execution.invoked_statement)
+        transaction.note_error(error, context.statement or "")
 
 
 def _check_write(connection: Connection, text: str) -> None:
@@ -290,8 +284,8 @@ def _check_write(connection: Connection, text: str) -> None:
     if connection is not transaction.handle:
         if connection.engine in transaction.engines:
             transaction.check_other_statement(text)
-    elif transaction.sessions and is_write(text, is_mysql=transaction.backend.is_mysql):
-        transaction.sessions.writes += 1
+    elif transaction.sessions and may_write(text, is_mysql=transaction.is_mysql):
+        transaction.sessions.has_written = True
 
 
 @cache

@@ -26,9 +26,8 @@ class Backend:
     dialect: str
     # Without a server, there are no sockets, replicas, row locks or isolation levels.
     has_server = True
-    # MySQL has its own quotes and comments, its DDL commits the open transaction, and its temporary
-    # tables hide qualified names.
-    is_mysql = False
+    # Whether DDL commits the open transaction, and a temporary table hides a qualified name.
+    commits_ddl = False
     # Whether numbers are exact at any size. Otherwise they are floats, or integers of 64 bits.
     has_decimals = True
     has_update_returning = True

@@ -29,7 +29,7 @@ _SETTINGS = "SHOW VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait
 
 class MySql(Backend):
     dialect = "mysql"
-    is_mysql = True
+    commits_ddl = True
     has_update_returning = False
     has_variables = True
     ignores_case = True

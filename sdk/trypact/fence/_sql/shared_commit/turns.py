@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.adapters.guard import SqlConnection, SqlTransaction
-from trypact._database.adapters.sql_text import is_write, reads_clock
+from trypact._database.adapters.sql_text import may_write, reads_clock
 from trypact._database.time_limits import TOO_SLOW, TURN_MAX_MS
 from trypact.errors import ParticipantError
 from trypact.fence._sql.shared_commit.patterns import find_lasting_effect, sorted_by, words_of
@@ -153,7 +153,7 @@ class Turns:
     def _check_statement(self, text: str) -> None:
         if reads_clock(text):
             self._turn.reads_clock = True
-            if is_write(text):
+            if may_write(text, is_mysql=self._transaction.is_mysql):
                 self._tied_columns = self._scope.time_columns
         if names := find_lasting_effect(text) or self._scope.lasting_names & words_of(text):
             self._reject(
