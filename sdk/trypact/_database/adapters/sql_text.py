@@ -29,7 +29,21 @@ _QUOTED_IN_MYSQL = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 # The body of a trigger in SQLite, or of a function in PostgreSQL, whose END is no commit.
-_BODY = re.compile(r"(?is)\bCREATE\b[^;]*\bBEGIN\b.*?;\s*END\b")
+_BODY = re.compile(
+    r"""\b CREATE \s [\w\s]*? \b (?: TRIGGER | FUNCTION | PROCEDURE ) \b [^;]* \b BEGIN \s+
+    (?: ATOMIC (?! \s+ END \b ) | SELECT | INSERT | UPDATE | DELETE | REPLACE | WITH | VALUES ) \b
+    .*? ; \s* END \b""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+# In a block of MariaDB, these precede a statement without a semicolon.
+_BLOCK_OPENINGS = re.compile(
+    r"""^ (?: \s* (?: \w+ \s* : | BEGIN \s+ (?: NOT \s+ ATOMIC \b | (?! WORK \b ) (?= \w ) )
+    | (?: IF | ELSEIF | CASE | WHEN ) \b .*? \b THEN \b | (?: WHILE | FOR ) \b .*? \b DO \b
+    | DECLARE \s+ \w+ \s+ HANDLER \s+ FOR
+        (?: (?: \s+ | \s*,\s* ) (?: SQLSTATE [\w\s]* \? | NOT \s+ FOUND | \w+ \b ) )+? (?! \s* , )
+    | (?: ELSE | LOOP | REPEAT ) \b ) )+""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
 # After a parenthesis, a verb alone could also be a column or a function.
 _WRITE = re.compile(
     r"""\s* (?: INSERT | UPDATE | DELETE | MERGE | REPLACE | TRUNCATE | BEGIN \s+ IMMEDIATE
@@ -56,16 +70,24 @@ def without_strings(statement: str) -> str:
     return _QUOTED.sub(lambda it: it[0] if it[0][0] == '"' else without_quoted(it[0]), statement)
 
 
+def _split(statement: str, *, is_mysql: bool) -> list[str]:
+    """Return the statements that an SQL text runs, without their strings and comments."""
+    text = without_quoted(statement, is_mysql=is_mysql)
+    if is_mysql:
+        return [_BLOCK_OPENINGS.sub("", part) for part in text.split(";")]
+    return _BODY.sub("CREATE", text).split(";")
+
+
 @lru_cache(maxsize=256)
 def is_write(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether a statement of an SQL text changes rows, or takes SQLite's write lock."""
-    return any(map(_WRITE.match, without_quoted(statement, is_mysql=is_mysql).split(";")))
+    return any(map(_WRITE.match, _split(statement, is_mysql=is_mysql)))
 
 
 @lru_cache(maxsize=256)
 def may_write(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether an SQL text writes, or calls a procedure, whose effect the text does not show."""
-    parts = without_quoted(statement, is_mysql=is_mysql).split(";")
+    parts = _split(statement, is_mysql=is_mysql)
     return any(_WRITE.match(part) or _CALL.match(part) for part in parts)
 
 
@@ -75,9 +97,8 @@ def find_transaction_end(statement: str, *, is_mysql: bool = False) -> str | Non
 
     The text may have several statements, with semicolons between them.
     """
-    text = without_quoted(statement, is_mysql=is_mysql)
     pattern = _ENDS_IN_MYSQL if is_mysql else _ENDS
-    for part in _BODY.sub("CREATE", text).split(";"):
+    for part in _split(statement, is_mysql=is_mysql):
         if found := pattern.match(part):
             return found[1].upper()
     return None
