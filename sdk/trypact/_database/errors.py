@@ -18,17 +18,19 @@ _RETRYABLE = frozenset({"40001", "40P01", 1213, 1020})
 # intervention.
 _UNAVAILABLE_CLASSES = frozenset({"08", "53", "55", "57"})
 # MySQL: too many connections, Galera not ready, shutdown, network, lock wait timeout, interrupted,
-# killed, a lock with NOWAIT; a rejected login; 2000 to 2999 are the client library's errors.
+# killed, statement timeout, a lock with NOWAIT; a rejected login; 2000 to 2999 are the client
+# library's errors.
 _UNAVAILABLE_NUMBERS = frozenset(
-    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927, 3572}
+    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927, 1969, 3024, 3572}
     | {1044, 1045, 1049, 1129, 1130, 1698, *range(2000, 3000)}
 )
 # A write on a standby, or on a server with one of the settings for read-only transactions.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 # The server has ended a session that was idle for too long.
 _IDLE_TOO_LONG = frozenset({"25P03", 4031})
-_QUERY_CANCELED = "57014"
-_CANCELLED = frozenset({_QUERY_CANCELED, 1317})
+_CANCELLED = frozenset({"57014", 1317})
+# PostgreSQL, MariaDB and MySQL.
+_STATEMENT_TIMEOUTS = frozenset({"57014", 1969, 3024})
 # MongoDB reports a locked document as a conflict, without waiting for it.
 _LOCK_TIMEOUTS = frozenset({"55P03", 1205, 3572, "WriteConflict"})
 # With deadlocks, and SQLite's lock on the whole database.
@@ -97,19 +99,19 @@ def is_lock_timeout(error: Exception) -> bool:
     return _has_code(error, _LOCK_TIMEOUTS)
 
 
-def is_interruption(error: Exception, statement: str) -> bool:
+def is_interruption(error: Exception, statement: str, *, may_lock: bool) -> bool:
     """Whether a conflict, a lock timeout or a lost connection has kept a statement from its result.
 
-    The failure of a lock with NOWAIT and the timeout of a statement do not count, because the
-    application has requested them.
+    The failure of a lock with NOWAIT does not count, because the application has requested it. The
+    timeout of a statement counts only if it `may_lock`, because it may then have waited for a lock.
     """
     code = error_code(error)
     if code in _LOCK_TIMEOUTS:
         return not _NOWAIT.search(statement)
-    if code == _QUERY_CANCELED:
+    if code in _STATEMENT_TIMEOUTS:
         # PostgreSQL can report a lock timeout with these words if it fires between two waits.
-        # Only the text distinguishes that from a statement's timeout.
-        return "due to user request" in driver_message(error)
+        # Only the English text distinguishes that from a statement's timeout.
+        return may_lock or "due to user request" in driver_message(error)
     if not code:
         # The client library's own errors have no code.
         is_invalidated = getattr(error, "connection_invalidated", False)

@@ -102,7 +102,8 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Service]
 
 def test_fence_repeats_a_handler_that_has_caught_a_transient_error(service: Service) -> None:
     """The checks share one test, because most of its time is the setup of the database."""
-    for check in (deadlocks, completer, lock_timeout, lost_connection, raised_codes, refusals):
+    timeouts = (lock_timeout, statement_timeout)
+    for check in (deadlocks, completer, *timeouts, lost_connection, raised_codes, refusals):
         with connect(service.url) as run:
             run("UPDATE stock SET sellable = 10, frozen = 0 WHERE sku = 'a'")
             run("DELETE FROM trypact_fence")
@@ -141,6 +142,24 @@ def lock_timeout(service: Service, shop: Shop) -> None:
         # The handler has requested this error.
         answer = shop.run("try", service.handler(f"{statement} NOWAIT", Refuse("busy")))
         assert answer == Refused("busy")
+
+
+def statement_timeout(service: Service, shop: Shop) -> None:
+    def reserve(handle: Any) -> Any:
+        if service.is_postgres:
+            execute(handle, "SET LOCAL statement_timeout = 100")
+        return service.handler(limited)(handle)
+
+    with locked_row(service.url, "b") as statement:
+        # MariaDB reads the first comment, and MySQL the second.
+        limited = statement.replace(
+            "SELECT",
+            "/*M! SET STATEMENT max_statement_time = 0.02 FOR */ "
+            "SELECT /*+ MAX_EXECUTION_TIME(20) */",
+        )
+        with pytest.raises(FenceUnavailable, match=r"statement.(execution )?time"):
+            shop.run("try", reserve)
+    assert shop.status is None
 
 
 def lost_connection(service: Service, shop: Shop) -> None:

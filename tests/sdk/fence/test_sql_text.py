@@ -1,7 +1,7 @@
 """SQL statements that a handler in a batch must not run."""
 
 import pytest
-from trypact._database.adapters.sql_text import find_transaction_end, is_write
+from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock
 from trypact.fence._sql.shared_commit.patterns import find_lasting_effect, sorted_by
 
 
@@ -92,6 +92,22 @@ def test_find_transaction_end_reads_the_syntax_of_mysql(statement: str, words: s
 )
 def test_is_write_distinguishes_verbs_from_names_and_comments(statement: str, writes: bool) -> None:
     assert is_write(statement, is_mysql=True) == writes
+
+
+@pytest.mark.parametrize(
+    ("statement", "locks"),
+    [
+        ("UPDATE stock SET sold = 1", True),
+        ("CALL debit()", True),
+        ("SELECT * FROM stock FOR NO KEY UPDATE", True),
+        ("SELECT * FROM stock LOCK IN SHARE MODE", True),
+        ("SELECT 1; LOCK stock", True),
+        ("SELECT pg_advisory_xact_lock(1)", True),
+        ("SELECT lock, 'for update' FROM doors", False),
+    ],
+)
+def test_may_lock_finds_writes_and_requested_locks(statement: str, locks: bool) -> None:
+    assert may_lock(statement) == locks
 
 
 def test_find_transaction_end_does_not_join_two_comments() -> None:

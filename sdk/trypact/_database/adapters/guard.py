@@ -28,7 +28,7 @@ from trypact._call import (
     HID_DATABASE_ERROR,
     require_finished,
 )
-from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_write
+from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_interruption
@@ -275,7 +275,7 @@ class SqlTransaction(SqlConnection):
     def note_error(self, error: Exception, text: str) -> None:
         """Keep the error of a handler's statement if it is a reason to repeat the call."""
         self.has_failed_statement = True
-        if is_interruption(error, text):
+        if is_interruption(error, text, may_lock=may_lock(text, is_mysql=self.is_mysql)):
             self._interruptions.append(error)
 
     def _raise_interruption(self) -> None:

@@ -1,4 +1,4 @@
-"""Recognises SQL statements that end a transaction, write, or read its clock."""
+"""Recognises SQL statements that end a transaction, write, lock, or read its clock."""
 
 import re
 from functools import lru_cache
@@ -53,6 +53,11 @@ _WRITE = re.compile(
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 _CALL = re.compile(r"(?i)\s*CALL\b")
+_LOCK = re.compile(
+    r"""^ \s* LOCK \b | \b FOR \s+ (?: NO \s+ )? (?: KEY \s+ )? (?: UPDATE | SHARE ) \b
+    | \b LOCK \s+ IN \s+ SHARE \b | \b (?: pg_advisory_ (?:xact_)? lock \w* | GET_LOCK ) \s* \(""",
+    re.IGNORECASE | re.VERBOSE,
+)
 # A default of a key may be `now()`, so ON CONFLICT can depend on the clock too.
 _CLOCK = re.compile(
     r"(?i)\b(ON\s+CONFLICT|now|current_time(stamp)?|localtime(stamp)?|transaction_timestamp)\b"
@@ -89,6 +94,12 @@ def may_write(statement: str, *, is_mysql: bool = False) -> bool:
     """Whether an SQL text writes, or calls a procedure, whose effect the text does not show."""
     parts = _split(statement, is_mysql=is_mysql)
     return any(_WRITE.match(part) or _CALL.match(part) for part in parts)
+
+
+def may_lock(statement: str, *, is_mysql: bool = False) -> bool:
+    """Whether an SQL text may write, or requests a lock."""
+    parts = _split(statement, is_mysql=is_mysql)
+    return may_write(statement, is_mysql=is_mysql) or any(map(_LOCK.search, parts))
 
 
 @lru_cache(maxsize=256)
