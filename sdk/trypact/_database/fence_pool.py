@@ -7,7 +7,7 @@ docs/decisions/0061-a-check-rejects-only-what-it-knows.md has the alternatives.
 
 import os
 
-from sqlalchemy import Connection, Engine, Pool
+from sqlalchemy import Connection, Engine, Pool, QueuePool, StaticPool
 from sqlalchemy.pool import PoolProxiedConnection
 
 # An attribute of the application's pool: its _FencePool. Engines with other execution options thus
@@ -15,6 +15,18 @@ from sqlalchemy.pool import PoolProxiedConnection
 _FENCE_POOL = "trypact_fence_pool"
 # In the `info` of a connection: the number of listeners that have set it up.
 _LISTENERS = "trypact.connect_listeners"
+
+
+def requires_one_connection(engine: Engine) -> bool:
+    """Whether an application may rely on having only one connection, which forbids a second pool.
+
+    The connection of a StaticPool can have state that no listener sets up. On SQLite, a pool of one
+    connection serializes transactions, which could otherwise lose updates.
+    """
+    pool = engine.pool
+    if isinstance(pool, QueuePool) and engine.dialect.name == "sqlite":
+        return pool.size() == 1 and pool._max_overflow == 0  # noqa: SLF001
+    return isinstance(pool, StaticPool)
 
 
 def connect_in_fence_pool(engine: Engine) -> Connection:

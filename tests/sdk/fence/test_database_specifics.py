@@ -15,7 +15,6 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact._call import PENDING, IncomingCall, Ok
 from trypact._database.dialects import sqlite
-from trypact._database.fence_pool import connect_in_fence_pool
 from trypact._enums import Kind, Operation
 from trypact._protocol.limits import RESULT_BYTES_MAX
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
@@ -480,7 +479,7 @@ def test_sqlite_engine_restores_busy_timeout_after_a_long_wait_in_the_queue(
 def test_sqlite_fence_enables_full_synchronous_mode(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'shop.db'}", pool_size=1, max_overflow=0)
     shop = Shop(SqlAlchemyStock(engine))
-    with connect_in_fence_pool(engine) as connection:
+    with engine.connect() as connection:
         connection.exec_driver_sql("PRAGMA synchronous = OFF")
 
     def level(connection: Connection) -> bytes:

@@ -30,7 +30,7 @@ from trypact.fence._store import Work
 
 from tests.support.waiting import SECONDS_MAX
 
-ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.01}
+TWO_CONNECTIONS = {"pool_size": 2, "max_overflow": 0, "pool_timeout": 0.01}
 FORKING = """
 import os, sys
 from sqlalchemy import create_engine
@@ -86,7 +86,7 @@ def open_connections(engine: Engine) -> set[object]:
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
-    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", **ONE_CONNECTION)
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", **TWO_CONNECTIONS)
     yield engine
     engine.dispose()
 
@@ -98,7 +98,7 @@ def test_fence_has_its_own_connection_until_the_engine_is_disposed(
 ) -> None:
     create: Any = create_async_engine if is_async else sa.create_engine
     driver = "aiosqlite" if is_async else "pysqlite"
-    given = create(f"sqlite+{driver}:///{tmp_path}/shop.db", **ONE_CONNECTION)
+    given = create(f"sqlite+{driver}:///{tmp_path}/shop.db", **TWO_CONNECTIONS)
     engine = given.sync_engine if is_async else given
     sources = {
         "engine": given,
@@ -109,10 +109,10 @@ def test_fence_has_its_own_connection_until_the_engine_is_disposed(
     connections = open_connections(engine)
 
     def use_and_dispose() -> None:
-        with engine.connect():
+        with engine.connect(), engine.connect():
             SqlFence.create_tables(fence)
             in_handler(fence)
-        assert len(connections) == 2
+        assert len(connections) == 3
         engine.dispose()
         assert not connections
 
@@ -181,7 +181,27 @@ def test_fence_passes_a_failed_connection_to_the_listeners_of_errors(tmp_path: P
     assert len(errors) == 1
 
 
-@pytest.mark.parametrize(("pool", "idle"), [(sa.NullPool, 0), (sa.StaticPool, 2)])
+@pytest.mark.parametrize(
+    ("options", "is_shared"),
+    [
+        ({"poolclass": sa.StaticPool}, True),
+        ({"pool_size": 1, "max_overflow": 0}, True),
+        ({"pool_size": 1}, False),
+    ],
+)
+def test_fence_shares_the_only_connection_of_an_engine(
+    tmp_path: Path, options: dict[str, Any], is_shared: bool
+) -> None:
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", **options)
+
+    of_handler = in_handler(fence_of(engine))
+
+    with engine.connect() as own:
+        assert (driver_of(own) is of_handler) == is_shared
+    engine.dispose()
+
+
+@pytest.mark.parametrize(("pool", "idle"), [(sa.NullPool, 0), (sa.QueuePool, 2)])
 def test_fence_uses_the_pool_class_of_the_engine(tmp_path: Path, pool: Any, idle: int) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=pool)
     connections = open_connections(engine)

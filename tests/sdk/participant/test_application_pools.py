@@ -73,10 +73,10 @@ async def test_participant_and_client_need_no_thread_of_the_default_executor(
 async def test_caller_may_hold_the_last_connection_of_the_engine(
     world: World, client: trypact.Client, tmp_path: Path
 ) -> None:
-    bank = Bank(sqlite_engine(tmp_path / "small.db", pool_size=1, max_overflow=0))
+    bank = Bank(sqlite_engine(tmp_path / "small.db", pool_size=2, max_overflow=0))
 
     async with bank.participant.serve(coordinator=world.endpoint) as server:
         await server.wait_registered()
-        with bank.engine.connect():
+        with bank.engine.connect(), bank.engine.connect():
             assert (await client.execute("order", [FREEZE])).settled
     bank.engine.dispose()

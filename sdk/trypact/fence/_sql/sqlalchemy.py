@@ -9,6 +9,7 @@ from trypact._clock import now_us
 from trypact._database.adapters.guard import SqlTransaction
 from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.engine_connections import EngineConnections
+from trypact._database.fence_pool import requires_one_connection
 from trypact._database.time_limits import TimeLimits
 from trypact.fence._sql.engines import is_in_memory, require_file
 from trypact.fence._sql.fence import SqlFence
@@ -58,7 +59,7 @@ class _FenceDatabase(SqlAlchemyDatabase):
     def __init__(self, source: "SyncSource | AsyncSource") -> None:
         super().__init__(source)
         # In memory, a second pool would create the fence's table in a second database.
-        if not is_in_memory(self.engine.url):
+        if not is_in_memory(self.engine.url) and not requires_one_connection(self.engine):
             self._connect = EngineConnections(self.engine, uses_fence_pool=True).connect
 
     def begin(  # type: ignore[override]
