@@ -52,7 +52,8 @@ def move(connection: Connection, source: str, target: str, n: int) -> bool:
 
 
 async def main(url: str, quantity: int) -> None:
-    # In a service, give the fence a pool that no request uses: PsycopgFence(fence_pool.connection).
+    # In a service, give the fence a pool that no request uses, and let it check the other pool:
+    # PsycopgFence(fence_pool.connection, application_pool=pool).
     fence = PsycopgFence(lambda: psycopg.connect(url, connect_timeout=3))
     fence.create_tables()
     with psycopg.connect(url) as connection:

@@ -39,6 +39,7 @@ blocking: Any = redis.Redis()
             lambda: fences.AsyncSqlAlchemyFence(engine),
             "engine: allowed: an engine from `create_async_engine`",
         ),
+        (lambda: fences.PsycopgFence(print, application_pool=""), "application_pool: is a str"),
         (lambda: fences.PsycopgFence("postgresql://"), "connect: is a str; allowed: a function"),
         (
             lambda: fences.RedisFence("redis://"),

@@ -23,7 +23,7 @@ from trypact import new_xid
 from trypact._call import IncomingCall, Ok
 from trypact._database.fence_pool import connect_in_fence_pool
 from trypact._enums import Kind, Operation
-from trypact.errors import FenceUnavailable
+from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, SqlAlchemyFence
 from trypact.fence._sql.fence import SqlFence
 from trypact.fence._store import Work
@@ -260,6 +260,25 @@ def test_forked_child_neither_uses_nor_closes_the_connections_of_its_parent(
     url = postgres_address.replace("postgresql:", "postgresql+psycopg:")
 
     subprocess.run([sys.executable, "-c", FORKING, url], check=True, timeout=SECONDS_MAX)
+
+
+def test_psycopg_fence_rejects_a_write_through_the_applications_pool(postgres_address: str) -> None:
+    def send(statement: str) -> int:
+        with pool.connection() as connection:
+            return connection.execute(statement).rowcount
+
+    with (
+        ConnectionPool(postgres_address, min_size=1) as pool,
+        ConnectionPool(postgres_address, min_size=1) as fence_pool,
+    ):
+        fence = PsycopgFence(fence_pool.connection, application_pool=pool)
+        fence.create_tables()
+        send("CREATE TABLE debits (amount int)")
+
+        with pytest.raises(ParticipantError, match="writes on another connection"):
+            in_handler(fence, lambda _: send("INSERT INTO debits VALUES (1)"))
+
+        assert in_handler(fence, lambda _: send("SELECT * FROM debits")) == 0
 
 
 def test_timeout_of_a_psycopg_pool_names_the_remedy(postgres_address: str) -> None:

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 import psycopg
@@ -51,10 +51,11 @@ _pools_lock = threading.Lock()
 class PsycopgDatabase(SqlDatabase):
     """The database of the connections that a function provides."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: Connect, application_pool: "ConnectionPool | None") -> None:
         super().__init__(dialect_named("postgresql", "psycopg"))
         self._monitor = DeadlineMonitor(self.backend)
         self._connect = connect
+        self._application_pool = application_pool
 
     @contextmanager
     def begin(
@@ -62,7 +63,7 @@ class PsycopgDatabase(SqlDatabase):
     ) -> Iterator[SqlTransaction]:
         # The driver's own BEGIN has the connection's isolation level.
         with self._connection(limits, autocommit=False) as connection:
-            transaction = PsycopgTransaction(connection)
+            transaction = PsycopgTransaction(connection, self._application_pool)
             if read_committed:
                 transaction.defer(SET_READ_COMMITTED)
             try:
@@ -131,8 +132,11 @@ class PsycopgTransaction(SqlTransaction):
 
     handle: Connection[object]
 
-    def __init__(self, connection: Connection[object]) -> None:
+    def __init__(
+        self, connection: Connection[object], application_pool: "ConnectionPool | None" = None
+    ) -> None:
         super().__init__(connection, dialect_named("postgresql", "psycopg"), SYNC_PSYCOPG)
+        self._application_pool = application_pool
 
     @property
     def driver_connection(self) -> Connection[object]:
@@ -148,9 +152,13 @@ class PsycopgTransaction(SqlTransaction):
         # The connection's own cursors may have other placeholders.
         return Cursor(self.handle, row_factory=tuple_row)
 
-    def _watched(self) -> AbstractContextManager[None]:
-        pool = getattr(self.handle, "_pool", None)
-        return nullcontext() if pool is None else _watched_pool(pool)
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        with ExitStack() as watches:
+            for pool in (getattr(self.handle, "_pool", None), self._application_pool):
+                if pool is not None:
+                    watches.enter_context(_watched_pool(pool))
+            yield
 
     def _problem(self) -> str:
         return HID_DATABASE_ERROR if self.handle.closed else ""
@@ -164,7 +172,7 @@ class PsycopgTransaction(SqlTransaction):
 
 
 class _PoolWatch:
-    """Checks the statements on the further connections that handlers take from a fence's pool.
+    """Checks the statements on the further connections that handlers take from a pool.
 
     A pool has no hook for this, so its methods are wrapped while any handler runs.
     """

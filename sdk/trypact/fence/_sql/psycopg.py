@@ -2,15 +2,19 @@
 
 from collections.abc import Callable
 from inspect import isasyncgenfunction, iscoroutinefunction, unwrap
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from psycopg import Connection
 from sqlalchemy import MetaData
 
 from trypact._clock import now_us
 from trypact._database.adapters.psycopg import Connect, PsycopgDatabase
+from trypact._database.loaded_types import is_loaded_type
 from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.table import fence_table
+
+if TYPE_CHECKING:
+    from psycopg_pool import ConnectionPool
 
 
 class PsycopgFence(SqlFence[Connection[Any]]):
@@ -22,6 +26,8 @@ class PsycopgFence(SqlFence[Connection[Any]]):
         connect: returns a context manager that provides a connection for one call, for example the
             `connection` method of a `psycopg_pool.ConnectionPool` that only the fence uses, or
             `lambda: psycopg.connect(url)`. Concurrent calls need separate connections.
+        application_pool: the `ConnectionPool` that your other code uses. The fence rejects a
+            handler's writes through this pool, because no rollback would undo them.
         table: the name of the fence's table, optionally with its schema.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -39,6 +45,7 @@ class PsycopgFence(SqlFence[Connection[Any]]):
         self,
         connect: Connect,
         *,
+        application_pool: "ConnectionPool[Any] | None" = None,
         table: str = "trypact_fence",
         now: Callable[[], int] = now_us,
     ) -> None:
@@ -52,4 +59,11 @@ class PsycopgFence(SqlFence[Connection[Any]]):
                 "connect: returns async connections; allowed: a function that returns a "
                 "psycopg.Connection, or an AsyncSqlAlchemyFence"
             )
-        super().__init__(PsycopgDatabase(connect), fence_table(MetaData(), table), now=now)
+        is_pool = is_loaded_type(application_pool, "psycopg_pool", "ConnectionPool")
+        if application_pool is not None and not is_pool:
+            raise TypeError(
+                f"application_pool: is a {type(application_pool).__name__}; allowed: a "
+                "psycopg_pool.ConnectionPool"
+            )
+        database = PsycopgDatabase(connect, application_pool)
+        super().__init__(database, fence_table(MetaData(), table), now=now)
