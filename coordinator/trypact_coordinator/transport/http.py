@@ -56,8 +56,8 @@ _CHECK_TIMEOUT_S = 1.0
 _LOG_AGAIN_S = 120.0
 _HEADERS = {"user-agent": "trypact", "accept": http_wire.JSON, "accept-encoding": "identity"}
 _TIMED_OUT = Unknown(
-    "no answer within the call's timeout; if its web workers all wait for transactions, serve the "
-    "participant in a process of its own",
+    "no answer within the call's timeout; the participant may be slow, or have no free worker or "
+    "connection",
     Failure.TIMED_OUT,
 )
 _CLOSED = Unknown("the coordinator has closed the connection")

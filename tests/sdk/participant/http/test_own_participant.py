@@ -189,7 +189,7 @@ async def test_flask_under_gunicorn_registers_each_worker_and_serves_a_waiting_v
 
 
 @pytest.mark.real_time
-async def test_django_view_gets_the_remedy_when_it_waits_on_the_last_worker(
+async def test_django_view_gets_the_cause_when_it_waits_on_the_last_worker(
     site: Site, shop: Shop
 ) -> None:
     server = shop.gunicorn(DJANGO.format("wsgi"))
@@ -198,7 +198,7 @@ async def test_django_view_gets_the_remedy_when_it_waits_on_the_last_worker(
 
     (answer,) = (await shop.order("brief")).values()
 
-    assert "serve the participant in a process of its own" in answer
+    assert "no free worker" in answer
     await expect_clean_stop(site, shop, server)
 
 
