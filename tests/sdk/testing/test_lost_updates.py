@@ -175,6 +175,7 @@ def assert_not_checked(result: CaseResult, advice: str) -> None:
     ],
     ids=["accounts", "amounts", "amounts beside a count", "checksum"],
 )
+@pytest.mark.soak
 async def test_case_is_not_checked_when_the_inputs_hide_a_lost_update(
     engine: Engine, varied: str, query: str, advice: str
 ) -> None:
@@ -198,15 +199,17 @@ async def test_case_is_not_checked_when_the_participant_has_one_connection(engin
     assert_not_checked(result, "two calls at the same time")
 
 
+@pytest.mark.soak
 async def test_case_passes_different_orders_for_one_locked_row(engine: Engine) -> None:
     assert (await delivery_case(engine, credit_locked, "order")).status is CaseStatus.PASSED
 
 
 @pytest.mark.parametrize(
     ("credit", "message"),
-    [(credit_unlocked, LOST_UPDATE), pytest.param(credit_locked, "", marks=pytest.mark.soak)],
+    [(credit_unlocked, LOST_UPDATE), (credit_locked, "")],
     ids=["early unlock", "row lock"],
 )
+@pytest.mark.soak
 async def test_case_judges_a_handler_that_outlasts_the_shortest_slow_commit(
     engine: Engine, credit: Callable[..., None], message: str
 ) -> None:
