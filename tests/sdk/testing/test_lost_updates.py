@@ -24,7 +24,7 @@ from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES
 from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
-from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
 from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
@@ -250,3 +250,42 @@ async def test_served_counter_needs_no_waiver_for_empty_operations_or_sqlite(
     assert (report.failed, report.unwaived) == ((), ("refused-payload", "restart"))
     assert statuses["atomicity"] is CaseStatus.PASSED
     assert statuses[empty] is CaseStatus.NOT_APPLICABLE
+
+
+# ---------------------------------------------------------------- few open branches
+
+
+async def report_of_seats(engine: Engine, seats: int, *operations: str) -> Report:
+    """Look for lost updates in an action with few seats, whose Confirm does not lock its row."""
+
+    class Book:
+        try_ = trypact.statement(
+            f"UPDATE purse SET cents = cents - 1 WHERE id = 0 AND cents > {999 - seats}",
+            refuse="taken",
+        )
+        confirm = staticmethod(credit_unlocked)
+        cancel = trypact.statement("UPDATE purse SET cents = cents + 1 WHERE id = 0")
+
+    bank = bank_on(engine)
+    bank.tcc("credit", request=Credit, handler=Book)
+    target = LocalTarget(lambda: bank)
+    cases = [case for case in CASES if case.name.removeprefix("lost-update-in-") in operations]
+    try:
+        return await run_cases(target, credit_action(engine, Kind.TCC), cases)
+    finally:
+        await target.close()
+
+
+@pytest.mark.soak
+async def test_case_finds_a_lost_confirm_with_19_open_branches(engine: Engine) -> None:
+    (result,) = (await report_of_seats(engine, 19, "confirm")).results
+
+    assert result.message == LOST_UPDATE
+
+
+async def test_confirm_and_cancel_of_one_seat_do_not_need_the_waiver_of_the_try(
+    engine: Engine,
+) -> None:
+    report = await report_of_seats(engine, 1, "confirm", "cancel")
+
+    assert [result.unchecked for result in report.results] == [("open-branches",)] * 2

@@ -69,6 +69,7 @@ WAIVERS = (
     "cancel",
     "external-effects",
     "lost-updates",
+    "open-branches",
     "decimal-places",
     "shared-commit",
 )

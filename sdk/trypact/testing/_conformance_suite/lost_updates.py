@@ -27,15 +27,23 @@ from trypact.testing._conformance_suite.case_run import (
     NotChecked,
     is_unanswered,
 )
-from trypact.testing._conformance_suite.overlap import PAIRS_MAX, WAIVER, Overlap, known_obstacle
+from trypact.testing._conformance_suite.overlap import (
+    PAIRS,
+    PAIRS_MAX,
+    WAIVER,
+    Overlap,
+    known_obstacle,
+)
 from trypact.testing._conformance_suite.state_numbers import common_steps, rounded_changes
 
 # The calls of a burst and of a pair, and the lone calls that are measured before them.
 CALLS = 6
 _PAIR = 2
 _MEASURED_CALLS = 2
-# The most branches that `_count` needs.
-_COUNTED_MAX = _MEASURED_CALLS + PAIRS_MAX * _PAIR + 2 * CALLS
+# The branches that `_count` needs: beside its pairs, if no pair is late, and at most.
+_UNPAIRED = _MEASURED_CALLS + 2 * CALLS
+_COUNTED_MIN = _UNPAIRED + PAIRS * _PAIR
+_COUNTED_MAX = _UNPAIRED + PAIRS_MAX * _PAIR
 
 LOST_UPDATE = (
     "Calls of different branches ran at the same time, and an update was lost. The fence commits "
@@ -46,8 +54,9 @@ LOST_UPDATE = (
     "rollback; see docs/how-to/fences.md#locks-and-caches."
 )
 TOO_FEW = (
-    f"supply a payload and data with which the action accepts {_COUNTED_MAX + 1} open branches"
+    f"supply a payload and data with which the action accepts {_COUNTED_MIN + 1} open branches"
 )
+_TOO_FEW_TO_FINISH = f"{TOO_FEW}, or waive this if a row never has so many, as with a seat"
 NO_COUNTER = (
     "supply payloads with one amount, and a probe with a number that each call changes by the same "
     "step, without checksums, ids or timestamps"
@@ -119,8 +128,10 @@ async def lost_update_in_confirm(case: CaseRun) -> None:
     """Concurrent Confirms of different branches all take effect."""
     case.require_visible(Operation.CONFIRM)
     # At least one branch is cancelled, so that the case does not use up a limited stock.
-    unused = iter(await _open_at_least(case, _COUNTED_MAX + 1, _COUNTED_MAX + 1))
-    overlap, changes = await _count(case, Operation.CONFIRM, unused)
+    branches = await _open_at_least(case, _COUNTED_MIN + 1, _COUNTED_MAX + 1)
+    pairs_max = (len(branches) - 1 - _UNPAIRED) // _PAIR
+    unused = iter(branches)
+    overlap, changes = await _count(case, Operation.CONFIRM, unused, pairs_max)
     await succeed_in_turn(case, Operation.CANCEL, list(unused))
     _judge_counts(case, overlap, changes)
 
@@ -142,7 +153,7 @@ def _rounds(case: CaseRun, operation: Operation, overlap: Overlap) -> Iterator[t
 
 
 async def _count(
-    case: CaseRun, operation: Operation, unused: Iterator[Branch]
+    case: CaseRun, operation: Operation, unused: Iterator[Branch], pairs_max: int = PAIRS_MAX
 ) -> tuple[Overlap, list[_Change]]:
     """Observe an operation that no other undoes: in lone calls, in rounds, and alone again."""
     initial = await case.business_state()
@@ -157,7 +168,7 @@ async def _count(
     measured = list(islice(unused, _MEASURED_CALLS))
     for branch in measured:
         await observe([branch], send_plainly)
-    overlap = Overlap(case, operation, measured[0])
+    overlap = Overlap(case, operation, measured[0], pairs_max)
     for calls, send in _rounds(case, operation, overlap):
         await observe(list(islice(unused, calls)), send)
     for branch in islice(unused, CALLS):
@@ -226,7 +237,8 @@ async def _open_at_least(case: CaseRun, needed: int, wanted: int) -> list[Branch
     branches = await open_branches(case, wanted)
     if len(branches) < needed:
         await succeed_in_turn(case, Operation.CANCEL, branches)
-        raise known_obstacle(case) or NotChecked(TOO_FEW, WAIVER)
+        # The waiver is not that of the Try, which can lose an update even with a single seat.
+        raise known_obstacle(case) or NotChecked(_TOO_FEW_TO_FINISH, "open-branches")
     return branches
 
 

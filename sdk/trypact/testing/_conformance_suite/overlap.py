@@ -45,6 +45,7 @@ _NO_OVERLAP = (
     "supply a participant that runs two calls at the same time, with several workers and "
     f"connections, and that answers a call within {SLOW_COMMIT_MS_MAX / 2_000:g} s"
 )
+_NO_SPARE_PAIR = "supply data for more open branches, so that late calls can be replaced"
 _OTHER_ROWS = (
     "supply payloads that all change the same row, because these calls did not wait for each other"
 )
@@ -65,13 +66,17 @@ class Overlap:
         case: the running case.
         operation: the operation of the pairs.
         finished: a branch for which this operation has already run.
+        pairs_max: the most pairs for which the case has branches.
     """
 
-    def __init__(self, case: CaseRun, operation: Operation, finished: Branch) -> None:
+    def __init__(
+        self, case: CaseRun, operation: Operation, finished: Branch, pairs_max: int = PAIRS_MAX
+    ) -> None:
         self._case = case
         self._operation = operation
         self._finished = finished
         self._wait_ms = case.slow_commit_ms(operation)
+        self._pairs_max = pairs_max
         self._sent = 0
         self._overlapped = 0
         # The reason why no further pair can show a lost update.
@@ -80,14 +85,14 @@ class Overlap:
     @property
     def needs_pair(self) -> bool:
         """Whether the case must send another pair."""
-        return not self._obstacle and self._overlapped < PAIRS and self._sent < PAIRS_MAX
+        return not self._obstacle and self._overlapped < PAIRS and self._sent < self._pairs_max
 
     def require(self) -> None:
         """Raise NotChecked or NotApplicable unless the pairs could have shown a lost update."""
         if self._obstacle:
             raise self._obstacle
         if self._overlapped < PAIRS:
-            raise NotChecked(_NO_OVERLAP, WAIVER)
+            raise NotChecked(_NO_OVERLAP if self._sent == PAIRS_MAX else _NO_SPARE_PAIR, WAIVER)
 
     async def send(self, pair: Sequence[Branch]) -> list[Answer]:
         """Send the calls of two branches once, and return their answers."""
