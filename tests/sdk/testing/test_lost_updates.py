@@ -182,6 +182,20 @@ async def test_case_is_not_checked_when_the_inputs_hide_a_lost_update(
     assert_not_checked(await delivery_case(engine, credit_unlocked, varied, query), advice)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("delay_s", [0.12, 0.4])
+async def test_case_does_not_take_late_answers_for_lock_waits(
+    engine: Engine, delay_s: float
+) -> None:
+    def credit(call: trypact.Call[Credit], connection: Connection) -> None:
+        is_second_of_pair = call.branch_id in ("b4", "b6")
+        if is_second_of_pair:
+            time.sleep(delay_s)  # noqa: TID251 (the late answer is the subject of the test)
+        credit_unlocked(call, connection)
+
+    assert_not_checked(await delivery_case(engine, credit, "id"), "the same row")
+
+
 async def test_case_is_not_checked_on_sqlite(tmp_path: Path) -> None:
     engine = sqlite_engine(tmp_path / "bank.db")
     result = await delivery_case(engine, credit_unlocked)

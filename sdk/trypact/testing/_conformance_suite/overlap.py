@@ -7,6 +7,10 @@ calls during the wait, which a single worker or a single connection does not.
 
 The wait is derived from the measured calls. If an answer is late, as on a busy machine, the pair
 does not count, and the next pair gets a longer wait.
+
+Calls with different payloads must also wait for each other, which shows that they share a row. A
+late answer looks the same, but only the wait for a lock grows with the slow commit. So the second
+answer must follow the first by about one wait, in pairs whose waits differ.
 """
 
 import asyncio
@@ -35,6 +39,9 @@ _SECOND_SENT_AT = 1 / 3
 _REPETITION_ANSWERED_BY = 2 / 3
 _SECOND_SENT_BY = 1 / 2
 _FIRST_ANSWERED_BY = 3 / 2
+_SECOND_FOLLOWS_WITHIN = 3 / 2
+# The factor between the waits of pairs with different payloads, so that no one delay fits both.
+_WAIT_GROWTH = 3
 
 _ON_SQLITE = "supply production's kind of database, because SQLite runs one writer at a time"
 _NO_WAIT = (
@@ -123,6 +130,7 @@ class Overlap:
             and isinstance(repetition.answer, Ok | Refused)
             and repetition.answered_at < _REPETITION_ANSWERED_BY
             and second.sent_at < _SECOND_SENT_BY
+            and (is_alike or second.answered_at - first.answered_at < _SECOND_FOLLOWS_WITHIN)
         )
         # Calls that need the same row spend their two waits one after the other.
         waits_in_turn = 2
@@ -134,6 +142,8 @@ class Overlap:
             self._obstacle = NotChecked(_OTHER_ROWS, WAIVER)
         elif is_on_schedule:
             self._overlapped += 1
+            if not is_alike:
+                self._wait_ms = bounded_slow_commit_ms(_WAIT_GROWTH * self._wait_ms)
         else:
             factor = max(2, CALLS_PER_SLOW_COMMIT * (first.answered_at - 1))
             self._wait_ms = bounded_slow_commit_ms(factor * self._wait_ms)
