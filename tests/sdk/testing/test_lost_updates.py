@@ -25,7 +25,7 @@ from trypact.testing._conformance_suite.cases import CASES
 from trypact.testing._conformance_suite.http_target import HttpTarget
 from trypact.testing._conformance_suite.lost_updates import LOST_UPDATE
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, Report
-from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
+from trypact.testing._conformance_suite.target import Description, LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
 
@@ -264,6 +264,44 @@ async def test_served_counter_needs_no_waiver_for_empty_operations_or_sqlite(
     assert (report.failed, report.unwaived) == ((), ("refused-payload", "restart"))
     assert statuses["atomicity"] is CaseStatus.PASSED
     assert statuses[empty] is CaseStatus.NOT_APPLICABLE
+
+
+@pytest.mark.parametrize("front", ["grpc", "http"])
+@pytest.mark.parametrize(
+    ("failures", "failed", "unwaived"),
+    [(1, (), ()), (3, ("inspect-branches",), ("confirm",))],
+    ids=["once", "always"],
+)
+async def test_failed_request_for_the_description_is_repeated_and_then_reported(
+    tmp_path: Path, front: str, failures: int, failed: tuple[str, ...], unwaived: tuple[str, ...]
+) -> None:
+    engine = sqlite_engine(tmp_path / "bank.db")
+    bank = bank_on(engine)
+    handler = counter.take("purse", key="id", column="cents", amount="cents")
+    bank.tcc("credit", request=Credit, handler=handler)
+    # The participant answers with an error if a request names another participant.
+    wrong_actions = iter(["other.credit"] * failures)
+
+    class OverGrpc(RemoteTarget):
+        async def describe(self, action: str, kind: Kind) -> Description:
+            return await super().describe(next(wrong_actions, action), kind)
+
+    class OverHttp(HttpTarget):
+        async def describe(self, action: str, kind: Kind) -> Description:
+            return await super().describe(next(wrong_actions, action), kind)
+
+    cases = [case for case in CASES if case.name in ("atomicity", "inspect-branches")]
+    async with AsyncExitStack() as stack:
+        stack.callback(engine.dispose)
+        target: Target
+        if front == "grpc":
+            target = OverGrpc((await stack.enter_async_context(bank.serve())).endpoint)
+        else:
+            target = OverHttp(await stack.enter_async_context(served(bank)), key_of(SECRET))
+        stack.push_async_callback(target.close)
+        report = await run_cases(target, credit_action(engine, Kind.TCC), cases)
+
+    assert (report.failed, report.unwaived) == (failed, unwaived)
 
 
 # ---------------------------------------------------------------- few open branches

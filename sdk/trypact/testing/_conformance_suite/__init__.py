@@ -7,6 +7,7 @@ reordered, concurrent and late calls. The command `trypact conformance ADDRESS A
 against a participant in any language.
 """
 
+import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -27,12 +28,14 @@ from trypact.testing._conformance_suite.case_run import (
 )
 from trypact.testing._conformance_suite.cases import CASES, Case
 from trypact.testing._conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
-from trypact.testing._conformance_suite.target import LocalTarget, Target
+from trypact.testing._conformance_suite.target import Description, LocalTarget, Target
 from trypact.testing._log_folding import folded_log
 from trypact.testing._probes import read
 
 # If one of these cases fails, the later cases do not run.
 _PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
+# The delays before the repetitions of a failed request for the description.
+_DESCRIBE_DELAYS_S = (0.05, 0.25)
 
 
 async def conformance(
@@ -138,7 +141,7 @@ async def run_cases(
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
     await target.wait_ready(subject.request_timeout)
-    description = await target.describe(subject.action, subject.kind)
+    description = await _describe(target, subject)
     findings = Findings(description)
     results: list[CaseResult] = []
     obstacle = ""
@@ -153,6 +156,16 @@ async def run_cases(
         frozenset(subject.waived),
         needs_production_database=description.is_on_sqlite and not description.counter_operations,
     )
+
+
+async def _describe(target: Target, subject: ActionUnderTest) -> Description:
+    """Request the action's description. A lasting error fails the case `inspect-branches`."""
+    for delay_s in _DESCRIBE_DELAYS_S:
+        description = await target.describe(subject.action, subject.kind)
+        if not description.error:
+            return description
+        await asyncio.sleep(delay_s)
+    return await target.describe(subject.action, subject.kind)
 
 
 async def _run(case: Case, run: CaseRun, obstacle: str) -> CaseResult:

@@ -482,6 +482,13 @@ async def inspect_branches(case: CaseRun) -> None:
         await case.expect_state(before, "Inspect had an effect.")
 
     await expect()
+    if error := case.findings.description.error:
+        case.trace.append(f"Inspect with `shared_commits_of` failed before the first case: {error}")
+        raise Failed(
+            "The suite could not read whether the action is a counter or shares commits, so this "
+            "report may lack cases and demand needless waivers. Run it again when the participant "
+            "is ready. Inspect must answer that field, or ignore it."
+        )
     if case.subject.kind in _DELIVERIES:
         await case.expect_ok(DELIVER, branch, DELIVER_MUST)
         await expect(FenceStatus.DELIVERED)

@@ -23,6 +23,7 @@ from trypact.testing._conformance_suite.target import (
     Description,
     Unreachable,
     empty_query,
+    missing_description,
 )
 from trypact.v1 import participant_pb2
 
@@ -103,13 +104,14 @@ class HttpTarget:
         return inspection.page_of_response(query, response, now_us() / 1e6)
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        """Return the participant's description of an action, which is empty after an error."""
-        fields = json.loads(inspection.body_of(empty_query(action), round(CALL_TIMEOUT_S * 1000)))
+        """Return the participant's description of an action. Never raises."""
+        query = empty_query(action)
+        fields = json.loads(inspection.body_of(query, round(CALL_TIMEOUT_S * 1000)))
         data = json.dumps({**fields, "shared_commits_of": {"name": action, "kind": kind}}).encode()
         headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
-            return Description()
+            return missing_description(response)
         try:
             described = json.loads(response.body)
             return Description(
@@ -118,7 +120,7 @@ class HttpTarget:
                 described.get("is_on_sqlite", False),
             )
         except (ValueError, TypeError, KeyError):
-            return Description()
+            return missing_description(inspection.page_of_response(query, response, now_us() / 1e6))
 
     async def _post(
         self, data: bytes, headers: dict[str, str], body_bytes_max: int

@@ -50,6 +50,8 @@ class Description(NamedTuple):
     # The operations that change the row of a counter; none for other actions.
     counter_operations: Collection[Operation] = ()
     is_on_sqlite: bool = False
+    # Why the request has failed, in which case the other fields are unknown.
+    error: str = ""
 
     def is_empty(self, operation: Operation) -> bool:
         """Whether the action is a counter that writes nothing in an operation."""
@@ -64,6 +66,13 @@ def _description_of(response: participant_pb2.InspectResponse) -> Description:
     )
 
 
+def missing_description(answer: FencePage | Unknown) -> Description:
+    """Convert an answer without a description, which is an error only if Inspect has failed."""
+    if isinstance(answer, Unknown) and answer.failure is not Failure.NO_HANDLER:
+        return Description(error=answer.error or "no reason")
+    return Description()
+
+
 class Target(Protocol):
     """A participant that can be called like the coordinator does."""
 
@@ -76,7 +85,7 @@ class Target(Protocol):
         ...
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        """Return the participant's description of an action, which is empty after an error."""
+        """Return the participant's description of an action. Never raises."""
         ...
 
     async def wait_ready(self, seconds: float) -> None:
@@ -124,13 +133,17 @@ class RemoteTarget:
             return wire.from_exception(error)
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        request = inspection.request_of(empty_query(action))
+        query = empty_query(action)
+        request = inspection.request_of(query)
         request.shared_commits_of.name = action
         request.shared_commits_of.kind = kind.wire
         try:
             response = await self._stub.Inspect(request, timeout=CALL_TIMEOUT_S)
-        except grpc.aio.AioRpcError:
-            return Description()
+        except grpc.aio.AioRpcError as error:
+            return missing_description(wire.from_exception(error))
+        if response.HasField("error"):
+            failure = inspection.page_of_message(query, response.SerializeToString())
+            return missing_description(failure)
         return _description_of(response)
 
     async def wait_ready(self, seconds: float) -> None:
