@@ -102,7 +102,7 @@ class NotServed(Failed):
 
 
 class NotApplicable(Exception):
-    """The action cannot have the fault of the case, so it needs no waiver. The message says why."""
+    """The action does not show the feature that the case tests. The message names the feature."""
 
 
 class NotChecked(Exception):

@@ -14,9 +14,10 @@ class CaseStatus(StrEnum):
     # The case could have failed with the given inputs, and did not.
     PASSED = "passed"
     FAILED = "failed"
-    # The action cannot have the fault that the case looks for.
+    # The case concerns a feature that neither the action's description nor its payloads and answers
+    # show, such as a pending Try. The suite cannot find out whether other payloads would show it.
     NOT_APPLICABLE = "not applicable"
-    # The case could not have found its fault with the given inputs, so it needs a waiver.
+    # The case concerns the action, but could not have found its fault, so it needs a waiver.
     NOT_CHECKED = "not checked"
 
 
