@@ -332,7 +332,8 @@ async def _serve_until_signal(server: ParticipantServer) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     async with server:
-        logger.info("%s is served at %s", server.instance, server.endpoint)
+        name = "the participant" if server.instance == server.endpoint else server.instance
+        logger.info("%s is served at %s", name, server.endpoint)
         await stop.wait()
 
 

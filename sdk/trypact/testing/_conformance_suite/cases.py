@@ -405,6 +405,8 @@ async def declined_try(case: CaseRun) -> None:
         await case.expect_state(before, "Cancel did not undo the effects of the pending Try.")
     elif subject.decline or subject.pending_payload:
         raise Failed("Try did not return PENDING. Pass a pending payload for which it does.")
+    elif case.findings.description.counter_operations:
+        raise NotApplicable("the Try of a counter is never pending")
     else:
         raise NotApplicable("the Try did not return PENDING; if it can, supply a pending payload")
     if not (subject.decline and is_visible):

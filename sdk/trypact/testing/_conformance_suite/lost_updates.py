@@ -81,7 +81,9 @@ class _Change(NamedTuple):
 async def lost_update_in_try(case: CaseRun) -> None:
     """Concurrent Tries of different branches all take effect."""
     case.require_visible(Operation.TRY)
-    before, control = await case.business_state(), new_branches(case, CALLS)
+    before = await case.business_state()
+    # Each pair repeats one of these calls, so the trace needs other ids for them.
+    control = [case.branch(f"earlier{number + 1}") for number in range(CALLS)]
     in_turn = [await case.call(Operation.TRY, branch) for branch in control]
     limit = sum(not isinstance(answer, Refused) for answer in in_turn)
     await succeed_in_turn(case, Operation.CANCEL, control)
