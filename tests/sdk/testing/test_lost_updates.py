@@ -240,7 +240,10 @@ async def test_case_judges_a_handler_that_outlasts_the_shortest_slow_commit(
 
 @pytest.mark.parametrize(
     ("front", "declare", "empty"),
-    [("grpc", counter.take, "duplicate-confirm"), ("http", counter.add, "duplicate-cancel")],
+    [
+        pytest.param("grpc", counter.take, "duplicate-confirm", marks=pytest.mark.soak),
+        ("http", counter.add, "duplicate-cancel"),
+    ],
 )
 @pytest.mark.long
 async def test_served_counter_needs_no_waiver_for_empty_operations_or_sqlite(
