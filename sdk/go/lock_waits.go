@@ -41,6 +41,8 @@ type lockWaits struct {
 	running    int // waiters
 	shortUntil time.Time
 	probeAt    time.Time
+	// Only one call at a time has an extended limit, because it may be waiting for a locked row.
+	extension sync.Mutex
 }
 
 // pattern has the leaves that the payloads of consecutive lock timeouts of one handler share.

@@ -151,11 +151,8 @@ func (p *Participant[Tx]) answer(request context.Context, call incomingCall) (st
 	}
 	e := execution[Tx]{participant: p, fence: fence, call: call, detach: detach}
 	err = fence.lockWaits.limit(call.Envelope, func(wait lockWait) error {
-		for runs := 1; ; runs++ {
-			if err := e.attempt(ctx, wait, runs == doubtfulRunsMax); err != errDoubtfulAnswer {
-				return err
-			}
-		}
+		e.runs = handlerRuns{postgresLimit: wait.onPostgres(call.timeout), extension: &fence.lockWaits.extension}
+		return e.runs.repeat(func() error { return e.attempt(ctx, wait) })
 	})
 	var refusal *Refusal
 	if errors.As(err, &refusal) {
@@ -175,12 +172,13 @@ type execution[Tx any] struct {
 	// Makes the context independent of the request. Returns false if the request has ended.
 	detach func() bool
 
+	runs   handlerRuns
 	hasRun bool // Transactions may repeat its work, as after a deadlock
 	answer string
 }
 
 // attempt opens a local transaction, and runs the handler unless the fence has the answer.
-func (e *execution[Tx]) attempt(ctx context.Context, wait lockWait, isLast bool) error {
+func (e *execution[Tx]) attempt(ctx context.Context, wait lockWait) error {
 	argument, err := e.call.argumentWith(wait)
 	if err != nil {
 		return err
@@ -202,19 +200,16 @@ func (e *execution[Tx]) attempt(ctx context.Context, wait lockWait, isLast bool)
 			return context.Canceled
 		}
 		e.hasRun = true
-		if isLast {
-			if err := conn.removeLockTimeout(ctx); err != nil {
-				return err
-			}
+		if err := e.runs.start(ctx, conn); err != nil {
+			return err
 		}
-		run := handlerRun{isLast: isLast, started: time.Now()}
-		e.answer, err = e.runHandler(ctx, tx, conn, run)
+		e.answer, err = e.runHandler(ctx, tx, conn)
 		return err
 	})
 }
 
 // runHandler calls the handler after trypact_enter, and returns the answer.
-func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn, run handlerRun) (string, error) {
+func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn) (string, error) {
 	p := e.participant
 	call := e.call.Envelope
 	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", e.call.argument) }
@@ -226,7 +221,7 @@ func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn, run ha
 	if misplaced, isError := result.(error); isError && err == nil {
 		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
 	}
-	answer, err := store(ctx, conn, e.call.argument, result, run.check(ctx, conn, err))
+	answer, err := store(ctx, conn, e.call.argument, result, e.runs.check(ctx, conn, err))
 	// Only a Try has a result. Its repetition would have the same size, so this is a refusal.
 	// But the fence keeps a refusal, which would block a step after the pivot for good.
 	if tooLarge, isTooLarge := err.(resultTooLarge); isTooLarge && !e.call.hasNoCancel {

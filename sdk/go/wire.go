@@ -180,6 +180,7 @@ type incomingCall struct {
 	participant string
 	isTried     bool // of a Cancel
 	hasNoCancel bool // of the Try of a pivot, or of a step after it
+	timeout     time.Duration
 	// The fields that the routines may read, including those of later releases. Each value keeps
 	// its JSON, so that numbers stay exact.
 	fields map[string]json.RawMessage
@@ -210,6 +211,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		Participant string   `json:"participant"`
 		Tried       bool     `json:"tried"`
 		NoCancel    bool     `json:"no_cancel"`
+		TimeoutMs   int64    `json:"timeout_ms"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
 		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
@@ -224,6 +226,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Initiator = head.Initiator
 	call.isTried = head.Tried
 	call.hasNoCancel = head.NoCancel
+	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
 	call.participant, _, _ = strings.Cut(head.Action, ".")
 	if head.Operation == OperationInspect {
 		call.participant = head.Participant

@@ -17,6 +17,7 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -513,6 +514,48 @@ func TestSlowHandlerSucceedsWhenItsOptionalLockIsTaken(t *testing.T) {
 	var limit string
 	must(0, b.db.QueryRow("SELECT @@innodb_lock_wait_timeout").Scan(&limit))
 	expectValues(t, []string{limit}, "1")
+}
+
+// refuseAtLockedRow locks a row, and returns a Try that needs it and refuses after any error.
+func (b *bank) refuseAtLockedRow() func(context.Context, *sql.Tx, call) (any, error) {
+	const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE"
+	other := must(open(b.t, b.dialect).Begin())
+	b.t.Cleanup(func() { other.Rollback() })
+	must(other.Exec(lock))
+	return func(_ context.Context, tx *sql.Tx, _ call) (any, error) {
+		if _, err := tx.Exec(lock); err != nil {
+			return nil, trypact.Refuse("NO")
+		}
+		return nil, nil
+	}
+}
+
+func TestOnlyOneCallAtATimeHasAnExtendedLockLimit(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	b.db.SetMaxOpenConns(2)
+	try := b.refuseAtLockedRow()
+	first := b.xid
+	var runs []string
+	b.then = func(ctx context.Context, tx *sql.Tx, c call) (any, error) {
+		if runs = append(runs, c.Xid); len(runs) == 2 {
+			b.xid = first + "/meanwhile"
+			b.expect(b.debit("try"), `503 {"retry"`)
+		}
+		return try(ctx, tx, c)
+	}
+	b.expect(b.debit("try"), `503 {"retry"`)
+	b.xid = first + "/later"
+	b.expect(b.debit("try"), `503 {"retry"`)
+	if !slices.Equal(runs, []string{first, first, first + "/meanwhile", b.xid, b.xid}) {
+		t.Fatal(runs)
+	}
+}
+
+func TestRefusalDoesNotCountAfterTheSessionsStricterLockTimeout(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	must(b.db.Exec("SET lock_timeout = 20"))
+	b.then = b.refuseAtLockedRow()
+	b.expect(b.debit("try"), `503 {"retry"`)
 }
 
 func TestFailedCommitIsNotOk(t *testing.T) {

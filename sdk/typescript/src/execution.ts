@@ -9,7 +9,7 @@ import { Callbacks } from "./callbacks.js";
 import { type Fence, isLockTimeout, lend, ROUTINES_VERSION, type Session } from "./fence.js";
 import { TemporaryFailure, TransactionEnded } from "./fence.js";
 import { DOUBTFUL_RUNS_MAX, DoubtfulAnswer } from "./interruptions.js";
-import { Interruptions, removeLockTimeout } from "./interruptions.js";
+import { type HandlerRun, Interruptions, prepareRun } from "./interruptions.js";
 import { parse, stringifyResult } from "./json.js";
 import { Locked } from "./lock-waits.js";
 import type { Log } from "./log.js";
@@ -52,7 +52,8 @@ export class Execution<C> {
   async answer(): Promise<string | null> {
     const { fence, request } = this;
     try {
-      const answer = await fence.lockWaits.limit(request.call, (wait) => this.#transact(wait, 1));
+      const firstRun = (wait: LockWait) => this.#transact({ number: 1, wait });
+      const answer = await fence.lockWaits.limit(request.call, firstRun);
       if (!this.#handling || fence.isPool) return answer;
       return await fence.checkCommit(request.occasion, this.#enter);
     } catch (error) {
@@ -87,29 +88,39 @@ export class Execution<C> {
     await this.fence.transact(this.request.occasion, this.#enter).catch(() => {});
   }
 
-  async #transact(wait: LockWait, run: number): Promise<string | null> {
+  async #transact(run: HandlerRun): Promise<string | null> {
     const { fence, request } = this;
     const callbacks = new Callbacks(this.log);
     const work = async (session: Session<C>) => {
       // So that a ping reports outdated routines.
       if (request.isInspection) await session.call("trypact_require", ROUTINES_VERSION);
-      const answer = await session.call("trypact_enter", request.forRoutines(wait));
+      const answer = await session.call("trypact_enter", request.forRoutines(run.wait));
       if (answer !== null) return answer;
-      const result = await this.#runHandler(session, callbacks, run === DOUBTFUL_RUNS_MAX);
+      const result = await this.#runHandler(session, callbacks, run);
       return this.#store(session, result);
     };
     // Further runs outlast the call, because a slow handler would otherwise never reach its last run.
-    const signal = run === 1 ? this.closed : undefined;
+    const signal = run.number === 1 ? this.closed : undefined;
     try {
       return await fence.transact(request.occasion, work, signal).finally(callbacks.run);
     } catch (error) {
-      if (error instanceof DoubtfulAnswer) return this.#transact(wait, run + 1);
+      if (error instanceof DoubtfulAnswer) return this.#repeat(run, error);
       throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
     }
   }
 
+  #repeat(run: HandlerRun, doubt: DoubtfulAnswer): Promise<string | null> {
+    const next = { ...run, number: run.number + 1 };
+    if (doubt.waitMs === undefined) return this.#transact(next);
+    if (run.extendedLimitMs || run.number === DOUBTFUL_RUNS_MAX) {
+      throw new Locked(undefined, { cause: doubt });
+    }
+    const extendedLimitMs = 2 * doubt.waitMs;
+    return this.fence.lockWaits.extend(doubt, () => this.#transact({ ...next, extendedLimitMs }));
+  }
+
   /** Returns the handler's result, unless the handler has caught a deadlock or a lock timeout. */
-  async #runHandler(session: Session<C>, callbacks: Callbacks, isLastRun: boolean) {
+  async #runHandler(session: Session<C>, callbacks: Callbacks, run: HandlerRun) {
     const { route } = this;
     const { call } = this.request;
     const tryResult = async (convert = (result: any) => result) =>
@@ -117,7 +128,7 @@ export class Execution<C> {
     const argument = { ...call, tryResult, afterTransaction: callbacks.add };
     const handle = async (db: C) => route.handle(db, await parsed(route, argument));
     const handler = { isHandler: true, traceparent: call.traceparent };
-    if (isLastRun) await removeLockTimeout(session);
+    const postgresLimitMs = await prepareRun(session, run, call.timeoutMs);
     const interruptions = new Interruptions(session);
     const business = (db: C) => scope.run(handler, handle, db);
     const handling = lend(session.transaction, business, interruptions.note);
@@ -126,9 +137,11 @@ export class Execution<C> {
     const isRefusal = ending instanceof Refuse;
     const isAnswer = isRefusal || !(ending instanceof Error);
     if (!(ending instanceof RetryLater || isLockTimeout(ending))) {
-      await interruptions.check(isAnswer && !isLastRun);
+      await interruptions.check(isAnswer);
     }
-    if (isRefusal && !isLastRun && !this.fence.isPool) await interruptions.checkRefusalOfOrm();
+    if (isRefusal && !this.fence.isPool) {
+      await interruptions.checkRefusalOfOrm(postgresLimitMs, run.number === DOUBTFUL_RUNS_MAX);
+    }
     return handling;
   }
 

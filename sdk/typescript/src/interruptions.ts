@@ -2,9 +2,11 @@
 // because it may refuse although the stock is there.
 //
 // Some traces are ambiguous: a violated constraint also aborts an ORM's transaction, and MariaDB
-// reports NOWAIT as a lock timeout. After such a trace the handler runs again. Its last run waits
-// for locks without a limit, so that no lock timeout can have caused the answer.
+// reports NOWAIT as a lock timeout. After such a trace the handler runs again. A run that is
+// shorter than the limit for a lock has had no lock timeout, so the repetition of a slower run gets
+// an extended limit.
 
+import type { LockWait } from "./call.js";
 import { isConflict, isLockTimeout, isNowait, type Session } from "./fence.js";
 
 /** A violated constraint recurs in each run, whereas a deadlock rarely does. */
@@ -15,13 +17,19 @@ const MYSQL_WAIT_MIN_MS = 1000;
 const POSTGRES_LIMIT = "SELECT setting FROM pg_settings WHERE name = 'lock_timeout'";
 const MARIADB_LIMIT =
   "SELECT CAST(1000 * LEAST(@@innodb_lock_wait_timeout, @@lock_wait_timeout) AS CHAR)";
-// Saves the session's limit as trypact_enter does, and sets the maximum of MariaDB.
-const MYSQL_WITHOUT_LIMIT =
-  "SET @trypact_lock_wait = COALESCE(@trypact_lock_wait, @@innodb_lock_wait_timeout), " +
-  "innodb_lock_wait_timeout = 100000000";
+// Saves the session's limit as trypact_enter does.
+const MYSQL_SAVE_LIMIT =
+  "SET @trypact_lock_wait = COALESCE(@trypact_lock_wait, @@innodb_lock_wait_timeout)";
 
 /** The handler has answered after an error that may have been a deadlock or a lock timeout. */
-export class DoubtfulAnswer extends Error {}
+export class DoubtfulAnswer extends Error {
+  override message = "trypact: the handler may have ignored a deadlock or a lock timeout";
+
+  /** @param waitMs how long it can have waited for a lock, unless a timeout is ruled out */
+  constructor(readonly waitMs?: number) {
+    super();
+  }
+}
 
 /** Has the code of a lock timeout, so that the call is answered as one. */
 class IgnoredTimeout extends Error {
@@ -69,16 +77,18 @@ export class Interruptions<C> {
     // An aborted transaction has no limit to read, and cannot commit.
     const limitMs = Number(await value(isMySql ? MARIADB_LIMIT : POSTGRES_LIMIT).catch(() => 0));
     if (!mayHaveReached(limitMs, waitMs)) return;
-    throw canRunAgain ? new DoubtfulAnswer() : new IgnoredTimeout();
+    throw canRunAgain ? new DoubtfulAnswer(waitMs) : new IgnoredTimeout();
   }
 
   /**
-   * Throws DoubtfulAnswer if the transaction is aborted. The statements of an ORM can bypass `note`,
+   * Throws DoubtfulAnswer unless a refusal counts. The statements of an ORM can bypass `note`,
    * and PostgreSQL does not report which error has aborted a transaction.
    */
-  async checkRefusalOfOrm(): Promise<void> {
+  async checkRefusalOfOrm(limitMs: number, isLastRun: boolean): Promise<void> {
+    const waitMs = Math.max(this.#failedWaitMs, performance.now() - this.#unseenSince);
     if (this.#session.isMySql || (await this.#session.value("SELECT 1").catch(() => null))) return;
-    throw new DoubtfulAnswer();
+    if (mayHaveReached(limitMs, waitMs)) throw new DoubtfulAnswer(waitMs);
+    if (!isLastRun) throw new DoubtfulAnswer();
   }
 
   /**
@@ -101,12 +111,37 @@ export class Interruptions<C> {
   }
 }
 
-/** Lasts as long as the limit of trypact_enter, which it replaces. */
-export async function removeLockTimeout<C>({ isMySql, send }: Session<C>): Promise<void> {
-  await send(isMySql ? MYSQL_WITHOUT_LIMIT : "SET LOCAL lock_timeout = 0");
+/** One run of a handler, in its own local transaction. */
+export interface HandlerRun {
+  number: number;
+  wait: LockWait;
+  /** Replaces the limit of trypact_enter for each lock, and lasts as long as that limit. */
+  extendedLimitMs?: number;
 }
 
-/** Half of the limit leaves a margin for the server's clock. */
+/**
+ * Sets a run's extended limit, if it has one. Returns its limit on PostgreSQL in milliseconds, which
+ * an aborted transaction cannot report. For a first run, that is an upper bound, to save a query.
+ */
+export async function prepareRun<C>(
+  { isMySql, send, value }: Session<C>,
+  { number, wait, extendedLimitMs }: HandlerRun,
+  callTimeoutMs = 0,
+): Promise<number> {
+  if (extendedLimitMs) {
+    await send(
+      isMySql
+        ? `${MYSQL_SAVE_LIMIT}, innodb_lock_wait_timeout = ${Math.round(extendedLimitMs / 1000)}`
+        : `SET LOCAL lock_timeout = ${Math.ceil(extendedLimitMs)}`,
+    );
+    return extendedLimitMs;
+  }
+  // The session's own limit can be stricter than that of trypact_enter.
+  if (number > 1 && !isMySql) return Number(await value(POSTGRES_LIMIT));
+  return wait === "short" ? 100 : Math.min(Math.max(callTimeoutMs * 0.45, 1000), 4000);
+}
+
+/** Leaves a margin of a tenth for the server's clock. */
 function mayHaveReached(limitMs: number, elapsedMs: number): boolean {
-  return limitMs > 0 && elapsedMs >= limitMs / 2;
+  return limitMs > 0 && elapsedMs >= limitMs * 0.9;
 }

@@ -33,6 +33,7 @@ export class LockWaits {
   #running = 0;
   #shortUntil = 0;
   #probeAt = 0;
+  #isExtended = false;
 
   /** Runs a call with its "lock_wait" for trypact_enter. `run` throws Locked after a timeout. */
   async limit<T>(call: ArrivedCall, run: (wait: LockWait) => Promise<T>): Promise<T> {
@@ -68,6 +69,20 @@ export class LockWaits {
       throw error;
     } finally {
       if (isWaiter) this.#running--;
+    }
+  }
+
+  /**
+   * Runs a call with an extended limit, or throws Locked with `cause`. Only one call at a time has
+   * such a limit, because it may be waiting for a locked row.
+   */
+  async extend<T>(cause: Error, run: () => Promise<T>): Promise<T> {
+    if (this.#isExtended) throw new Locked(undefined, { cause });
+    this.#isExtended = true;
+    try {
+      return await run();
+    } finally {
+      this.#isExtended = false;
     }
   }
 

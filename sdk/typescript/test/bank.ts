@@ -73,8 +73,9 @@ export class Bank {
   constructor(
     readonly t: TestContext,
     readonly dialect: (typeof DIALECTS)[number] = "PostgreSQL",
+    poolSize = 1,
   ) {
-    const pool = (this.pool = openPool(t, dialect));
+    const pool = (this.pool = openPool(t, dialect, poolSize));
     const log = (_: string, cause: unknown) => this.log.push(cause);
     this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log });
     const finish = async (db: Db, call: Call<{ cents: unknown }>) =>

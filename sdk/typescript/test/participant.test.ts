@@ -449,6 +449,27 @@ test("handler runs once when its slow optional query fails", async (t) => {
   }
 });
 
+test("only one call at a time has an extended lock limit", async (t) => {
+  const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE";
+  const other: Db = openPool(t, "MySQL");
+  await other.query("BEGIN");
+  await other.query(lock);
+  const bank = new Bank(t, "MySQL", 2);
+  const first = bank.xid;
+  const runs: string[] = [];
+  let meanwhile = "";
+  bank.finishTry = async (db, { xid }) => {
+    if (runs.push(xid) === 2) {
+      bank.xid += "/meanwhile";
+      meanwhile = await bank.call("try");
+    }
+    await db.query(lock).catch(() => Promise.reject(new Refuse("NO")));
+  };
+  assert.match(await bank.call("try"), /^503 {"retry"/);
+  assert.match(meanwhile, /^503 {"retry"/);
+  assert.deepEqual(runs, [first, first, bank.xid]);
+});
+
 test("connection returns with its autocommit", async (t) => {
   const bank = new Bank(t, "MySQL");
   for (const before of [1, 0]) {

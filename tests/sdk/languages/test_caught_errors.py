@@ -12,7 +12,7 @@ import pytest
 
 from tests.sdk.languages.recipes import start_recipes
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction
-from tests.support.language_services import TOOL_SECONDS_MAX, connect, execute, install_fence
+from tests.support.language_services import TOOL_SECONDS_MAX, execute, install_fence
 from tests.support.lock_conflicts import deadlock, locked_row
 from tests.support.waiting import wait_until
 
@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 
 OK = {"ok": None}
 LOCKED = {"retry": "the call needs a lock that another local transaction holds"}
+POOL_SIZE = 10
 ROUTES = {
     "go": ["sql", "gorm", "gorm-transaction"],
     "java": ["catch-jdbc", "catch-template", "catch-nested"],
@@ -31,18 +32,6 @@ SEE_NOWAIT = {
     "postgres": [*ROUTES["java"], *GO_AND_TYPESCRIPT],
     "mariadb": ["catch-jdbc", *GO_AND_TYPESCRIPT],
     "mysql": [*ROUTES["java"], *GO_AND_TYPESCRIPT],
-}
-# The routes on which a caught lock timeout is ambiguous, so that the last run waits for the lock.
-WAIT_FOR_LOCK = {
-    "postgres": [*ROUTES["go"], "prisma", "drizzle", "kysely"],
-    "mariadb": GO_AND_TYPESCRIPT,
-    "mysql": [],
-}
-# The statements that have run for longer than the limit of 1 s allows.
-LONG_STATEMENTS = {
-    "postgres": "SELECT query FROM pg_stat_activity "
-    "WHERE state = 'active' AND query_start < now() - interval '1.5 s'",
-    "mariadb": "SELECT info FROM information_schema.processlist WHERE time_ms > 1500",
 }
 
 
@@ -87,13 +76,19 @@ def check_lock_timeout(stock: StockAction) -> None:
     assert (send(), stock.row(sku)) == (OK, HELD), stock.route
 
 
-def check_wait_for_lock(stock: StockAction, server: str) -> None:
-    with ThreadPoolExecutor(1) as thread, connect(stock.database_url) as run:
-        with locked_row(stock.database_url, stock.add_item()) as statement:
-            sku, send = new_try(stock, statement)
-            answer = thread.submit(send, timeout_ms=1000)
-            wait_until(lambda: answer.done() or (statement,) in run(LONG_STATEMENTS[server]))
-        assert (answer.result(), stock.row(sku)) == (OK, HELD), stock.route
+def check_decisions_beside_locked_row(stock: StockAction) -> None:
+    """More Tries than the pool has connections catch a lock timeout, and the lock outlasts them."""
+    skus = {operation: stock.add_item() for operation in ("confirm", "cancel")}
+    assert [stock.call("try", sku) for sku in skus.values()] == [OK, OK]
+    with (
+        ThreadPoolExecutor(POOL_SIZE + 2) as threads,
+        locked_row(stock.database_url, stock.add_item()) as statement,
+    ):
+        tries = [new_try(stock, statement) for _ in range(POOL_SIZE + 2)]
+        answers = [threads.submit(send, timeout_ms=1000) for _, send in tries]
+        wait_until(lambda: any(answer.done() for answer in answers))
+        assert [stock.call(operation, sku) for operation, sku in skus.items()] == [OK, OK]
+        assert [answer.result() for answer in answers] == [LOCKED] * len(tries)
 
 
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])
@@ -122,10 +117,10 @@ def test_refusal_counts_after_a_violation_but_not_after_a_deadlock_or_a_lock_tim
             is_orm = library == "typescript" and route != "driver"
             check_deadlock(stocks[-1], blocks_branch=is_orm and server != "postgres")
             check_violation(stocks[-1])
-        routes = list(zip(ROUTES[library], stocks, strict=True))
+        routes = zip(ROUTES[library], stocks, strict=True)
         exact = [stock for route, stock in routes if route in SEE_NOWAIT[server]]
         list(threads.map(check_nowait_of_slow_handler, exact))
-        waiting = [stock for route, stock in routes if route in WAIT_FOR_LOCK[server]]
-        list(threads.map(partial(check_wait_for_lock, server=server), waiting))
         # Last, because the waits are short afterwards.
-        list(threads.map(check_lock_timeout, [stock for stock in stocks if stock not in waiting]))
+        list(threads.map(check_lock_timeout, stocks))
+        if library != "java":
+            check_decisions_beside_locked_row(stocks[-1])

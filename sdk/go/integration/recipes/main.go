@@ -186,6 +186,7 @@ func main() {
 	}
 	orm := must(gorm.Open(driver))
 	db := must(orm.DB())
+	db.SetMaxOpenConns(10)
 	serve("sql", must(trypact.NewParticipant(db, dialect, secret)), moveSQL)
 	serve("gorm", must(withGorm(orm, dialect)), moveGorm)
 	prepared := must(gorm.Open(driver, &gorm.Config{PrepareStmt: true}))
