@@ -89,7 +89,8 @@ interface Payloads {
       Warnings.once(
           "the JSON for %s lacks %s, but has that name in another spelling, which is ignored;"
                   .formatted(bean.getName(), absent)
-              + " give the mappers of both services the same naming strategy");
+              + " give the mappers of both services the same naming strategy; to reject such JSON,"
+              + " declare the record's component as @JsonProperty(required = true)");
     }
   }
 

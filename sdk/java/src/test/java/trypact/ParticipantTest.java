@@ -492,6 +492,23 @@ class ParticipantTest {
     assertEquals("1 TRIED", database.state(xid));
   }
 
+  @Test
+  void caughtErrorWithoutAWaitIsALockTimeoutOnlyOnMySql() throws Exception {
+    boolean isMySql =
+        !database.isPostgres() && !database.query("SELECT version()").contains("MariaDB");
+    String failure =
+        database.isPostgres()
+            ? "DO 'BEGIN RAISE lock_not_available; END'"
+            : "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205";
+    String answer =
+        tryWith(
+            call -> {
+              assertThrows(SQLException.class, () -> query(call.connection(), failure));
+              throw new Refusal("BUSY");
+            });
+    assertTrue(answer.startsWith(isMySql ? "503 {'retry'" : "200 {'refused'"), answer);
+  }
+
   private String queryThatTimesOut() {
     if (database.isPostgres()) {
       return "SET LOCAL statement_timeout = 200; SELECT pg_sleep(30)";

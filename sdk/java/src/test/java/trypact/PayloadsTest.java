@@ -145,6 +145,7 @@ class PayloadsTest {
       assertEquals(new Note(null, null), read(json, Note.class));
       read(json, Note.class);
       assertEquals(1, log.containing("the same naming strategy").size());
+      assertEquals(1, log.containing("@JsonProperty(required = true)").size());
     }
     mismatch("{'giftText': 'a'}", Required.class);
     var both = read("{'amount_cents': 5, 'taxRate': 0.2, 'tax_rate': 0.1}", Exact.class);

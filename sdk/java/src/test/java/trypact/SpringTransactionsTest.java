@@ -96,6 +96,8 @@ class SpringTransactionsTest {
       EntityManager entities) {}
 
   private static final String FAILED = "500 {'error':'handler_failed'}";
+  // Of all databases, because a warning is logged once in a process.
+  private static int dirtyWarnings;
   private final String xid = Database.id();
   private final Setup setup;
 
@@ -207,15 +209,19 @@ class SpringTransactionsTest {
   }
 
   @Test
-  void readOnlyMethodMayLoadAnEntityThatIsAlwaysDirty() throws Exception {
-    check(
-        "200 {'ok':null}",
-        "3 TRIED",
-        call -> {
-          writeThenReadOnly(() -> setup.entities.find(Converted.class, xid));
-          assertTrue(setup.entities.unwrap(Session.class).isDirty());
-          assertEquals(FlushModeType.AUTO, setup.entities.getFlushMode());
-        });
+  void readOnlyMethodWarnsOnceWhenAnEntityIsAlwaysDirty() throws Exception {
+    try (var log = new Log()) {
+      check(
+          "200 {'ok':null}",
+          "3 TRIED",
+          call -> {
+            writeThenReadOnly(() -> setup.entities.find(Converted.class, xid));
+            assertTrue(setup.entities.unwrap(Session.class).isDirty());
+            assertEquals(FlushModeType.AUTO, setup.entities.getFlushMode());
+          });
+      dirtyWarnings += log.containing("dirty even after a flush").size();
+    }
+    assertEquals(1, dirtyWarnings);
   }
 
   @Test

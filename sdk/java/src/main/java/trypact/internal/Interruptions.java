@@ -88,11 +88,20 @@ public final class Interruptions {
   private void note(SQLException error, long since) {
     boolean isNowait =
         error.getErrorCode() == MYSQL_LOCK_TIMEOUT
-            ? System.nanoTime() - since < MYSQL_WAIT_MIN_NS
+            ? System.nanoTime() - since < MYSQL_WAIT_MIN_NS && isMariaDb()
             : Failures.isNowait(error);
     boolean hasTimedOut = Failures.isLockTimeout(error) && !isNowait;
     if (caught == null && (hasTimedOut || Failures.isConflictOrLoss(error))) {
       caught = error;
+    }
+  }
+
+  private boolean isMariaDb() {
+    try {
+      // MySQL's driver reports the same product name for both servers.
+      return connection.getMetaData().getDatabaseProductVersion().contains("MariaDB");
+    } catch (SQLException closed) {
+      return false;
     }
   }
 

@@ -6,6 +6,7 @@ import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import trypact.internal.Warnings;
 
 /**
  * Finds changed entities in Hibernate's session, without a query. Under a controller, a readOnly
@@ -40,7 +41,14 @@ final class EntityChanges implements Writes {
     }
     // An entity whose attribute lacks `equals` is always dirty, which is no evidence of a change.
     session.flush();
-    return !session.isDirty();
+    if (!session.isDirty()) {
+      return true;
+    }
+    Warnings.once(
+        "an entity is dirty even after a flush, so the changes of a readOnly method cannot be"
+            + " detected, and the fence commits them; implement equals for the class of each"
+            + " converted attribute");
+    return false;
   }
 
   @Override
