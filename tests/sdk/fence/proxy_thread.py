@@ -24,10 +24,17 @@ class ProxyThread:
         self._loop.call_soon_threadsafe(self.proxy.close_connections)
 
     def close(self) -> None:
-        self._run(self.proxy.__aexit__())
+        self._run(self._close_proxy())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+
+    async def _close_proxy(self) -> None:
+        await self.proxy.__aexit__()
+        # A client's background thread may just have connected, and its task must end with the loop.
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others, timeout=0.05)
+            await self.proxy.__aexit__()
 
     def _run(self, waiting: object) -> None:
         asyncio.run_coroutine_threadsafe(waiting, self._loop).result(SECONDS_MAX)  # type: ignore[arg-type]

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, text
+from sqlalchemy.exc import ProgrammingError
 from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact._database.adapters.guard import SqlConnection
 from trypact._enums import Kind, Operation
@@ -184,7 +185,10 @@ def test_batch_rejects_statements_that_end_the_transaction(shop: Shop, ending: s
     calls = [batch_call(shop, "try", xid, handlers.get(xid)) for xid in ("a", "b", "c", "d")]
     results = shop.run_many(calls, run_all)
 
-    assert [type(each) for each in results] == [Ok, ParticipantError, ParticipantError, Ok]
+    # In MySQL and MariaDB, END only closes a block, so the server itself rejects it here.
+    is_invalid = ending == "END" and shop.fence.dialect in ("mysql", "mariadb")
+    error = ProgrammingError if is_invalid else ParticipantError
+    assert [type(each) for each in results] == [Ok, error, error, Ok]
     assert (statuses(shop), shop.stock) == ({"a": "TRIED", "d": "TRIED"}, (6, 4, 0))
     # The neighbours took effect once, even after a retry.
     assert shop.run_many([calls[0], calls[3]]) == [results[0], results[3]]

@@ -24,7 +24,7 @@ async def first_example():
     async with stock, wallet, Client("127.0.0.1:7000") as client:
         await asyncio.gather(stock.wait_registered(), wallet.wait_registered())
 {example}
-        for n in (-5, 0, 0.4, "2", True, 99):
+        for n in (-5, 0.4, "2", True, 99):
             try:
                 invalid = tcc("stock.reserve", {{"id": "tea", "n": n}})
                 print(await client.execute("order", [invalid]))

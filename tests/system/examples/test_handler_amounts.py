@@ -51,7 +51,9 @@ EXAMPLES = [
         "fastapi_participant.py",
         "charge",
         '{"cents": %s}',
-        serve="fence.create_tables(); fees.run()",
+        serve="fence.create_tables()\n"
+        "with engine.begin() as db: db.execute(text('CREATE TABLE fees (pending, earned)'))\n"
+        "fees.run()",
     ),
     Example("fence_django.py", "reserve"),
     Example("fence_external.py", "charge", '{"cents": %s}'),
