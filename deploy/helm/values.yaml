@@ -47,6 +47,20 @@ prometheus:
   # The labels by which the Prometheus Operator selects both objects.
   labels: {}
 
+# The account of the coordinators and of the migration. trypact does not call the API of Kubernetes.
+serviceAccount:
+  # Creates the account, and NAME-migrate for the duration of each migration.
+  create: false
+  # By default, the name of the release with `create`, and otherwise the account `default`.
+  name: ""
+  # Of the created accounts, for example for a role of your cloud.
+  annotations: {}
+  # Mounts the account's token, for example for an injected agent.
+  automount: false
+
+# Of the coordinators' pods. The migration omits them, because a sidecar could keep it from ending.
+podAnnotations: {}
+
 resources:
   requests: {cpu: "1", memory: 512Mi}
   limits: {memory: 2Gi}

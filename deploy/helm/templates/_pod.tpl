@@ -7,9 +7,20 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{/* Empty for the default account of the namespace. */}}
+{{- define "trypact.serviceAccount" -}}
+{{- with .Values.serviceAccount }}
+{{- if .name }}{{ .name }}{{ else if .create }}{{ $.Release.Name }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{- define "trypact.migrationServiceAccount" -}}
+{{ include "trypact.serviceAccount" . }}{{ if (.Values.serviceAccount).create }}-migrate{{ end }}
+{{- end }}
+
 {{/* The fields that the pods of the coordinators and of the migration share. */}}
 {{- define "trypact.pod" -}}
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 7000

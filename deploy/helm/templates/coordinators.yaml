@@ -16,8 +16,14 @@ spec:
   template:
     metadata:
       labels: {{- include "trypact.labels" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       {{- include "trypact.pod" . | nindent 6 }}
+      {{- with include "trypact.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       # Longer than shutdown-grace, so that calls in flight can end.
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:

@@ -16,6 +16,9 @@ spec:
         app.kubernetes.io/instance: {{ .Release.Name | quote }}
     spec:
       {{- include "trypact.pod" . | nindent 6 }}
+      {{- with include "trypact.migrationServiceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       restartPolicy: Never
       containers:
         - name: migrate

@@ -2,6 +2,7 @@
 
 import subprocess
 from importlib.metadata import version
+from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
@@ -15,6 +16,20 @@ pytestmark = pytest.mark.helm
 def template(*options: str) -> subprocess.CompletedProcess[str]:
     command = [*require("helm"), "template", "trypact", ROOT / "deploy/helm", *options]
     return subprocess.run([*command, "--namespace=default"], capture_output=True, text=True)
+
+
+def rendered(*options: str) -> dict[str, Any]:
+    """Return the chart's objects by KIND/NAME."""
+    result = template(*options)
+    assert result.returncode == 0, result.stderr
+    documents = YAML(typ="safe").load_all(result.stdout)
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in documents}
+
+
+def pods_of(objects: dict[str, Any]) -> list[Any]:
+    return [
+        objects[key]["spec"]["template"] for key in ("StatefulSet/trypact", "Job/trypact-migrate")
+    ]
 
 
 def test_coordinator_manifest_is_generated_from_the_chart() -> None:
@@ -33,6 +48,29 @@ def test_chart_mounts_the_secret_of_the_journal(kind: str) -> None:
 
     mounted = secrets[mounts["/run/trypact/journal"]]
     assert mounted == {"secretName": "database", "defaultMode": 0o440}
+
+
+def test_chart_uses_an_existing_service_account_and_annotates_only_coordinators() -> None:
+    objects = rendered(
+        "--set=serviceAccount.name=own,serviceAccount.automount=true,podAnnotations.a=b"
+    )
+    pods = pods_of(objects)
+
+    assert [pod["metadata"].get("annotations") for pod in pods] == [{"a": "b"}, None]
+    assert [pod["spec"]["serviceAccountName"] for pod in pods] == ["own", "own"]
+    assert all(pod["spec"]["automountServiceAccountToken"] for pod in pods)
+    assert "ServiceAccount/own" not in objects
+
+
+def test_chart_creates_the_service_account_of_the_migration_before_its_job() -> None:
+    objects = rendered("--set=serviceAccount.create=true,serviceAccount.annotations.role=journal")
+    names = [pod["spec"]["serviceAccountName"] for pod in pods_of(objects)]
+    lasting, temporary = (objects[f"ServiceAccount/{name}"]["metadata"] for name in names)
+    hook = objects["Job/trypact-migrate"]["metadata"]["annotations"]
+
+    assert names == ["trypact", "trypact-migrate"]
+    assert lasting["annotations"] == {"role": "journal"}
+    assert temporary["annotations"] == hook | {"role": "journal", "helm.sh/hook-weight": "-1"}
 
 
 @pytest.mark.parametrize(
