@@ -12,6 +12,10 @@ scrape_configs:
     #   (umask 077; trypact token create prometheus --scope viewer > deploy/prometheus/token)
     authorization:
       credentials_file: token
+    # If the coordinator has --tls-cert:
+    # scheme: https
+    # tls_config:
+    #   ca_file: ca.pem
     static_configs:
       # Name each coordinator, because a shared address mixes their counters. The shop's Compose
       # file publishes its other two at the ports 7081 and 7082.
