@@ -224,7 +224,9 @@ def wait_until_of(wait_until: int) -> WaitUntil:
     """Convert the state that the caller waits for."""
     until = _WAIT_UNTIL.get(wait_until)
     if until is None:
-        raise InvalidArgument("wait_until", f"is {wait_until}", "SETTLED, DECIDED, BEGUN")
+        raise InvalidArgument(
+            "wait_until", f"is {wait_until}", "SETTLED, DECIDED, BEGUN, PIVOT_SENT"
+        )
     return until
 
 
@@ -233,6 +235,7 @@ _WAIT_UNTIL: dict[int, WaitUntil] = {
     initiator_pb2.WAIT_UNTIL_SETTLED: WaitUntil.SETTLED,
     initiator_pb2.WAIT_UNTIL_DECIDED: WaitUntil.DECIDED,
     initiator_pb2.WAIT_UNTIL_BEGUN: WaitUntil.BEGUN,
+    initiator_pb2.WAIT_UNTIL_PIVOT_SENT: WaitUntil.PIVOT_SENT,
 }
 
 

@@ -34,6 +34,10 @@ class _WaitUntilEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitUntil.V
     """The decision is durable."""
     WAIT_UNTIL_BEGUN: _WaitUntil.ValueType  # 3
     """The transaction is durable. It has no decision yet."""
+    WAIT_UNTIL_PIVOT_SENT: _WaitUntil.ValueType  # 4
+    """The decision is durable, or else the record after which only the pivot's answer can decide.
+    Release 0.4 rejects this value.
+    """
 
 class WaitUntil(_WaitUntil, metaclass=_WaitUntilEnumTypeWrapper):
     """When the coordinator answers a caller."""
@@ -46,6 +50,10 @@ WAIT_UNTIL_DECIDED: WaitUntil.ValueType  # 2
 """The decision is durable."""
 WAIT_UNTIL_BEGUN: WaitUntil.ValueType  # 3
 """The transaction is durable. It has no decision yet."""
+WAIT_UNTIL_PIVOT_SENT: WaitUntil.ValueType  # 4
+"""The decision is durable, or else the record after which only the pivot's answer can decide.
+Release 0.4 rejects this value.
+"""
 Global___WaitUntil: _TypeAlias = WaitUntil  # noqa: Y015
 
 @_typing.final

@@ -33,6 +33,8 @@ class WaitUntil(Enum):
     # A Confirm is settled, or a Cancel is decided. Cancels can take as long as a participant is
     # unavailable, and do not change the answer to the caller.
     OUTCOME = 3
+    # It is decided, or only the answer of its pivot can decide it.
+    PIVOT_SENT = 4
 
 
 def exists(tx: Transaction) -> bool:
@@ -45,6 +47,8 @@ CONDITION_FOR: dict[WaitUntil, Condition] = {
     WaitUntil.DECIDED: attrgetter("decided"),
     WaitUntil.SETTLED: attrgetter("settled"),
     WaitUntil.OUTCOME: lambda tx: tx.settled or tx.decision is Decision.CANCEL,
+    # An operator can still decide a transaction that is in doubt.
+    WaitUntil.PIVOT_SENT: lambda tx: tx.decided or (tx.pivot_sent and not tx.is_in_doubt),
 }
 
 
