@@ -45,6 +45,11 @@ def handling(*origin: str, is_replay: bool = False) -> Iterator[None]:
         _run.reset(token)
 
 
+def is_handling() -> bool:
+    """Return whether the caller is part of a running handler."""
+    return not _run.get().has_ended
+
+
 def derived_id(*parts: str) -> str:
     """Return a UUID that depends only on the given texts, in all versions of trypact.
 

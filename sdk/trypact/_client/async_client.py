@@ -1,13 +1,15 @@
 """The asyncio client."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self, TypeVar, cast
 
+from trypact._client import local_commit
 from trypact._client import requests as _requests
 from trypact._client.branches import Branch
 from trypact._client.connection import Connections
+from trypact._client.open_transaction import reject_open_transaction_async
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
 from trypact._client.rpc import (
@@ -25,6 +27,7 @@ from trypact._enums import Kind, Operation, WaitUntil
 from trypact._outcome import Outcome
 from trypact._protocol.channels import Connector
 from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.v1 import initiator_pb2
 
 ResultT = TypeVar("ResultT")
 
@@ -46,6 +49,8 @@ class Client:
         installation: the id of the only installation whose coordinators may process the requests.
             The default is that of the first coordinator that responds. Other coordinators reject
             them with OtherInstallation.
+        participant: your service's own `Participant`, for `execute(commit=...)`. It gets the action
+            `local_commit`, so create the client before the participant is served.
 
     Any number of tasks can share a client, even in different event loops, because it connects once
     for each loop. A client can therefore be a global variable that every `asyncio.run` uses. All
@@ -65,10 +70,12 @@ class Client:
         request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
+        participant: local_commit.OwnParticipant | None = None,
     ) -> None:
         self._rpc_client = RpcClient(endpoint, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
+        self._local_commits = participant.local_commits() if participant else None
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         self._closed = False
 
@@ -108,6 +115,7 @@ class Client:
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
+        commit: object = None,
     ) -> Outcome:
         """Run a one-shot transaction and return its outcome.
 
@@ -129,21 +137,56 @@ class Client:
                 only until the transaction is durable.
             trace_parent: the caller's W3C traceparent; by default, the observer provides it.
             independent: permits this transaction inside the block of another one, even a joined
-                block. The rollback of that transaction will not undo this one.
+                block, or inside Django's `atomic()`. Their rollback will not undo this transaction.
+            commit: a session or connection of SQLAlchemy, which is committed if and only if the
+                transaction is confirmed. It is rolled back otherwise, and for a repeated request.
+                With Django, a function that writes your rows. See the guide "Your own rows".
 
         If a Confirm is decided but not settled within the request timeout, the outcome is returned
         with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing
         branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
         RequestRefused for an invalid request.
         """
-        if not independent:
-            reject_nesting()
-        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+
+        async def checked_begin() -> initiator_pb2.Begin:
+            if not independent:
+                reject_nesting()
+                await reject_open_transaction_async(name)
+            return _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+
+        if commit is not None:
+            return await self._execute_and_commit(commit, branches, checked_begin, wait_until, xid)
+        begin = await checked_begin()
         steps = _requests.execute(
             self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
         )
         with transaction_span(self._observer, begin):
             return await self._run(steps)
+
+    async def _execute_and_commit(
+        self,
+        commit: object,
+        branches: Sequence[Branch],
+        checked_begin: Callable[[], Awaitable[initiator_pb2.Begin]],
+        wait_until: WaitUntil | str | None,
+        xid: str | None,
+    ) -> Outcome:
+        def execute(blocking: object, wait_for: Callable[[Awaitable[Any]], Any]) -> Outcome:
+            with local_commit.rolled_back_at_error(blocking):
+                begin = wait_for(checked_begin())
+                with transaction_span(self._observer, begin):
+                    return local_commit.execute(
+                        lambda steps: wait_for(self._run(steps)),
+                        self._rpc_client,
+                        self._local_commits,
+                        blocking,
+                        branches,
+                        begin,
+                        wait_until,
+                        xid_is_new=xid is None,
+                    )
+
+        return await local_commit.in_greenlet(commit, execute)
 
     def transaction(
         self,

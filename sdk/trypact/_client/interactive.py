@@ -17,7 +17,6 @@ from trypact import errors
 from trypact._action import Action
 from trypact._client import rpc as _rpc
 from trypact._client.branches import Branch, message, notice, parse_enum, tcc, to_wire
-from trypact._client.open_transaction import warn_of_open_transaction
 from trypact._client.outcome import branch_outcome_of, outcome_of
 from trypact._client.outgoing_call import OutgoingCall
 from trypact._client.propagation import (
@@ -441,7 +440,6 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
             raise failure
         if not (self._begun or self._deliveries or self._context.requires):
             return
-        warn_of_open_transaction(self._begin.name)
         request = initiator_pb2.CommitRequest(
             xid=self.xid,
             deliveries=[to_wire(branch) for branch in self._deliveries],

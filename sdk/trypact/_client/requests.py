@@ -8,7 +8,6 @@ from trypact import errors
 from trypact._call import encode_value
 from trypact._client import rpc
 from trypact._client.branches import Branch, parse_enum, with_ids, write_branch
-from trypact._client.open_transaction import warn_of_open_transaction
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
 from trypact._client.rpc import RpcClient, RpcSteps
 from trypact._enums import Decision, Kind, Operation, WaitUntil
@@ -91,7 +90,6 @@ def execute(
     listed = with_ids(branches)
     for branch in listed:
         write_branch(branch, request.branches.add())
-    warn_of_open_transaction(begin.name)
     outcome = yield from rpc_client.call_for_outcome(rpc.EXECUTE, request, begin.xid)
     return raise_if_cancelled(outcome)
 

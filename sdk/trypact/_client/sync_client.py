@@ -8,8 +8,9 @@ from typing import Any, NamedTuple, Self, TypeVar, cast
 
 import grpc
 
-from trypact._client import requests
+from trypact._client import local_commit, requests
 from trypact._client.branches import Branch
+from trypact._client.open_transaction import reject_open_transaction
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
 from trypact._client.routes import Route
@@ -70,10 +71,12 @@ class SyncClient:
         request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
+        participant: local_commit.OwnParticipant | None = None,
     ) -> None:
         self._own_rpc_client = RpcClient(endpoint, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
+        self._local_commits = participant.local_commits() if participant else None
         self._lock = threading.Lock()
         self._connections: dict[Route, _Connection] = {}
         self._closed = threading.Event()
@@ -114,16 +117,32 @@ class SyncClient:
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
+        commit: object = None,
     ) -> Outcome:
         """Run a one-shot transaction; see `Client.execute`."""
-        if not independent:
-            reject_nesting()
-        begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
-        steps = requests.execute(
-            self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
-        )
-        with transaction_span(self._observer, begin):
-            return self._run(steps)
+        with local_commit.rolled_back_at_error(commit):
+            _require_no_loop()
+            if not independent:
+                reject_nesting()
+                reject_open_transaction(name)
+            begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+            rpc_client = self._rpc_client
+            is_new = xid is None
+            with transaction_span(self._observer, begin):
+                if commit is None:
+                    return self._run(
+                        requests.execute(rpc_client, branches, begin, wait_until, is_new)
+                    )
+                return local_commit.execute(
+                    self._run,
+                    rpc_client,
+                    self._local_commits,
+                    commit,
+                    branches,
+                    begin,
+                    wait_until,
+                    xid_is_new=is_new,
+                )
 
     def transaction(
         self,

@@ -10,6 +10,7 @@ from trypact._client.interactive import (
     JoinedTransactionBase,
     TryOptions,
 )
+from trypact._client.open_transaction import reject_open_transaction
 from trypact._client.outgoing_call import OutgoingCall
 from trypact._client.rpc import RpcSteps
 
@@ -78,6 +79,11 @@ class SyncTransaction(_Block, InitiatedTransaction[str]):
     >>> str(tx.outcome.decision)
     'confirm'
     """
+
+    def __enter__(self) -> Self:
+        if not self._is_independent:
+            reject_open_transaction(self._begin.name)
+        return super().__enter__()
 
     def _begin_now(self) -> Any:
         return self._run(self._ensure_begun())

@@ -10,6 +10,7 @@ from trypact._client.interactive import (
     JoinedTransactionBase,
     TryOptions,
 )
+from trypact._client.open_transaction import reject_open_transaction_async
 from trypact._client.outgoing_call import OutgoingCall
 from trypact._client.rpc import RpcSteps
 
@@ -106,6 +107,11 @@ class Transaction(_Block, InitiatedTransaction[Coroutine[Any, Any, str]]):
     >>> str(tx.outcome.decision)
     'confirm'
     """
+
+    async def __aenter__(self) -> Self:
+        if not self._is_independent:
+            await reject_open_transaction_async(self._begin.name)
+        return await super().__aenter__()
 
     def _begin_now(self) -> Any:
         return self._run(self._ensure_begun())

@@ -45,7 +45,7 @@ from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import Choose, Databases
 from trypact._participant.calls.runner import Runner
 from trypact._participant.completion import AsyncPendingCompleter, PendingCompleter
-from trypact._participant.handlers.actions import Actions
+from trypact._participant.handlers.actions import LOCAL_COMMIT, Actions
 from trypact._participant.handlers.bound import BoundHandler, Handler
 from trypact._participant.handlers.classes import (
     FunctionDecorator,
@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from wsgiref.types import WSGIApplication
 
     from trypact._client.async_client import Client
+    from trypact._client.local_commit import LocalCommits
     from trypact._client.sync_client import SyncClient
     from trypact._participant.grpc.server import AddServices, ParticipantServer
     from trypact._participant.http.instance import HttpInstance
@@ -329,6 +330,8 @@ class Participant(Generic[HandleT]):
             )
         if not _NAME.fullmatch(verb):
             raise ValueError(f"{verb!r} is not an action's verb; allowed: {_WORD}")
+        if verb == LOCAL_COMMIT:
+            raise ValueError(f"{verb!r} is reserved for execute(commit=...); allowed: another verb")
         name = f"{self.name}.{verb}"
         if call_timeout is not None:
             self._set_call_timeout(verb, call_timeout)
@@ -355,6 +358,17 @@ class Participant(Generic[HandleT]):
         if handler is not None:
             decorate(handler)
         return decorate
+
+    def local_commits(self) -> "LocalCommits":
+        """Add the action `local_commit`, which `execute(commit=...)` needs.
+
+        `Client(participant=...)` calls it. Call it yourself only in a process that serves the
+        participant without creating such a client. Raises InvalidRequest unless the fence is one of
+        SQLAlchemy or Django.
+        """
+        from trypact._participant.local_commit import LocalCommitAction
+
+        return LocalCommitAction(self._declared, self.runner.databases)
 
     def _set_call_timeout(self, verb: str, seconds: float) -> None:
         least = CALL_TIMEOUT_MS_MIN / 1000

@@ -104,6 +104,7 @@ class Environment(Client):
         probes: for each action whose writes `assert_atomic` checks, a function that reads them; see
             `conformance`. The action's handlers then run twice, first in a rehearsal that is rolled
             back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
+        participant: one of `participants`, for `execute(commit=...)`; see `Client`.
 
     Raises InvalidRequest for invalid participants, and for a probe of an unknown action.
 
@@ -124,8 +125,12 @@ class Environment(Client):
         seed: int = 0,
         request_timeout: float = 90.0,
         probes: Mapping[str, Probe] | None = None,
+        participant: Participant | None = None,
     ) -> None:
-        super().__init__("inproc:environment", request_timeout=request_timeout)
+        super().__init__(
+            "inproc:environment", request_timeout=request_timeout, participant=participant
+        )
+        self.participant = participant
         self._participants: dict[str, Participant] = {}
         if isinstance(participants, Participant):
             raise InvalidRequest("participants: is one Participant; allowed: a list of them")

@@ -187,6 +187,7 @@ class FaultInjector(Environment):
         seed: determines the faults.
         levels: probabilities of which each run has one, for each of its kinds of faults.
         probes: see `Environment`.
+        participant: see `Environment`.
     """
 
     def __init__(
@@ -195,8 +196,9 @@ class FaultInjector(Environment):
         seed: int,
         levels: Sequence[float] = (0.0, 0.05, 0.15, 0.3),
         probes: Mapping[str, Probe] | None = None,
+        participant: Participant | None = None,
     ) -> None:
-        super().__init__(participants, seed=seed, probes=probes)
+        super().__init__(participants, seed=seed, probes=probes, participant=participant)
         self._rng = rng = random.Random(seed + 1)  # noqa: S311 - not a secret
         self._faults_until_s = _FAULTS_S
         # Probabilities of each fault.

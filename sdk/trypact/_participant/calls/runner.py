@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, cast
 
 from trypact._call import IncomingCall
 from trypact._enums import Operation
-from trypact._participant.calls.databases import ID_AGE_MAX_S, Databases, without_database
+from trypact._participant.calls.databases import (
+    ID_AGE_MAX_S,
+    DatabaseChosen,
+    Databases,
+    without_database,
+)
 from trypact._participant.calls.forms import BatchKey, Forms
 from trypact._participant.handlers.actions import Actions, HandlerNotFound
 from trypact._participant.handlers.bound import BoundHandler
@@ -109,6 +114,10 @@ class Runner:
         handlers = self.actions.handlers_of(call)
         handler = handlers.get(Operation.TRY) or handlers[Operation.DELIVER]
         try:
-            raise self.databases.choose(handler.argument(call))
+            argument = handler.argument(call)
+            if call.action == self.actions.local_commit:
+                # Even if this instance lacks the database, because the initiator may commit in it.
+                raise DatabaseChosen(str(argument.request))
+            raise self.databases.choose(argument)
         except Refuse as refusal:
             return without_database(call, refusal)

@@ -11,6 +11,9 @@ from trypact._participant.handlers.bound import BoundHandler
 if TYPE_CHECKING:
     from trypact._participant.sql.action import SqlAction
 
+# The verb and the branch id of the pivot that `execute(commit=...)` adds.
+LOCAL_COMMIT = "local_commit"
+
 
 class HandlerNotFound(LookupError):
     """The participant has no handler for a call. The message lists its handlers."""
@@ -21,6 +24,7 @@ class Actions:
 
     Attributes:
         participant: its name.
+        local_commit: the name of the action that is reserved for `execute(commit=...)`.
         handlers: by the verb and the kind of an action, and by operation.
         topics: the verb that receives the messages of each topic.
         call_timeouts: the verbs with a timeout of their own, in seconds.
@@ -28,6 +32,7 @@ class Actions:
 
     def __init__(self, participant: str) -> None:
         self.participant = participant
+        self.local_commit = f"{participant}.{LOCAL_COMMIT}"
         self.handlers: dict[tuple[str, Kind], Mapping[Operation, BoundHandler]] = {}
         self.topics: dict[str, str] = {}
         self.call_timeouts: dict[str, float] = {}

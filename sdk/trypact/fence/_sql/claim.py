@@ -80,7 +80,7 @@ class SqlRows(Generic[HandleT]):
     Args:
         transaction: the open transaction.
         sql: the statements for its database.
-        limits: those that the claim applies on PostgreSQL; None in the application's transaction.
+        limits: those that the claim applies on PostgreSQL; None for no limits.
     """
 
     def __init__(

@@ -82,8 +82,8 @@ class FenceTable(Generic[HandleT]):
         with self.transaction(limits) as opened:
             yield SqlRows(opened, self._upserts, limits)
 
-    def join(self, handle: HandleT) -> SqlRows[HandleT]:
-        return SqlRows(self.database.join(handle), self._upserts)
+    def join(self, handle: HandleT, limits: TimeLimits | None = None) -> SqlRows[HandleT]:
+        return SqlRows(self.database.join(handle), self._upserts, limits)
 
     def classify_error(self, error: Exception) -> ErrorClass:
         return self.database.classify_error(error)
