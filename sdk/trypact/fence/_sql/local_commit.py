@@ -31,6 +31,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("trypact.fence")
 
+_OTHER_DATABASE = (
+    "commit: does not use the database and the driver of the participant's fence; create the "
+    "fence and the session with the same engine"
+)
+
 
 class Claimed(NamedTuple):
     """Implements the client's `ClaimedTransaction`."""
@@ -81,8 +86,11 @@ class EngineFence(SqlFence[HandleT]):
         """Write a pivot's row in the session or connection of `execute(commit=...)`."""
         handle = _session_or_connection(commit)
         connection = self._connection_of(handle)
-        self._require_same_database(connection)
+        self._require_same_address(connection)
+        # Before any read, after which SQLite would no longer wait for its write lock.
         self._require_transaction(connection)
+        if not self._finds_own_id(connection):
+            raise InvalidRequest(_OTHER_DATABASE)
         rows = self._rows.join(cast("HandleT", connection), user_code_limits(call.timeout_ms))
 
         def commit_or_disconnect() -> None:
@@ -121,7 +129,7 @@ class EngineFence(SqlFence[HandleT]):
             raise InvalidRequest("commit: has an open savepoint; leave `begin_nested()` first")
         return connection
 
-    def _require_same_database(self, connection: Connection) -> None:
+    def _require_same_address(self, connection: Connection) -> None:
         """Reject a connection whose row the pivot's Try would not find."""
         engine = self._engine
         if requires_one_connection(engine):
@@ -130,11 +138,8 @@ class EngineFence(SqlFence[HandleT]):
                 "while your transaction is open; allowed: an engine with the default pool"
             )
         # The id alone does not suffice, because the copies of a database have the same id.
-        if _address(connection.engine) != _address(engine) or not self._finds_own_id(connection):
-            raise InvalidRequest(
-                "commit: does not use the database and the driver of the participant's fence; "
-                "create the fence and the session with the same engine"
-            )
+        if _address(connection.engine) != _address(engine):
+            raise InvalidRequest(_OTHER_DATABASE)
 
     def _finds_own_id(self, connection: Connection) -> bool:
         def read_id(reader: SqlConnection) -> str:
