@@ -115,7 +115,7 @@ class Client:
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
-        commit: object = None,
+        commit: object = local_commit.NO_COMMIT,
     ) -> Outcome:
         """Run a one-shot transaction and return its outcome.
 
@@ -154,7 +154,7 @@ class Client:
                 await reject_open_transaction_async(name)
             return _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
 
-        if commit is not None:
+        if commit is not local_commit.NO_COMMIT:
             return await self._execute_and_commit(commit, branches, checked_begin, wait_until, xid)
         begin = await checked_begin()
         steps = _requests.execute(

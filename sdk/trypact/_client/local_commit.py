@@ -22,6 +22,9 @@ from trypact.v1 import initiator_pb2
 
 Run = Callable[[RpcSteps[Outcome]], Outcome]
 
+# The default of `commit`. None is rejected, because it is the result of `commit=order.save()`.
+NO_COMMIT = object()
+
 
 class ClaimedTransaction(Protocol):
     """The initiator's open local transaction, which has locked the fence row of the pivot."""

@@ -117,7 +117,7 @@ class SyncClient:
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
-        commit: object = None,
+        commit: object = local_commit.NO_COMMIT,
     ) -> Outcome:
         """Run a one-shot transaction; see `Client.execute`."""
         with local_commit.rolled_back_at_error(commit):
@@ -129,7 +129,7 @@ class SyncClient:
             rpc_client = self._rpc_client
             is_new = xid is None
             with transaction_span(self._observer, begin):
-                if commit is None:
+                if commit is local_commit.NO_COMMIT:
                     return self._run(
                         requests.execute(rpc_client, branches, begin, wait_until, is_new)
                     )
