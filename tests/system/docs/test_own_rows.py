@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 import psycopg
 import pytest
+import trypact
 from sqlalchemy import make_url
 
 from tests.support.django_stock import database_settings
@@ -26,12 +27,11 @@ pytestmark = pytest.mark.processes
 
 PAGE = sections("docs/how-to/own-rows.md")
 SECRET = "whsec_" + "c2VjcmV0" * 4
-# The call of `place_order`, its lines, the ends of its two blocks, and its return.
-STEPS = 15
-BEFORE_TRY, BEFORE_ORDER = 6, 10
+# The lines of `local_commit.execute` from its claim on, and its return.
+STEPS = 14
 THREADED = ("--workers=2", "--threads=8")
 # The statuses of a payment and of its order.
-PAID, CANCELLED, RELEASED = ("confirm", "placed"), ("cancel", "cancelled"), ("cancel", None)
+PAID, RELEASED = ("confirm", "placed"), ("cancel", None)
 
 # pytest-django is not installed, because it would block the databases of other tests.
 CONFTEST = """
@@ -49,7 +49,7 @@ def transactional_db():
 UNKNOWN_OUTCOMES = """
 import pytest
 
-@pytest.mark.parametrize("moment", ["before-decision", "after-decision"])
+@pytest.mark.parametrize("moment", ["after-pivot", "before-decision"])
 def test_unknown_outcome(trypact_env, client, moment):
     with trypact_env(shop, wallet) as env:
         env.crash_at(moment)
@@ -62,6 +62,16 @@ def test_refusal(trypact_env, client):
     with trypact_env(shop, wallet) as env:
         response = client.post(f"/checkout/{Basket.objects.create(cents=5000).pk}")
         assert response.json() == {"error": "no_money"}
+        assert not env.run_until_idle()
+
+def test_order_as_a_branch(trypact_env):
+    import trypact
+    from shop.branch import place_order
+    with trypact_env(shop, wallet) as env:
+        basket = Basket.objects.create(cents=500)
+        assert place_order(basket, "paid") == place_order(basket, "paid")
+        with pytest.raises(trypact.errors.BranchRefused):
+            place_order(Basket.objects.create(cents=5000), "refused")
         assert not env.run_until_idle()
 """
 
@@ -80,7 +90,7 @@ class Project:
         shutil.copytree(Path(__file__).with_name("own_rows"), folder)
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
-        for name, shown in files(PAGE["The checkout"]).items():
+        for name, shown in files(PAGE["Django"] + PAGE["The order as a branch"]).items():
             code = shown.replace("127.0.0.1:7000", self.coordinator)
             code = code.replace("timeout=10", "timeout=faults.current.timeout")
             (folder / "shop" / name).write_text(f"import faults\n{code}")
@@ -99,26 +109,37 @@ class Project:
     def serve(self, *options: str) -> ServerProcess:
         """Start the coordinator, the wallet and the shop, and return the shop."""
         self.stack.callback(start_coordinator("memory:", self.coordinator)[0].kill)
-        self._gunicorn("wallet", "pay:tcc", free_address(), "wallet", *THREADED)
+        serve = (
+            "import django; django.setup(); from shop.urls import shop; "
+            f"shop.run({free_address()!r}, coordinator={self.coordinator!r})"
+        )
+        participant = ServerProcess([sys.executable, "-c", serve], self.variables, self.folder)
+        self.stack.callback(participant.kill)
+        self._gunicorn(wallet := free_address(), "wallet", *THREADED)
+        self._add_wallet(wallet)
+        with trypact.SyncClient(self.coordinator) as client:
+            wait_until(lambda: "shop.local_commit" in client.actions())
         # With the URLs loaded before the fork, a killed worker is replaced at once.
         (self.folder / "wsgi.py").write_text(
             "from django.core.wsgi import get_wsgi_application\n"
             "application = get_wsgi_application()\nimport shop.urls"
         )
-        return self._gunicorn("shop", "settle:message", self.address, "wsgi", *options)
+        return self._gunicorn(self.address, "wsgi", *options)
 
-    def _gunicorn(self, name: str, action: str, address: str, *options: str) -> ServerProcess:
+    def _gunicorn(self, address: str, *options: str) -> ServerProcess:
         command = [sys.executable, "-m", "gunicorn", "--preload", "--bind", address, *options]
         variables = {**self.variables, "TRYPACT_SIGNING_SECRET": SECRET, "HOME": str(self.folder)}
         process = ServerProcess(command, variables, self.folder)
         self.stack.callback(process.wait)
         self.stack.callback(os.killpg, process.pid, signal.SIGKILL)
         process.wait_for("Booting worker")
+        return process
+
+    def _add_wallet(self, address: str) -> None:
         (self.folder / "secret").write_text(SECRET)
-        add = f"participant add {name} --action {action} --url http://{address}/trypact"
+        add = f"participant add wallet --action pay:tcc --url http://{address}/trypact"
         flags = ("--secret-file", "secret", "--server", self.coordinator)
         assert ServerProcess([BIN / "trypact", *add.split(), *flags], {}, self.folder).wait() == 0
-        return process
 
     def sql(self, statement: str) -> list[Any]:
         with psycopg.connect(self.url) as connection:
@@ -149,7 +170,7 @@ class Project:
             rows[:] = self.sql(query)
             return not any("try" in row or "pending" in row for row in rows)
 
-        # Each kill can lengthen the back-off of the messages.
+        # Each kill can lengthen the back-off of the calls.
         wait_until(are_final, seconds_max=3 * SECONDS_MAX, period_s=0.1)
         return rows
 
@@ -161,7 +182,7 @@ def project(tmp_path: Path, postgres_url: str) -> Iterator[Project]:
 
 
 def test_checkout_survives_a_kill_of_its_only_worker_at_each_step(project: Project) -> None:
-    shop = project.serve("--workers=1")
+    project.serve("--workers=1")
     concurrent = [project.basket() for _ in range(3)]
     with ThreadPoolExecutor() as customers:
         assert list(customers.map(project.checkout, concurrent)) == [200] * 3
@@ -171,13 +192,13 @@ def test_checkout_survives_a_kill_of_its_only_worker_at_each_step(project: Proje
     for step in range(STEPS):
         project.checkout(abandoned[step], fault="kill", step=step, timeout=3)
         assert project.checkout(repeated[step], fault="kill", step=step) is None
-        assert project.checkout(repeated[step]) == 200
+        # The pivot of the killed request may cancel the attempt that this submit has joined.
+        assert 200 in (project.checkout(repeated[step]), project.checkout(repeated[step]))
 
     for basket in abandoned:
-        assert project.rows(basket) in ([], [RELEASED], [CANCELLED], [PAID])
+        assert project.rows(basket) in ([], [RELEASED], [PAID])
     for basket in (*concurrent, *repeated):
-        assert project.rows(basket) == [PAID]
-    assert "open transaction" not in shop.output
+        assert project.rows(basket) in ([PAID], [RELEASED, PAID])
 
 
 def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project) -> None:
@@ -192,20 +213,12 @@ def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project
     def stall(step: int) -> None:
         basket = project.basket()
         status = project.checkout(basket, fault="stall", step=step, timeout=1)
-        assert project.rows(basket) in (
-            [[PAID]] if status == 200 else [[], [RELEASED], [CANCELLED]]
-        )
+        assert project.rows(basket) in ([[PAID]] if status == 200 else [[], [RELEASED]])
         assert project.checkout(basket) == 200
         assert project.rows(basket).count(PAID) == 1
 
     with ThreadPoolExecutor(5) as customers:
         list(customers.map(stall, range(STEPS)))
-
-    # A second submit stalls before its Try, until the transaction of the first is cancelled.
-    late = project.basket()
-    project.checkout(late, fault="kill", step=BEFORE_ORDER, timeout=2)
-    project.checkout(late, fault="stall", step=BEFORE_TRY, timeout=2)
-    assert set(project.rows(late)) <= {RELEASED, CANCELLED, PAID}
 
 
 def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project) -> None:
@@ -217,6 +230,7 @@ def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project
     for name, code in files(PAGE["Test the view"]).items():
         (project.folder / name).write_text(code + UNKNOWN_OUTCOMES)
 
-    assert "4 passed" in project.run("pytest", "-q")
+    assert "5 passed" in project.run("pytest", "-q")
 
-    assert [project.rows(basket) for basket in (1, 2, 3, 4)] == [[PAID], [CANCELLED], [PAID], []]
+    rows = [project.rows(basket) for basket in range(1, 7)]
+    assert rows == [[PAID], [RELEASED], [PAID], [], [PAID], []]

@@ -1,4 +1,4 @@
-"""Kills or stalls the web worker at the step of `place_order` that a request names."""
+"""Kills or stalls the web worker at the step of its local commit that a request names."""
 
 import os
 import signal
@@ -6,6 +6,8 @@ import sys
 import threading
 from itertools import count
 from typing import Any
+
+from trypact._client import local_commit
 
 current = threading.local()
 
@@ -16,9 +18,10 @@ def middleware(get_response: Any) -> Any:
         current.timeout = float(request.GET.get("timeout", 30))
 
         def trace(frame: Any, event: str, argument: Any) -> Any:
-            if frame.f_code.co_name != "place_order":
+            if frame.f_code is not local_commit.execute.__code__:
                 return None
-            if next(steps) == int(request.GET["step"]):
+            # The earlier lines only build the request.
+            if "commit_error" in frame.f_locals and next(steps) == int(request.GET["step"]):
                 if fault == "kill":
                     os.kill(os.getpid(), signal.SIGKILL)
                 threading.Event().wait(2 * current.timeout)
