@@ -1,7 +1,6 @@
-"""The warning about a decision inside an open transaction of Django."""
+"""The error for a decision inside an open transaction of Django."""
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,8 +11,7 @@ from asgiref.sync import async_to_sync
 from django import test as django_test
 from django.db import connections, transaction
 from sqlalchemy import make_url
-from trypact._client import open_transaction
-from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.fence import DjangoFence, SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment
 
 from tests.support.django_stock import add_database
@@ -61,8 +59,7 @@ def mail(tmp_path: Path) -> Iterator[trypact.Participant]:
 
 
 @pytest.fixture
-def alias(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    monkeypatch.setattr(open_transaction, "_warned", threading.Lock())
+def alias(tmp_path: Path) -> Iterator[str]:
     alias = add_database(make_url(f"sqlite:///{tmp_path}/shop.db"))
     connections[alias].ensure_connection()
     yield alias
@@ -72,12 +69,11 @@ def alias(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.mark.parametrize("opened_by", ["atomic", "atomic in a TestCase", "set_autocommit"])
 @pytest.mark.parametrize("decision", DECISIONS)
-def test_client_warns_once_of_an_open_transaction(
+def test_client_rejects_an_open_transaction(
     decision: str,
     opened_by: str,
     mail: trypact.Participant,
     alias: str,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Case(django_test.TestCase):
         databases = frozenset({alias})
@@ -86,13 +82,32 @@ def test_client_warns_once_of_an_open_transaction(
         if "TestCase" in opened_by:
             stack.callback(Case._rollback_atomics, Case._enter_atomics())
         DECISIONS[decision](mail)
-        assert "open transaction" not in caplog.text
 
         if opened_by == "set_autocommit":
             transaction.set_autocommit(False, alias)
         else:
             stack.enter_context(transaction.atomic(alias))
-        DECISIONS[decision](mail)
-        DECISIONS[decision](mail)
+        with pytest.raises(trypact.errors.InvalidRequest, match=f"{alias!r}.*commit=function"):
+            DECISIONS[decision](mail)
 
-    assert caplog.text.count(f"open transaction of Django's database {alias!r}") == 1
+
+def test_client_accepts_an_independent_transaction(mail: trypact.Participant, alias: str) -> None:
+    with Environment([mail]) as env, transaction.atomic(alias):
+        assert env.execute("order", [trypact.message("mail.send")], independent=True).confirmed
+        with env.transaction("order", independent=True) as tx:
+            tx.message("mail.send")
+        assert tx.outcome.confirmed
+
+
+def test_client_accepts_the_transaction_of_a_handler(alias: str) -> None:
+    fence = DjangoFence(alias)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+
+    @shop.saga("start", compensation=False)
+    def start(call: trypact.Call[None], connection: object) -> None:
+        with env.transaction("inner", requires=[]):
+            assert connections[alias].in_atomic_block
+
+    with Environment([shop]) as env:
+        assert env.execute("order", [trypact.saga("shop.start")]).confirmed
