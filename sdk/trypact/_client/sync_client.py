@@ -121,11 +121,11 @@ class SyncClient:
     ) -> Outcome:
         """Run a one-shot transaction; see `Client.execute`."""
         with local_commit.rolled_back_at_error(commit):
-            _require_no_loop()
             if not independent:
                 reject_nesting()
                 reject_open_transaction(name)
             begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+            _require_no_loop()
             rpc_client = self._rpc_client
             is_new = xid is None
             with transaction_span(self._observer, begin):
