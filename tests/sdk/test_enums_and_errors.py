@@ -34,6 +34,8 @@ def test_enums_match_the_wire_enums(
     enum: type[enums.WireEnum], wire_enum: object, prefix: str
 ) -> None:
     wire = {name: number for name, number in wire_enum.items() if number}  # type: ignore[attr-defined]
+    # Only `execute(commit=...)` sends this value, and no response contains it.
+    wire.pop("WAIT_UNTIL_PIVOT_SENT", None)
 
     assert {prefix + member.name: member.number for member in enum} == wire
     assert all(enums.from_wire(enum, number) in enum for number in wire.values())

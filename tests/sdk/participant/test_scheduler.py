@@ -13,6 +13,7 @@ from trypact._enums import Kind, Operation
 from trypact._participant.calls import scheduler as scheduler_module
 from trypact._participant.calls.forms import BatchKey
 from trypact._participant.calls.scheduler import Scheduler
+from trypact._participant.handlers.actions import Actions
 from trypact.errors import RetryLater
 from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult
 
@@ -40,7 +41,7 @@ class FakeParticipant:
 
     def __init__(self) -> None:
         self.is_async = False
-        self.actions = SimpleNamespace(participant="inventory")
+        self.actions = Actions("inventory")
         self.running = self
         self.workers = 3
         self.batch_size = 4
