@@ -79,7 +79,11 @@ func TestInstanceRegistersEachNameUntilItsContextEnds(t *testing.T) {
 	if shop.IsRegistered() {
 		t.Error("registered after the end")
 	}
-	expectCode(t, execute(background, ownOrder(t, "north.sell")), "PARTICIPANT_UNAVAILABLE")
+	// Beside a successor, the actions of an instance end at once only if it has deregistered.
+	log, stop = register(t, newShop(t, db, "north.restock"))
+	defer stop()
+	log.expect(t, "is registered")
+	expectCode(t, execute(background, ownOrder(t, "north.sell")), "UNKNOWN_ACTION")
 }
 
 func TestInstanceLogsAFailureOnceAndHasNoKeyUntilItIsAccepted(t *testing.T) {

@@ -86,7 +86,7 @@ class RegistryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Deregister(self, request, context):
-        """Deregisters an instance. Its participant then needs another one for new tcc or saga branches.
+        """Deregisters an instance. Until it lapses, new branches can start and wait for a successor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,7 @@ class RegistryServiceStub:
     Renew: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RenewRequest, _registry_pb2.RenewResponse]
     """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _grpc.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]
-    """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+    """Deregisters an instance. Until it lapses, new branches can start and wait for a successor."""
     AddParticipant: _grpc.UnaryUnaryMultiCallable[_registry_pb2.AddParticipantRequest, _registry_pb2.AddParticipantResponse]
     """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
     and its actions. Idempotent. The registration ends with the caller's token, and only that token
@@ -59,7 +59,7 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     Renew: _aio.UnaryUnaryMultiCallable[_registry_pb2.RenewRequest, _registry_pb2.RenewResponse]  # type: ignore[assignment]
     """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _aio.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]  # type: ignore[assignment]
-    """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+    """Deregisters an instance. Until it lapses, new branches can start and wait for a successor."""
     AddParticipant: _aio.UnaryUnaryMultiCallable[_registry_pb2.AddParticipantRequest, _registry_pb2.AddParticipantResponse]  # type: ignore[assignment]
     """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
     and its actions. Idempotent. The registration ends with the caller's token, and only that token
@@ -95,7 +95,7 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _registry_pb2.DeregisterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_registry_pb2.DeregisterResponse, _abc.Awaitable[_registry_pb2.DeregisterResponse]]:
-        """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+        """Deregisters an instance. Until it lapses, new branches can start and wait for a successor."""
 
     @_abc_1.abstractmethod
     def AddParticipant(

@@ -46,13 +46,17 @@ test("instance registers when its server listens, and its stop waits for a call"
   await execute("first.work");
   const running = execute("second.work");
   await until(() => finish);
+  // Beside a successor, the actions of an instance end as soon as it has deregistered.
+  const successor = new Participant<Db>(openPool(t, "PostgreSQL"), { log: () => {} });
+  successor.saga("first.other", ACTION);
+  successor.register(server, ANY_URL);
   let hasStopped = false;
   const stopped = instance.stop().then(() => (hasStopped = true));
   // An order that is admitted just before the deregistration waits for its deadline.
   await until(() =>
     execute("first.work", 1000).then(
       () => false,
-      ({ code }) => code === "PARTICIPANT_UNAVAILABLE",
+      ({ code }) => code === "UNKNOWN_ACTION",
     ),
   );
   assert.equal(hasStopped, false);

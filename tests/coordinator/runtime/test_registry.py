@@ -56,11 +56,14 @@ async def fixture() -> RegistryFixture:
     return RegistryFixture(clock, registry)
 
 
-async def test_registry_reports_deregistered_participant(fixture: RegistryFixture) -> None:
-    await fixture.deregister("one")
+async def test_registry_admits_branches_until_a_deregistered_instance_lapses(
+    fixture: RegistryFixture,
+) -> None:
+    await fixture.deregister("one", "two")
+    fixture.clock.us += 15 * SECOND - 1
     fixture.registry.check([branch()])
-    await fixture.deregister("two")
 
+    fixture.clock.us += 1
     assert fixture.rejection() == DEREGISTERED
 
 
@@ -118,11 +121,13 @@ async def test_heartbeats_are_exchanged_after_a_failed_exchange() -> None:
     other.check([branch()])
 
 
-async def test_deregistered_participant_stays_deregistered_without_heartbeat(
+async def test_registry_admits_only_the_actions_of_a_deregistered_instance(
     fixture: RegistryFixture,
 ) -> None:
-    await fixture.deregister("one", "two")
-    fixture.clock.us += 15 * SECOND
+    fixture.clock.us += 14 * SECOND
+    await fixture.registry.register(serving("three", "book"))
+    await fixture.deregister("one", "two", "three")
+    fixture.clock.us += SECOND
 
     assert fixture.rejection() == DEREGISTERED
 

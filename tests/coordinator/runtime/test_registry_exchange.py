@@ -106,6 +106,8 @@ async def test_deregistration_and_removal_are_exchanged(coordinators: Coordinato
     await coordinators.exchange()
     await coordinators.first.deregister("inventory", "one")
     await coordinators.exchange()
+    coordinators.second.check([branch()])
+    coordinators.clock.us += 15 * SECOND
     with pytest.raises(ParticipantUnavailable, match="is deregistered"):
         coordinators.second.check([branch()])
 

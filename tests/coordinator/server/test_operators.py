@@ -243,8 +243,6 @@ async def test_participant_registers_renews_and_deregisters(harness: Harness) ->
     await harness.registry.Deregister(leave)
     [view] = (await participants(harness)).participants
     assert view.instances[0].state == registry_pb2.INSTANCE_STATE_DRAINING
-    with refused("UNAVAILABLE", "PARTICIPANT_UNAVAILABLE"):
-        await harness.execute(branch())
     assert not (await harness.registry.Renew(renew)).known
 
 

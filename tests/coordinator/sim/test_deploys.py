@@ -96,6 +96,28 @@ def test_deploy_loses_no_transaction_and_no_message(
     run(scenario, coordinators)
 
 
+@on_one_and_three
+@pytest.mark.parametrize("successor", ["old-1", "new-1"], ids=["same_address", "new_address"])
+@pytest.mark.parametrize("end", [Site.stop, Site.crash])
+def test_short_gap_between_instances_loses_no_transaction(
+    end: Callable[[Site, str], Awaitable[None]], successor: str, coordinators: int
+) -> None:
+    async def scenario(site: Site) -> None:
+        await site.start("old-1")
+        # Shortly before the next heartbeat, when the least time remains.
+        await asyncio.sleep(1.4)
+        await end(site, "old-1")
+        for _ in range(10):
+            await asyncio.sleep(1)
+            await site.order(BranchSpec("b", Kind.TCC, "bank.both"))
+        await site.start(successor)
+        await asyncio.sleep(1)
+
+        assert [site.effects[each.xid] for each in site.orders] == [EFFECTS[Kind.TCC]] * 10
+
+    run(scenario, coordinators)
+
+
 @pytest.mark.parametrize("coordinators", soak_except([1, 3], 1))
 @pytest.mark.parametrize("second", [Site.stop, Site.crash])
 @pytest.mark.parametrize("first", [Site.stop, Site.crash])

@@ -40,6 +40,20 @@ async def test_idle_participant_stops_immediately_with_open_stream(world: World)
     await world.stop()
 
 
+async def test_order_waits_for_the_successor_when_the_last_instance_has_stopped(
+    world: World,
+) -> None:
+    server = await start_server(world)
+    await server.stop()
+    branches = [tcc("bank.freeze", freeze(30))]
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
+        await client.execute("order", branches, xid="17", wait_until="begun")
+        async with world.bank.participant.serve(coordinator=world.endpoint):
+            assert (await client.execute("order", branches, xid="17")).confirmed
+
+    await world.stop()
+
+
 async def test_participant_stop_answers_running_call_of_stream(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,9 +6,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from redis import Redis
 from trypact import Participant
 from trypact.fence import RedisFence
+from trypact.testing._environment import SETTINGS
+from trypact_coordinator.core.policy import MILLISECOND
 from trypact_shop.participants.checkout import actions as checkout
 from trypact_shop.runtime.process.endpoints import ENDPOINTS
 from trypact_shop.v1 import order_pb2
@@ -53,12 +56,18 @@ def other_participants(redis_server: RedisServer) -> Iterator[list[Participant]]
 
 
 async def stop(market: Market, service: str) -> None:
-    """Stop a service's process, fail the calls of its actions, and deregister it."""
+    """Stop a service's process, fail the calls of its actions, and let its instance lapse."""
     if service in market.processes:
         market.processes[service].crash()
     for verb in market.env._participants[service].actions:
         market.env.faults(f"{service}.{verb}").then_fail()
-    await market.env._coordinator.coordinator.registry.deregister(service, service)
+    registry = market.env._coordinator.coordinator.registry
+    await registry.deregister(service, service)
+    # The instances of an Environment never lapse by themselves.
+    known = registry.participants()[service]
+    instance = known.instances[service]
+    overdue = instance.renewed_at - SETTINGS.heartbeat_timeout_ms * MILLISECOND
+    known.put(replace(instance, renewed_at=overdue), registers=False)
 
 
 async def start(market: Market, service: str) -> None:

@@ -56,7 +56,7 @@ class ParticipantInstances:
         self.topics: dict[str, str] = {}
         # Whether an instance has a URL, so that payloads must be JSON.
         self.has_url = False
-        # Whether the fixed URL is down; see `UrlProbe`. It then counts as deregistered.
+        # Whether the fixed URL is down; see `UrlProbe`. It is then not live.
         self.is_url_down = False
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
@@ -79,7 +79,7 @@ class ParticipantInstances:
         self._turns: Counter[str] = Counter()
 
     def is_live(self, instance: Instance, now: int) -> bool:
-        """Return whether an instance gets the calls of new transactions."""
+        """Return whether an instance is in service, so that it is preferred for calls."""
         is_down = self.is_url_down and instance.is_fixed_url
         return not (instance.draining or is_down) and self._may_be_called(instance, now)
 
@@ -145,6 +145,17 @@ class ParticipantInstances:
             self._live[key] = self.endpoints(live, now, branch)
             self._live_until = min((self._changes_at(i, now) for i in live), default=0)
         return self._live[key]
+
+    def admits(self, now: int, branch: BranchSpec) -> bool:
+        """Return whether a new tcc or saga branch may start.
+
+        A deregistered instance counts until it lapses, like an instance that has crashed, because
+        a reload or a restart may stop the last instance before its successor has registered.
+        """
+        return bool(self.live(now, branch)) or any(
+            each.draining and self._may_be_called(each, now) and _serves(each, branch)
+            for each in self.instances.values()
+        )
 
     def _changes_at(self, instance: Instance, now: int) -> int:
         """Return when a live instance lapses, or loses its earlier signing secrets."""

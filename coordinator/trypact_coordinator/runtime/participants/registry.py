@@ -633,8 +633,8 @@ class Registry:
     def check(self, branches: Iterable[BranchSpec]) -> None:
         """Check that the branches of a new transaction call registered actions.
 
-        Only tcc and saga branches need a live instance, because deliveries cannot change the
-        decision and are retried after it.
+        Only tcc and saga branches need an instance that has not lapsed, because deliveries cannot
+        change the decision and are retried after it.
 
         Raises UnknownParticipant, UnknownAction, KindNotServed, ParticipantUnavailable, or
         InvalidArgument for a payload that cannot be sent.
@@ -650,7 +650,7 @@ class Registry:
                     f"branch {spec.id!r}: {spec.action} serves no {spec.kind.name.lower()} "
                     f"branches; it serves: {listed(kind.name.lower() for kind in kinds)}"
                 )
-            if not participant.live(now, spec) and not spec.is_delivery:
+            if not spec.is_delivery and not participant.admits(now, spec):
                 raise self._unavailable(spec, participant)
             if participant.has_url:
                 check_http_payload(spec)

@@ -164,6 +164,27 @@ async def test_instances_register_and_no_kill_or_restart_cancels_an_order(
     assert unsigned.status_code == 401
 
 
+@pytest.mark.soak  # starts two further processes in each language
+async def test_order_waits_for_the_successor_when_the_last_instance_has_stopped(
+    site: Site, http: httpx.AsyncClient
+) -> None:
+    create = "token create library --scope participant:library --scope subscriber:order.paid"
+    site.token_file.write_text(await site.command(create))
+    service = await site.start()
+    branches = [{"action": "library.work", "payload": {"cents": 5}}]
+    body = {"name": "order", "branches": branches, "timeout_ms": 120_000}
+    # The process deregisters only if it has received the response to its registration.
+    assert (await http.put(new_xid(), json=body)).status_code == 200
+    await asyncio.to_thread(service.process.stop)
+    await site.until_state(service, "draining")
+
+    xid = new_xid()
+    assert (await http.put(xid, json=body, params={"until": "begun"})).is_success
+    await site.start(service.port)
+
+    await until(lambda: (xid, "confirm") in site.effects(), period_s=0.1)
+
+
 @pytest.mark.soak  # waits for two heartbeats
 async def test_instance_discards_the_key_of_a_revoked_token_and_registers_with_the_next(
     site: Site, http: httpx.AsyncClient

@@ -136,7 +136,6 @@ class OrderApplicationTest {
   /** The order adds its branch only after the web server has begun its graceful shutdown. */
   private void assertShutdownFinishesAnOrder(
       ConfigurableApplicationContext context, OrderApplication.Orders orders) throws Exception {
-    Client client = new Client();
     String xid = Database.id();
     orders.arrivals = new CountDownLatch(2);
     var answer = order(xid, "query", "add");
@@ -149,9 +148,20 @@ class OrderApplicationTest {
     assertEquals("placed", answer.join());
     assertEquals(1, shipped(xid));
     closing.join();
-    var late = Branch.tcc(name + ".hold", null);
-    var error = assertThrows(TrypactException.class, () -> client.transaction("a").execute(late));
-    assertEquals("PARTICIPANT_UNAVAILABLE", error.code());
+    assertDeregistered();
+  }
+
+  /** Beside a successor, the actions of an instance end at once only if it has deregistered. */
+  private void assertDeregistered() throws Exception {
+    Client client = new Client();
+    var successor =
+        new Participant(client, Transactions.jdbc(database.pool))
+            .tcc(name + ".other", Object.class, Call::ok, Database::write, Call::ok);
+    try (var registration = successor.register(URI.create("http://127.0.0.1:1/trypact"))) {
+      var late = Branch.tcc(name + ".hold", null);
+      var error = assertThrows(TrypactException.class, () -> client.transaction("a").execute(late));
+      assertEquals("UNKNOWN_ACTION", error.code());
+    }
   }
 
   private boolean acceptsRequests() {
