@@ -15,8 +15,8 @@ from tests.coordinator.sim.simulation import run_seed
     "seeds",
     [
         range(1, 6),
-        pytest.param(range(6, 61), marks=pytest.mark.long),
-        pytest.param(range(61, 1001), marks=pytest.mark.soak),
+        pytest.param(range(6, 21), marks=pytest.mark.long),
+        pytest.param(range(21, 1001), marks=pytest.mark.soak),
     ],
     ids=lambda seeds: f"from {seeds.start}",
 )
