@@ -6,6 +6,7 @@ The default executor of an event loop belongs to the application. Its threads ma
 
 import asyncio
 import os
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -25,3 +26,9 @@ async def in_own_thread(function: Callable[[], ResultT]) -> ResultT:
 def _executor_of(process_id: int) -> ThreadPoolExecutor:
     """Return one executor for each process, because threads do not survive a fork."""
     return ThreadPoolExecutor(thread_name_prefix="trypact")
+
+
+def are_threads_greenlets() -> bool:
+    """Return whether gevent has patched the module `threading`."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))

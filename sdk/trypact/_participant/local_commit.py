@@ -20,6 +20,11 @@ if TYPE_CHECKING:
     from trypact.fence._sql.local_commit import CommittingFence
 
 
+def can_commit(fence: object) -> bool:
+    """Return whether a fence supports `execute(commit=...)`."""
+    return hasattr(type(fence), "claim_for_initiator")
+
+
 def _refuse(call: object, connection: object) -> NoReturn:
     """Answer a Try that has found no row. The stored refusal excludes any later commit."""
     raise Refuse("NOT_COMMITTED", "the initiator has not committed its local transaction")
@@ -35,7 +40,7 @@ class LocalCommitAction:
     """
 
     def __init__(self, actions: Actions, databases: Databases) -> None:
-        if not hasattr(type(databases.first), "claim_for_initiator"):
+        if not can_commit(databases.first):
             raise InvalidRequest(
                 f"participant: {actions.participant} has a {type(databases.first).__name__}; "
                 "allowed: a SqlAlchemyFence, an AsyncSqlAlchemyFence or a DjangoFence"

@@ -154,7 +154,7 @@ class Participant(Generic[HandleT]):
         self.name = name
         # The first one, if there are several.
         self.fence = databases.first
-        # That of the latest `wsgi` route, in which `trypact.testing` runs the handlers too.
+        # Surrounds the handlers. A `wsgi` route or the integration of a web framework sets it.
         self.route_context: Callable[[], AbstractContextManager[object]] = nullcontext
         self._declared = Actions(name)
         self._call_key = RegisteredKey()
@@ -436,14 +436,15 @@ class Participant(Generic[HandleT]):
         """Return a server for the actions: `async with participant.serve(...) as server`.
 
         Args:
-            listen: the address to listen on. Port 0 selects a free port; see `server.endpoint`.
+            listen: the address to listen on. Port 0 selects any free port, and HOST:7100-7115 the
+                first free port of that range; see `server.endpoint`.
             coordinator: the address of the coordinator with which to register, or several
                 addresses, as for `Client`. By default, the participant does not register.
             instance: the unique name of this instance, which should stay the same after a restart.
                 Default: the advertised endpoint.
-            advertise: HOST:PORT at which the coordinator reaches the participant, if it
-                differs from `listen`. Default for a server that listens on all addresses: the
-                address from which this machine reaches the coordinator.
+            advertise: HOST:PORT at which the coordinator reaches the participant, if it differs
+                from `listen`, or only HOST if the port is the same. Default for a server on all
+                addresses: the address from which this machine reaches the coordinator.
             grace: seconds to wait for running calls when the server stops.
             services: adds the service's own gRPC services to the same server.
 
@@ -455,7 +456,14 @@ class Participant(Generic[HandleT]):
 
         self._check_actions()
         return ParticipantServer(
-            self.runner, listen, coordinator, instance, advertise, grace, services
+            self.runner,
+            listen,
+            coordinator,
+            instance,
+            advertise,
+            grace,
+            services,
+            self.route_context,
         )
 
     def run(
@@ -478,7 +486,14 @@ class Participant(Generic[HandleT]):
 
         self._check_actions()
         server = ParticipantServer(
-            self.runner, listen, coordinator, instance, advertise, grace, services
+            self.runner,
+            listen,
+            coordinator,
+            instance,
+            advertise,
+            grace,
+            services,
+            self.route_context,
         )
         run(server, loop_factory)
 

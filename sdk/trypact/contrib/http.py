@@ -1,8 +1,10 @@
 """HTTP responses for the errors of transactions, for any web framework.
 
-They do not contain the error's message, which may have internal details; log it instead.
+They do not contain the error's message, which may have internal details, so the logger
+`trypact.http` receives it instead.
 """
 
+import logging
 import math
 from typing import NamedTuple
 
@@ -11,6 +13,7 @@ from trypact.errors import (
     BranchRefused,
     CallNotJoined,
     CoordinatorUnavailable,
+    InvalidRequest,
     OutcomeUnknown,
     Overloaded,
     ParticipantMissing,
@@ -22,6 +25,8 @@ from trypact.errors import (
 )
 
 __all__ = ["HttpAnswer", "status_of"]
+
+_logger = logging.getLogger("trypact.http")
 
 _RETRY_AFTER_S = 1
 
@@ -35,16 +40,26 @@ class HttpAnswer(NamedTuple):
 
 
 def status_of(error: TrypactError) -> HttpAnswer:
-    """Return the HTTP response for an error.
+    """Return the HTTP response for an error, and log the cause of a 400, a 500 or a 503.
 
     409 with the reason of a refusal, or after another Cancel; 503 if a participant failed; 503 with
     a Retry-After if a retry with the same xid returns the outcome; 429 with a Retry-After if the
     transaction was not started; 422 if the xid was used with other content; 410 if the transaction
-    is confirmed and its results are deleted; 500 otherwise.
+    is confirmed and its results are deleted; 400 for a malformed xid; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
     """
+    answer = _answer(error)
+    name = type(error).__name__
+    if answer.status == 500:
+        _logger.error("answering 500 because of %s: %s", name, error, exc_info=error)
+    elif answer.status in (400, 503):
+        _logger.warning("answering %d because of %s: %s", answer.status, name, error)
+    return answer
+
+
+def _answer(error: TrypactError) -> HttpAnswer:
     match error:
         case TransactionFailed():
             # Without a Retry-After: the outcome of this xid is final.
@@ -67,4 +82,7 @@ def status_of(error: TrypactError) -> HttpAnswer:
             return HttpAnswer(410, "done earlier; the result is no longer available", {})
         case XidConflict():
             return HttpAnswer(422, "this id was used for another request", {})
+        case InvalidRequest(violations=[("xid", description)]):
+            # The xid usually contains a key from the request.
+            return HttpAnswer(400, f"the id {description}", {})
     return HttpAnswer(500, "internal error", {})

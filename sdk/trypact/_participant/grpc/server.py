@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Self
 
@@ -20,7 +21,8 @@ from trypact._participant.calls.answers import error_answer, to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.inspection import FenceInspector
 from trypact._participant.calls.runner import Runner
-from trypact._participant.calls.scheduler import CALLS_MAX, Scheduler
+from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Scheduler
+from trypact._participant.grpc.addresses import Addresses
 from trypact._participant.grpc.call_key import CallKey, RpcContext
 from trypact._participant.grpc.call_stream import CallStreamHandler, Reply
 from trypact._participant.registration import Registration, registration_request
@@ -28,7 +30,6 @@ from trypact._protocol import health
 from trypact._protocol.certificate import ServerCertificate
 from trypact._protocol.channels import ACCEPTED_PINGS
 from trypact._protocol.metadata import PING, TLS_PREFIX
-from trypact._validation import require_target
 from trypact.errors import (
     EndpointTaken,
     InvalidRequest,
@@ -141,24 +142,22 @@ class ParticipantServer:
         advertise: str | None,
         grace: float,
         services: AddServices | None = None,
+        context: ContextFactory = nullcontext,
     ) -> None:
-        require_target(listen, "listen", port_min=0)
-        if advertise is not None:
-            require_target(advertise, "advertise")
+        self._addresses = Addresses(listen, advertise)
         if coordinator is not None:
             split_endpoint(coordinator, "coordinator")
         self._runner = runner
         self._name = runner.actions.participant
-        self._listen = listen
+        self._context = context
         self._coordinator = coordinator
         self._instance = instance
-        self._advertise = advertise
         self._grace = grace
         self._add_services = services
         self._endpoint = ""
         self._certificate = _certificate(self._name)
         self._scheduler: Scheduler | None = None
-        self._inspector = FenceInspector(runner)
+        self._inspector = FenceInspector(runner, context=context)
         self._health = _HealthServicer(self._on_ping, self._inspector)
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
@@ -200,7 +199,7 @@ class ParticipantServer:
             await self._inspector.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
-        self._scheduler = Scheduler(self._runner, loop)
+        self._scheduler = Scheduler(self._runner, loop, context=self._context)
         clock = CoordinatorClock()
         call_key = CallKey(is_registering=self._coordinator is not None)
         self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._inspector)
@@ -208,8 +207,7 @@ class ParticipantServer:
         self._health.add_to(server)
         if self._add_services is not None:
             self._add_services(server)
-        bound = self._bind(server)
-        self._endpoint = self._advertise or bound
+        self._endpoint = self._addresses.endpoint(self._bind_first_free(server))
         await server.start()
         self._server = server
         if self._coordinator is not None:
@@ -221,8 +219,8 @@ class ParticipantServer:
                 self._runner.actions.topics,
                 self._runner.actions.call_timeouts,
             )
-            host = self._listen.rpartition(":")[0]
-            family = None if self._advertise else _FAMILY_OF_ALL_ADDRESSES.get(host)
+            host = self._addresses.listen.rpartition(":")[0]
+            family = None if self._addresses.advertise else _FAMILY_OF_ALL_ADDRESSES.get(host)
             self._registration = Registration(
                 self._coordinator,
                 request,
@@ -236,24 +234,31 @@ class ParticipantServer:
         if self._registration is not None:
             self._registration.on_ping()
 
-    def _bind(self, server: grpc.aio.Server) -> str:
-        host, _, port = self._listen.rpartition(":")
+    def _bind_first_free(self, server: grpc.aio.Server) -> str:
+        for address in self._addresses.candidates:
+            try:
+                return self._bind(server, address)
+            # gRPC raises RuntimeError if another process has taken the port since the probe.
+            except (OSError, RuntimeError) as error:
+                failure = error
+        reason = getattr(failure, "strerror", None) or str(failure)
+        raise EndpointTaken(
+            f"{self._name} cannot listen on {self._addresses.listen}: {reason}; allowed: an "
+            "unused address of this machine, or a range such as HOST:7100-7115 with a port for "
+            "each participant of each process, and twice as many during a reload"
+        ) from failure
+
+    def _bind(self, server: grpc.aio.Server, address: str) -> str:
+        host, _, port = address.rpartition(":")
         has_port = host not in ("", "unix") and port.isdecimal()
-        try:
-            if has_port:
-                _require_free(host.strip("[]"), int(port))
-            if self._certificate is None:
-                bound = server.add_insecure_port(self._listen)
-            else:
-                bound = server.add_secure_port(self._listen, self._certificate.credentials())
-        except (OSError, RuntimeError) as error:
-            reason = getattr(error, "strerror", None) or str(error)
-            raise EndpointTaken(
-                f"{self._name} cannot listen on {self._listen}: {reason}; allowed: an "
-                "unused address of this machine"
-            ) from error
+        if has_port:
+            _require_free(host.strip("[]"), int(port))
+        if self._certificate is None:
+            bound = server.add_insecure_port(address)
+        else:
+            bound = server.add_secure_port(address, self._certificate.credentials())
         if not has_port:
-            return self._listen
+            return address
         if host in _FAMILY_OF_ALL_ADDRESSES:
             # Names the instance. The registration replaces it in the endpoint.
             host = socket.gethostname()
@@ -326,11 +331,17 @@ def run(
             raise SystemExit(str(error)) from None
 
 
-async def _serve_until_signal(server: ParticipantServer) -> None:
+def stop_signal() -> asyncio.Event:
+    """Return an event that SIGTERM and SIGINT set from now on."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    return stop
+
+
+async def _serve_until_signal(server: ParticipantServer) -> None:
+    stop = stop_signal()
     async with server:
         name = "the participant" if server.instance == server.endpoint else server.instance
         logger.info("%s is served at %s", name, server.endpoint)

@@ -1,0 +1,54 @@
+"""The addresses on which a participant's server may listen, and the address that it registers."""
+
+import re
+
+from trypact._validation import require_target
+from trypact.errors import InvalidRequest
+
+_RANGE = re.compile(r"(.+):([0-9]{1,5})-([0-9]{1,5})")
+# A number alone is a port whose host is missing.
+_HOST = re.compile(r"(?![0-9]+$)[\w.-]+|\[[0-9a-fA-F:.]+\]")
+
+
+class Addresses:
+    """The arguments `listen` and `advertise` of `Participant.serve`. Raises InvalidRequest."""
+
+    def __init__(self, listen: str, advertise: str | None) -> None:
+        self.listen = listen
+        self.advertise = advertise
+        # The server listens on the first that is free.
+        self.candidates = _candidates(listen)
+        self._adds_port = (
+            isinstance(advertise, str) and bool(_HOST.fullmatch(advertise)) and _has_port(listen)
+        )
+        if advertise is None or self._adds_port:
+            return
+        require_target(advertise, "advertise")
+        if len(self.candidates) > 1:
+            raise InvalidRequest(
+                f"advertise: is {advertise!r}, but each process has another port of {listen}; "
+                "allowed: a host without a port"
+            )
+
+    def endpoint(self, bound: str) -> str:
+        """Return the address to register for a server that listens on `bound`."""
+        if self._adds_port:
+            return f"{self.advertise}:{bound.rpartition(':')[2]}"
+        return self.advertise or bound
+
+
+def _has_port(listen: str) -> bool:
+    return not listen.startswith(("unix:", "unix-abstract:"))
+
+
+def _candidates(listen: str) -> list[str]:
+    found = _RANGE.fullmatch(listen) if isinstance(listen, str) and _has_port(listen) else None
+    if found is None:
+        require_target(listen, "listen", port_min=0)
+        return [listen]
+    host, first, last = found.groups()
+    for port in (first, last):
+        require_target(f"{host}:{port}", "listen")
+    if int(first) > int(last):
+        raise InvalidRequest(f"listen: is {listen!r}; allowed: the lower port first")
+    return [f"{host}:{port}" for port in range(int(first), int(last) + 1)]

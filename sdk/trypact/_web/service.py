@@ -1,0 +1,169 @@
+"""The clients and the participants of one web application."""
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, Any, cast
+
+from trypact._client.async_client import Client
+from trypact._client.rpc import REQUEST_TIMEOUT_S
+from trypact._client.sync_client import SyncClient
+from trypact._participant.grpc.addresses import Addresses
+from trypact._participant.local_commit import can_commit
+from trypact._participant.participant import Participant
+from trypact.errors import InvalidRequest
+from trypact.instrumentation import TransactionObserver
+
+if TYPE_CHECKING:
+    from trypact._client.local_commit import LocalCommits
+    from trypact._participant.grpc.server import ParticipantServer
+
+logger = logging.getLogger("trypact.participant")
+
+# A worker accepts requests after this time even if its participants are not yet registered.
+REGISTRATION_WAIT_S = 5.0
+
+
+class Service:
+    """Owns the clients, and serves the participants.
+
+    Creating it opens no connection and starts no thread, so the process may still fork. For the
+    arguments, see `trypact.contrib.fastapi.Trypact`.
+    """
+
+    def __init__(
+        self,
+        *,
+        server: str | None = None,
+        listen: str | None = None,
+        advertise: str | None = None,
+        serve: bool = True,
+        request_timeout: float = REQUEST_TIMEOUT_S,
+        observer: TransactionObserver | None = None,
+    ) -> None:
+        if not isinstance(serve, bool):
+            raise InvalidRequest(f"serve: is {serve!r}; allowed: True or False")
+        self._server = server or os.environ.get("TRYPACT_SERVER") or "127.0.0.1:7000"
+        self._addresses = Addresses(
+            listen or os.environ.get("TRYPACT_PARTICIPANT_LISTEN") or "127.0.0.1:0",
+            advertise or os.environ.get("TRYPACT_PARTICIPANT_ADVERTISE") or None,
+        )
+        self._serve = serve
+        self.participants: list[Participant[Any]] = []
+        own = _OwnParticipant(self.participants)
+        self.async_client = _ReusableClient(
+            self._server, request_timeout=request_timeout, observer=observer, participant=own
+        )
+        self.sync_client = SyncClient(
+            self._server, request_timeout=request_timeout, observer=observer, participant=own
+        )
+        self._has_served = False
+        self._has_warned = False
+
+    def declare(self, participants: Iterable[Participant[Any]]) -> None:
+        """Set the participants, whose modules may have imported the clients by then."""
+        self.participants[:] = participants
+        for each in self.participants:
+            if not isinstance(each, Participant):
+                raise InvalidRequest(f"participants: has {each!r}; allowed: trypact.Participant")
+        if len(committing := _committing(self.participants)) == 1:
+            committing[0].local_commits()
+
+    @property
+    def serves_in_workers(self) -> bool:
+        """Whether web workers have participants to serve."""
+        return self._serve and bool(self.participants)
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[list["ParticipantServer"]]:
+        """Serve all participants on the running event loop; then deregister and drain them."""
+        self._has_served = True
+        servers = [
+            each.serve(
+                self._addresses.listen,
+                coordinator=self._server,
+                advertise=self._addresses.advertise,
+            )
+            for each in self.participants
+        ]
+        async with AsyncExitStack() as stack:
+            for server in servers:
+                await stack.enter_async_context(server)
+            await self._wait_registered(servers)
+            yield servers
+
+    def warn_unless_served(self, remedy: str) -> None:
+        """Log once that the web server has not started the participants."""
+        if self.serves_in_workers and not (self._has_served or self._has_warned):
+            self._has_warned = True
+            logger.warning(
+                "this process does not serve %s; %s. See docs/how-to/frameworks.md#web-servers",
+                _names(self.participants),
+                remedy,
+            )
+
+    async def _wait_registered(self, servers: list["ParticipantServer"]) -> None:
+        """Delay the first request, which the coordinator would reject for an unknown action."""
+        try:
+            async with asyncio.timeout(REGISTRATION_WAIT_S):
+                for server in servers:
+                    await server.wait_registered()
+        except TimeoutError:
+            logger.warning(
+                "the registration of %s with the coordinator at %s continues in the background",
+                _names(self.participants),
+                self._server,
+            )
+
+
+class _ReusableClient(Client):
+    """A client that outlasts a lifespan, because tests run many lifespans in one process."""
+
+    async def disconnect(self) -> None:
+        """Finish the commits and rollbacks of this event loop, and close its connections."""
+        loop = asyncio.get_running_loop()
+        if connections := self._connections.get(loop):
+            await connections.close()
+            self._connections.pop(loop, None)
+
+
+class _OwnParticipant:
+    """Finds the participant for `execute(commit=...)` at its first use."""
+
+    def __init__(self, participants: list[Participant[Any]]) -> None:
+        self._participants = participants
+        self._found: LocalCommits | None = None
+
+    def local_commits(self) -> "LocalCommits":
+        return cast("LocalCommits", self)
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        if self._found is None:
+            self._found = self._only_participant().local_commits()
+        return getattr(self._found, name)
+
+    def _only_participant(self) -> Participant[Any]:
+        committing = _committing(self._participants)
+        if not committing:
+            raise InvalidRequest(
+                "commit: needs a participant with a fence of SQLAlchemy or Django in your "
+                "database; add it to the participants of the application"
+            )
+        if len(committing) > 1:
+            raise InvalidRequest(
+                f"commit: could use the fence of each of {_names(committing)}; choose it with a "
+                "client of your own, Client(..., participant=...) or SyncClient"
+            )
+        return committing[0]
+
+
+def _committing(participants: list[Participant[Any]]) -> list[Participant[Any]]:
+    return [each for each in participants if can_commit(each.fence)]
+
+
+def _names(participants: list[Participant[Any]]) -> str:
+    return ", ".join(each.name for each in participants)

@@ -1,0 +1,107 @@
+"""The integration for FastAPI and Starlette.
+
+    pact = Trypact(app, participants=[orders])
+
+It owns the clients, serves the participants during the application's lifespan, and turns the errors
+of transactions into responses.
+"""
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, cast
+
+from starlette.applications import Starlette
+from starlette.requests import HTTPConnection
+from starlette.responses import JSONResponse
+
+from trypact._client.async_client import Client
+from trypact._client.rpc import REQUEST_TIMEOUT_S
+from trypact._client.sync_client import SyncClient
+from trypact._participant.participant import Participant
+from trypact._web.service import Service
+from trypact.contrib.http import status_of
+from trypact.errors import ParticipantUnavailable, TrypactError, UnknownParticipant
+from trypact.instrumentation import TransactionObserver
+
+__all__ = ["Trypact"]
+
+
+class Trypact:
+    """Connects an application of FastAPI or Starlette to a coordinator.
+
+    Args:
+        app: the application. Without it, call `init_app` later.
+        participants: each web worker serves them over gRPC, each on a port of its own. If exactly
+            one has a fence of SQLAlchemy or Django, `execute(commit=...)` uses that fence.
+        server: the coordinators' addresses, as for `Client`. Default: TRYPACT_SERVER, or
+            127.0.0.1:7000.
+        listen: as for `Participant.serve`, for example "0.0.0.0:7100-7115". Default:
+            TRYPACT_PARTICIPANT_LISTEN, or a free port of 127.0.0.1.
+        advertise: as for `Participant.serve`. Default: TRYPACT_PARTICIPANT_ADVERTISE.
+        serve: False if another process serves the participants.
+        request_timeout: as for `Client`.
+        observer: as for `Client`.
+
+    Attributes:
+        client: for `async def` views.
+        sync_client: for `def` views.
+
+    Raises InvalidRequest for an invalid argument.
+    """
+
+    def __init__(
+        self,
+        app: Starlette | None = None,
+        *,
+        participants: Iterable[Participant[Any]] = (),
+        server: str | None = None,
+        listen: str | None = None,
+        advertise: str | None = None,
+        serve: bool = True,
+        request_timeout: float = REQUEST_TIMEOUT_S,
+        observer: TransactionObserver | None = None,
+    ) -> None:
+        self._service = Service(
+            server=server,
+            listen=listen,
+            advertise=advertise,
+            serve=serve,
+            request_timeout=request_timeout,
+            observer=observer,
+        )
+        self._service.declare(participants)
+        self.client: Client = self._service.async_client
+        self.sync_client: SyncClient = self._service.sync_client
+        if app is not None:
+            self.init_app(app)
+
+    def init_app(self, app: Starlette) -> None:
+        """Extend the application's lifespan, and handle TrypactError unless the application does.
+
+        The participants start after the application's own start-up, and stop before its shutdown.
+        Call this for each mounted application too, because it has its own exception handlers.
+        """
+        own_lifespan = app.router.lifespan_context
+
+        @asynccontextmanager
+        async def lifespan(running: Starlette) -> AsyncIterator[Any]:
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(self._service.async_client.disconnect)
+                state: object = await stack.enter_async_context(own_lifespan(running))
+                if self._service.serves_in_workers:
+                    await stack.enter_async_context(self._service.serving())
+                yield state
+
+        app.router.lifespan_context = lifespan
+        if TrypactError not in app.exception_handlers:
+            app.add_exception_handler(TrypactError, self._respond)
+
+    async def _respond(self, request: HTTPConnection, error: Exception) -> JSONResponse:
+        if request.scope["type"] != "http":
+            raise error
+        if isinstance(error, UnknownParticipant | ParticipantUnavailable):
+            self._service.warn_unless_served(
+                "pass the outermost application to `Trypact`, and let the server run its lifespan"
+            )
+        status, detail, headers = status_of(cast("TrypactError", error))
+        return JSONResponse({"detail": detail}, status, headers)

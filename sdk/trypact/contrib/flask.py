@@ -1,0 +1,117 @@
+"""The extension for Flask.
+
+    pact = Trypact(app, participants=[orders])
+
+It owns the client, serves the participants, and turns the errors of transactions into responses.
+"""
+
+from collections.abc import Iterable
+from functools import cache, wraps
+from typing import Any
+
+from flask import Flask, request
+from werkzeug.debug import DebuggedApplication
+from werkzeug.serving import BaseWSGIServer
+
+from trypact._client.rpc import REQUEST_TIMEOUT_S
+from trypact._client.sync_client import SyncClient
+from trypact._participant.participant import Participant
+from trypact._web.service import Service
+from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread
+from trypact.contrib.http import status_of
+from trypact.errors import TrypactError
+from trypact.instrumentation import TransactionObserver
+
+__all__ = ["Trypact"]
+
+
+class Trypact:
+    """Connects an application of Flask to a coordinator.
+
+    It takes the same arguments as `trypact.contrib.fastapi.Trypact`. `flask run`, `app.run()` and
+    the hooks in `trypact.contrib.gunicorn` start the participants. Under other servers, call
+    `start_serving`. Handlers run in the application context, but without the hooks of a request.
+
+    Attributes:
+        client: for all threads of the application.
+    """
+
+    def __init__(
+        self,
+        app: Flask | None = None,
+        *,
+        participants: Iterable[Participant[Any]] = (),
+        server: str | None = None,
+        listen: str | None = None,
+        advertise: str | None = None,
+        serve: bool = True,
+        request_timeout: float = REQUEST_TIMEOUT_S,
+        observer: TransactionObserver | None = None,
+    ) -> None:
+        self._service = Service(
+            server=server,
+            listen=listen,
+            advertise=advertise,
+            serve=serve,
+            request_timeout=request_timeout,
+            observer=observer,
+        )
+        self._service.declare(participants)
+        self._thread = ServingThread(self._service)
+        self.client: SyncClient = self._service.sync_client
+        if app is not None:
+            self.init_app(app)
+
+    def init_app(self, app: Flask) -> None:
+        """Add the extension, which handles TrypactError unless the application does.
+
+        If a factory creates several applications, handlers run in the context of the latest.
+        """
+        app.extensions["trypact"] = self
+        if TrypactError not in app.error_handler_spec[None][None]:
+            app.register_error_handler(TrypactError, _respond)
+        for participant in self._service.participants:
+            participant.route_context = app.app_context
+        if self._service.serves_in_workers:
+            self._extend_development_server()
+            self._thread.offer_to_gunicorn()
+            app.before_request(self._warn_unless_served)
+
+    def start_serving(self) -> None:
+        """Serve the participants on a thread, until `stop_serving` or the end of the interpreter.
+
+        Call it in each worker, after the fork. Repeated calls have no effect. Raises the errors of
+        `Participant.serve`, and InvalidRequest under gevent.
+        """
+        self._thread.start()
+
+    def stop_serving(self) -> None:
+        """Deregister the participants, and wait for their running calls."""
+        self._thread.stop()
+
+    def _warn_unless_served(self) -> None:
+        # Flask's test client sets neither variable.
+        if "SERVER_SOFTWARE" in request.environ or "REMOTE_PORT" in request.environ:
+            self._service.warn_unless_served(
+                f"{GUNICORN_REMEDY}, or call `start_serving()` in each worker of another server"
+            )
+
+    @staticmethod
+    @cache
+    def _extend_development_server() -> None:
+        """Wrap `serve_forever`, which neither other commands nor the reloader's parent call."""
+        serve_forever = BaseWSGIServer.serve_forever
+
+        @wraps(serve_forever)
+        def serve_with_participants(server: BaseWSGIServer, *args: Any, **kwargs: Any) -> None:
+            app = server.app.app if isinstance(server.app, DebuggedApplication) else server.app
+            if isinstance(app, Flask) and not app.testing and "trypact" in app.extensions:
+                app.extensions["trypact"]._thread.start_or_exit()  # noqa: SLF001
+            serve_forever(server, *args, **kwargs)
+
+        BaseWSGIServer.serve_forever = serve_with_participants  # type: ignore[method-assign, assignment]
+
+
+def _respond(error: TrypactError) -> tuple[dict[str, str], int, dict[str, str]]:
+    status, detail, headers = status_of(error)
+    return {"error": detail}, status, headers

@@ -1,0 +1,26 @@
+"""Hooks with which each worker of gunicorn serves the participants of Flask or Django.
+
+    gunicorn -c python:trypact.contrib.gunicorn shop.wsgi
+
+If you have a `gunicorn.conf.py`, import both hooks there instead, or call them from your own hooks.
+An ASGI application does not need them, because it has a lifespan.
+"""
+
+__all__ = ["post_worker_init", "worker_exit"]
+
+
+def post_worker_init(worker: object) -> None:
+    """Start the participants, before the worker accepts requests."""
+    # Imported here, so that the master loads no gRPC, and a reload can load a new version of it.
+    from trypact._web.serving_thread import wsgi_threads
+
+    for thread in list(wsgi_threads):
+        thread.start()
+
+
+def worker_exit(server: object, worker: object) -> None:
+    """Deregister and drain the participants, after the worker's last request."""
+    from trypact._web.serving_thread import wsgi_threads
+
+    for thread in list(wsgi_threads):
+        thread.stop()

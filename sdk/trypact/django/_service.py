@@ -1,0 +1,63 @@
+"""The clients and the participants that the setting `TRYPACT` declares."""
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.functional import SimpleLazyObject
+from django.utils.module_loading import import_string
+
+from trypact._client.async_client import Client
+from trypact._client.sync_client import SyncClient
+from trypact._web.service import Service
+from trypact.errors import InvalidRequest
+
+_KEYS = ("PARTICIPANTS", "SERVER", "LISTEN", "ADVERTISE", "SERVE", "REQUEST_TIMEOUT", "OBSERVER")
+
+client: SyncClient = SimpleLazyObject(lambda: service().sync_client)
+"""The client for sync views, commands and tasks."""
+
+async_client: Client = SimpleLazyObject(lambda: service().async_client)
+"""The client for async views."""
+
+
+@cache
+def service() -> Service:
+    """Return the service of this project. Raises ImproperlyConfigured."""
+    arguments = {key.lower(): value for key, value in _setting().items() if key != "PARTICIPANTS"}
+    if observer := arguments.get("observer"):
+        arguments["observer"] = _import("OBSERVER", observer)()
+    try:
+        return Service(**arguments)
+    except InvalidRequest as error:
+        raise ImproperlyConfigured(f"TRYPACT: {error}") from None
+
+
+def import_participants() -> None:
+    """Declare the participants, once the models are loaded. Raises ImproperlyConfigured."""
+    paths = _setting().get("PARTICIPANTS", ())
+    if not isinstance(paths, list | tuple):
+        raise ImproperlyConfigured(f"TRYPACT: PARTICIPANTS is {paths!r}; allowed: a list")
+    participants = [_import("PARTICIPANTS", path) for path in paths]
+    try:
+        service().declare(participants)
+    except InvalidRequest as error:
+        raise ImproperlyConfigured(f"TRYPACT: {error}") from None
+
+
+def _setting() -> Mapping[str, Any]:
+    setting = getattr(settings, "TRYPACT", {})
+    if not isinstance(setting, Mapping):
+        raise ImproperlyConfigured(f"TRYPACT: is {setting!r}; allowed: a dictionary")
+    for key in setting:
+        if key not in _KEYS:
+            raise ImproperlyConfigured(f"TRYPACT: has the key {key!r}; allowed: {', '.join(_KEYS)}")
+    return setting
+
+
+def _import(key: str, path: object) -> Any:
+    if not isinstance(path, str):
+        raise ImproperlyConfigured(f"TRYPACT: {key} has {path!r}; allowed: a dotted path")
+    return import_string(path)
