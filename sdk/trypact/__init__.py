@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     )
     from trypact._participant.grpc.server import ParticipantServer
     from trypact._participant.handlers.marks import batch_handler, shares_commit
-    from trypact._participant.http.instance import HttpInstance
     from trypact._participant.participant import Participant
     from trypact._participant.sql.statement import statement
     from trypact._replays import derived_id, forbid_replay
@@ -82,7 +81,6 @@ __all__ = [
     "Decision",
     "DecisionStatus",
     "DeliverOn",
-    "HttpInstance",
     "JoinedTransaction",
     "Kind",
     "NoTransaction",
@@ -158,7 +156,6 @@ __getattr__ = lazy_exports(
         ],
         "_participant.grpc.server": ["ParticipantServer"],
         "_participant.handlers.marks": ["batch_handler", "shares_commit"],
-        "_participant.http.instance": ["HttpInstance"],
         "_participant.sql.statement": ["statement"],
         "_participant.participant": ["Participant"],
         "payload": ["payload"],

@@ -9,7 +9,7 @@ import trypact
 NAMES = [
     "Action", "AsyncPendingCompleter", "Attempt", "Branch", "BranchOutcome", "BranchRefused",
     "BranchState", "Call", "Client", "CompletionResult", "CoordinatorUnavailable", "Decision",
-    "DecisionStatus", "DeliverOn", "HttpInstance", "JoinedTransaction", "Kind", "NoTransaction",
+    "DecisionStatus", "DeliverOn", "JoinedTransaction", "Kind", "NoTransaction",
     "Operation", "Outcome", "OutcomeUnknown", "OutgoingCall", "Overloaded", "PENDING",
     "Participant", "ParticipantServer", "PayloadError", "PendingCompleter", "PendingType", "Places",
     "Refuse", "ReportResult", "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient",

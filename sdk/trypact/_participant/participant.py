@@ -66,7 +66,6 @@ from trypact._participant.handlers.signatures import (
     require_handler,
     require_sql,
 )
-from trypact._participant.http.call_key import RegisteredKey
 from trypact._protocol.limits import CALL_TIMEOUT_MS_MAX, CALL_TIMEOUT_MS_MIN, TOPIC_BYTES_MAX
 from trypact.fence._fence import Fence
 from trypact.fence._store import HandleT
@@ -79,7 +78,6 @@ if TYPE_CHECKING:
     from trypact._client.local_commit import LocalCommits
     from trypact._client.sync_client import SyncClient
     from trypact._participant.grpc.server import AddServices, ParticipantServer
-    from trypact._participant.http.instance import HttpInstance
 
 TargetT = TypeVar("TargetT")
 
@@ -157,7 +155,6 @@ class Participant(Generic[HandleT]):
         # Surrounds the handlers. A `wsgi` route or the integration of a web framework sets it.
         self.route_context: Callable[[], AbstractContextManager[object]] = nullcontext
         self._declared = Actions(name)
-        self._call_key = RegisteredKey()
         self.topics = self._declared.topics
         self.call_timeouts = self._declared.call_timeouts
         self.runner = Runner(self._declared, databases, workers, batch_size, batch_delay, observer)
@@ -505,14 +502,13 @@ class Participant(Generic[HandleT]):
 
         It answers on any path, and needs no lifespan events. Async handlers run on the server's
         event loop, and others on the participant's threads. They do not see the context variables
-        of the request, and continue if the request is cancelled. Results must be JSON. Each
-        process registers its URL with `http_instance`. For a fixed URL, such as that of a gateway,
-        run the command that `add_command` returns instead.
+        of the request, and continue if the request is cancelled. Results must be JSON. Register the
+        route's fixed URL with the command that `add_command` returns.
 
         Args:
-            secret: for a fixed URL, the signing secret that `trypact participant add` has printed,
-                or several during a rotation. Default: those in TRYPACT_SIGNING_SECRET, separated by
-                spaces.
+            secret: the signing secret that `trypact participant add` has printed, or several during
+                a rotation. Default: those in TRYPACT_SIGNING_SECRET, separated by spaces. Without
+                a secret, the route rejects all calls and logs the remedy.
 
         Raises ValueError for a participant without actions, and InvalidRequest for a malformed
         secret.
@@ -520,7 +516,7 @@ class Participant(Generic[HandleT]):
         from trypact._participant.http.mounted import AsgiApplication, MountedParticipant
 
         self._check_actions()
-        return AsgiApplication(MountedParticipant(self.runner, secret, self._call_key))
+        return AsgiApplication(MountedParticipant(self.runner, secret))
 
     def django_view(self, *, secret: str | Sequence[str] | None = None) -> Callable[..., Any]:
         """Return a Django view that serves the actions over HTTP, under WSGI or ASGI.
@@ -537,7 +533,7 @@ class Participant(Generic[HandleT]):
         from trypact._participant.http.mounted import MountedParticipant, django_view
 
         self._check_actions()
-        return django_view(MountedParticipant(self.runner, secret, self._call_key))
+        return django_view(MountedParticipant(self.runner, secret))
 
     def wsgi(
         self,
@@ -562,29 +558,7 @@ class Participant(Generic[HandleT]):
 
         self._check_actions()
         self.route_context = context
-        return wsgi_application(MountedParticipant(self.runner, secret, self._call_key, context))
-
-    def http_instance(self, url: str, *, coordinator: str) -> "HttpInstance":
-        """Return the registration of this process, whose web application has the route.
-
-            async with fees.http_instance("https://10.0.0.7:8000/trypact", coordinator=address):
-                yield  # in the lifespan of the application
-
-        While it runs, the process sends heartbeats and gets its share of the calls, which the
-        routes of `asgi`, `wsgi` and `django_view` verify without a signing secret. It uses the
-        token in TRYPACT_TOKEN or TRYPACT_TOKEN_FILE. A failed registration is logged and repeated.
-
-        Args:
-            url: at which the coordinator reaches the route of this process.
-            coordinator: its gRPC address, or several addresses, as for `Client`.
-
-        Raises ValueError for a participant without actions, and InvalidRequest for an invalid URL
-        or address.
-        """
-        from trypact._participant.http.instance import HttpInstance
-
-        self._check_actions()
-        return HttpInstance(self._declared, self._call_key, url, coordinator)
+        return wsgi_application(MountedParticipant(self.runner, secret, context))
 
     def add_command(self, url: str) -> str:
         """Return the shell command that registers the actions at a fixed URL.

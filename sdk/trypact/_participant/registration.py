@@ -110,10 +110,10 @@ class Registration:
         """Record that a coordinator has reached the instance."""
         self._is_pinged = True
 
-    def start(self, after: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Start a background task that registers the instance, once `after` has returned."""
+    def start(self) -> None:
+        """Start a background task that registers the instance."""
         self._connect()
-        self._task = asyncio.create_task(self._keep_registered(after))
+        self._task = asyncio.create_task(self._keep_registered())
 
     async def stop(self) -> None:
         """Deregister with a short timeout, and stop."""
@@ -137,9 +137,7 @@ class Registration:
         self.registered.clear()
         await self._channel.close()
 
-    async def _keep_registered(self, after: Callable[[], Awaitable[None]] | None) -> None:
-        if after is not None:
-            await after()
+    async def _keep_registered(self) -> None:
         failures = 0
         interval_s = 0.0
         while True:
@@ -218,9 +216,7 @@ class Registration:
             self._request, timeout=RPC_TIMEOUT_S, metadata=self._token
         )
         self._request.instance = reply.instance
-        # The workers of a web server share a URL, and a ping reaches only one of them.
-        is_url = self._request.endpoint.startswith(("https://", "http://"))
-        if reply.pings_later and self._ping_timer is None and not is_url:
+        if reply.pings_later and self._ping_timer is None:
             self._ping_timer = asyncio.get_running_loop().call_later(PING_WAIT_S, self._check_ping)
         self._set_call_key(reply.call_key)
         self._store_position(reply.journal_position)
@@ -348,7 +344,7 @@ def registration_request(
     Args:
         participant: the participant's name.
         instance: the unique name of this instance.
-        endpoint: the gRPC target or the URL at which the coordinator reaches it.
+        endpoint: the gRPC target at which the coordinator reaches it.
         actions: the verbs it serves, each with its kinds.
         topics: the topics it subscribes to, each with the verb that receives the messages.
         call_timeouts: the verbs with a timeout of their own, in seconds.

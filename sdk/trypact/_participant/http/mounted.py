@@ -27,11 +27,11 @@ from trypact._call import Answer, IncomingCall, Ok, decode_result, require_json
 from trypact._clock import now_us
 from trypact._database.outage_log import OutageLog
 from trypact._participant.calls.answers import to_wire
+from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.inspection import FenceInspector
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Overloaded, Scheduler
 from trypact._participant.handlers.actions import HandlerNotFound
-from trypact._participant.http.call_key import RegisteredKey
 from trypact._participant.http.json_calls import (
     Inspection,
     NotACall,
@@ -63,15 +63,14 @@ class MountedParticipant:
         self,
         runner: Runner,
         secret: str | Sequence[str] | None,
-        registered: RegisteredKey,
         context: ContextFactory = nullcontext,
     ) -> None:
         self._context = context
         self.runner = runner
         self.name = runner.actions.participant
-        self._secret_keys = _keys(secret)
-        self._registered = registered
-        self._clock = registered.clock
+        self._keys = _keys(secret)
+        # A fixed URL has no heartbeats that could measure a difference of the clocks.
+        self._clock = CoordinatorClock()
         self._outage_log = OutageLog(logger)
         # Separate, because any sender can fill it.
         self._rejection_log = OutageLog(logger)
@@ -84,14 +83,15 @@ class MountedParticipant:
         self, loop: AbstractEventLoop, headers: Mapping[str, str], body: bytes
     ) -> Future[Response]:
         """Run the call in a request with the scheduler of a loop. Raises NotACall."""
-        call = call_of(headers, body, self._keys(headers), now_us() / 1e6)
+        if SIGNATURE in headers and not self._keys:
+            raise NotACall(
+                401,
+                f"invalid_signature: the receiver has no signing secret; set {SECRET_VARIABLE} to "
+                "the secret of `trypact participant add`",
+            )
+        call = call_of(headers, body, self._keys, now_us() / 1e6)
         if isinstance(call, Inspection):
             return Context().run(asyncio.run_coroutine_threadsafe, self._inspect(call), loop)
-        if self._clock.ahead_us:
-            call = call._replace(
-                not_after_us=self._clock.to_local(call.not_after_us),
-                coordinator_ahead_us=self._clock.ahead_us,
-            )
         response: Future[Response] = Future()
         # A running future cannot be cancelled.
         response.set_running_or_notify_cancel()
@@ -120,20 +120,6 @@ class MountedParticipant:
         if SIGNATURE in headers:
             self._rejection_log.warn(f"{self.name} has rejected a request", str(error))
         return error.response
-
-    def _keys(self, headers: Mapping[str, str]) -> list[bytes]:
-        """Return the keys that may sign a request. Raises NotACall for a signature without any."""
-        key = self._registered.value
-        keys = [*self._secret_keys, key] if key else self._secret_keys
-        if keys or SIGNATURE not in headers:
-            return keys
-        if self._registered.is_expected:
-            raise NotACall(503, "this instance is not registered with its coordinator")
-        raise NotACall(
-            401,
-            f"invalid_signature: the receiver has no signing secret; start its `http_instance`, or "
-            f"set {SECRET_VARIABLE} to the secret of `trypact participant add`",
-        )
 
     def _start(
         self, loop: AbstractEventLoop, call: IncomingCall, response: Future[Response]
@@ -198,7 +184,7 @@ class MountedParticipant:
 def _keys(secret: str | Sequence[str] | None) -> list[bytes]:
     """Return the keys in the argument or in the environment. Raises InvalidRequest if malformed.
 
-    A missing secret is no error, because a process that registers itself needs none.
+    A missing secret is no error yet, because migrations and tests import the routes without one.
     """
     source = SECRET_VARIABLE if secret is None else "secret"
     given = os.environ.get(SECRET_VARIABLE, "") if secret is None else secret

@@ -4,7 +4,6 @@ import asyncio
 import json
 import logging
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -23,8 +22,6 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
 from tests.sdk.languages.values import TYPES, dataclass_of, engine_of
-
-INSTANCE_URL = os.environ.get("INSTANCE_URL", "")
 
 
 @dataclass
@@ -136,10 +133,7 @@ def serve(participant: trypact.Participant, verb: str, handler: Callable[..., ob
     participant.saga(verb, call_timeout=timeout)(type("Step", (), step))
     reservation: Any = type("Reservation", (), step | {"confirm": staticmethod(handler)})
     participant.tcc(verb, call_timeout=timeout)(reservation)
-    if verb == "work" and INSTANCE_URL:
-        participant.subscribe("order.paid", verb=verb)(handler)
-    else:
-        participant.message(verb, call_timeout=timeout)(handler)
+    participant.message(verb, call_timeout=timeout)(handler)
     participant.notice(verb, call_timeout=timeout)(handler)
 
 
@@ -180,13 +174,6 @@ async def serve_grpc() -> None:
         await asyncio.to_thread(server.serve_forever)
 
 
-def serve_as_instance() -> None:
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
-    with library.http_instance(INSTANCE_URL, coordinator=coordinator):
-        print("listening on", server.port, flush=True)
-        server.serve_forever()
-
-
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     transport, *grpc_ports, coordinator, release = sys.argv[1:]
@@ -208,14 +195,10 @@ if __name__ == "__main__":
     fences.clear()
     serve(bank, "debit", work)
     routes = {"/library": library.wsgi(), "/trypact": bank.wsgi()} if transport == "http" else {}
-    if INSTANCE_URL:
-        routes = {"/trypact": library.wsgi()}
     application = DispatcherMiddleware(control, routes)
     server = make_server("127.0.0.1", int(os.environ["PORT"]), application, threaded=True)
     if transport == "grpc":
         asyncio.run(serve_grpc())
-    elif INSTANCE_URL:
-        serve_as_instance()
     else:
         print("listening on", server.port, flush=True)
         server.serve_forever()

@@ -1,4 +1,4 @@
-"""Instances over HTTP register themselves, in each language, while a coordinator requires tokens.
+"""Instances in Go, Java and TypeScript register their URLs, while a coordinator requires tokens.
 
 With the variable INSTANCE_URL, a service of participants.py serves `library` at `/trypact`, has no
 signing secret, and registers that URL with the token in TRYPACT_TOKEN_FILE. It registers the call
@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.sdk.languages.abilities.participants import EFFECTS, HTTP, command_of, new_xid
+from tests.sdk.languages.abilities.participants import EFFECTS, command_of, new_xid
 from tests.sdk.languages.values import Fronts
 from tests.support import cli
 from tests.support.language_services import (
@@ -33,7 +33,6 @@ pytestmark = [pytest.mark.timeout(TOOL_SECONDS_MAX), pytest.mark.processes]
 
 ADMIN_TOKEN = "the-token-of-the-administrator-in-these-tests"
 COLUMNS = [
-    pytest.param(HTTP, id="Python"),
     pytest.param("Go", marks=pytest.mark.go),
     pytest.param("Java", marks=pytest.mark.maven),
     pytest.param("TypeScript", marks=pytest.mark.node),

@@ -1,8 +1,8 @@
-"""Order services that are also participants, each set up as the guide advises.
+"""Order services that are also participants, each with a route at a fixed URL.
 
 `POST /VIEW/XID` reads from the database, and keeps the connection while it runs a transaction with
 an action of its own process. The response has the error's class and message, or "confirmed". The
-variables are NAME, URL, COORDINATOR and DATABASE_URL.
+variables are NAME, COORDINATOR, DATABASE_URL and TRYPACT_SIGNING_SECRET.
 """
 
 import asyncio
@@ -94,8 +94,8 @@ SYNC_VIEWS: dict[str, Callable[[str], None]] = {
 }
 
 
-def flask_shop() -> tuple[Any, trypact.Participant]:
-    """Return an application with the route, and its participant."""
+def flask_shop() -> Any:
+    """Return an application with the route."""
     from flask import Flask
     from flask_sqlalchemy import SQLAlchemy
     from werkzeug.middleware.dispatcher import DispatcherMiddleware
@@ -116,16 +116,11 @@ def flask_shop() -> tuple[Any, trypact.Participant]:
         db.session.execute(text(READ))
         return answer(lambda: SYNC_VIEWS[view](xid))
 
-    @app.cli.command("order")
-    def command() -> None:
-        db.session.execute(text(READ))
-        print(answer(lambda: charge("command")))
-
-    return app, fees
+    return app
 
 
-def django_shop() -> trypact.Participant:
-    """Configure a project with the route and two pools, and return its participant."""
+def django_shop() -> None:
+    """Configure a project with the route and two pools."""
     import django
     from asgiref.sync import sync_to_async
     from django.conf import settings
@@ -160,11 +155,10 @@ def django_shop() -> trypact.Participant:
     urlpatterns.append(path("trypact", fees.django_view()))
     urlpatterns.append(path("async/<xid>", async_view))
     urlpatterns.append(path("<view>/<xid>", sync_view))
-    return fees
 
 
 class FastApiShop:
-    """An application with a participant for each kind of pool, and one over gRPC."""
+    """An application with the route, and a participant over gRPC for each kind of pool."""
 
     def __init__(self) -> None:
         from psycopg_pool import ConnectionPool
@@ -179,33 +173,26 @@ class FastApiShop:
         self._pool = ConnectionPool(os.environ["DATABASE_URL"], timeout=TIMEOUT_S, open=True)
         fence_pool = ConnectionPool(os.environ["DATABASE_URL"], open=True)
         fence = SqlAlchemyFence(self._sessions)
-        self.fees = participant(NAME, fence, execute_text)
-        self._over_grpc = participant("grpc", fence, execute_text)
-        self._others = [
+        self._fees = participant(NAME, fence, execute_text)
+        self._over_grpc = [
+            participant("grpc", fence, execute_text),
             participant("async", AsyncSqlAlchemyFence(self._async_sessions), execute_text),
             participant("psycopg", PsycopgFence(fence_pool.connection), lambda c, s: c.execute(s)),
         ]
 
-    def application(self, lifespan_of_fees: Any) -> Any:
+    def application(self) -> Any:
         from fastapi import FastAPI
         from fastapi.responses import PlainTextResponse
 
         @asynccontextmanager
         async def lifespan(app: FastAPI) -> AsyncIterator[None]:
             async with AsyncExitStack() as stack:
-                await stack.enter_async_context(self._over_grpc.serve(coordinator=COORDINATOR))
-                for each in self._others:
-                    url = f"{os.environ['URL']}/{each.name}"
-                    await stack.enter_async_context(
-                        each.http_instance(url, coordinator=COORDINATOR)
-                    )
-                await stack.enter_async_context(lifespan_of_fees(app))
+                for each in self._over_grpc:
+                    await stack.enter_async_context(each.serve(coordinator=COORDINATOR))
                 yield
 
         app = FastAPI(lifespan=lifespan, default_response_class=PlainTextResponse)
-        app.add_route("/trypact", self.fees.asgi())
-        for each in self._others:
-            app.add_route(f"/{each.name}", each.asgi())
+        app.add_route("/trypact", self._fees.asgi())
 
         # It runs the endpoints in another task than that of the server.
         @app.middleware("http")

@@ -57,7 +57,7 @@ async def test_application_without_a_secret_rejects_calls_and_logs_the_remedy(
     status, body = await post(fees.asgi(secret=secret), body_of("x", "deliver", **NOTE), secret="")
 
     assert (status, "no signing secret" in body["detail"]) == (401, True)
-    assert "start its `http_instance`, or set TRYPACT_SIGNING_SECRET" in caplog.messages[0]
+    assert "no signing secret; set TRYPACT_SIGNING_SECRET" in caplog.messages[0]
     assert fees.add_command("URL") == (
         "trypact participant add fees --url URL --action note:message,notice "
         "--topic note:order.paid --call-timeout note:1500ms"

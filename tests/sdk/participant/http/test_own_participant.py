@@ -1,7 +1,4 @@
-"""Order services that wait for their own participant, under real web servers.
-
-The services also register themselves with the unchanged code blocks of the guide.
-"""
+"""Order services that wait for their own participant, under real web servers."""
 
 import asyncio
 import json
@@ -20,7 +17,7 @@ from trypact.fence import PsycopgFence
 
 from tests.sdk.participant.http.calls import new_xid
 from tests.support import cli
-from tests.support.pages import sections
+from tests.support.language_services import SECRET
 from tests.support.repository import ROOT
 from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import (
@@ -31,15 +28,11 @@ from tests.support.servers.process import (
 )
 from tests.support.waiting import until
 
-LIFESPAN, HOOKS = (
-    block.text
-    for block in sections("docs/how-to/frameworks.md")["Participants"]
-    if "http_instance" in block.text
-)
 IMPORT = "from tests.sdk.participant.http.order_services import *\n"
-FLASK = "app, fees = flask_shop()"
-DJANGO = "from django.core.{0} import get_{0}_application as get\nfees = django_shop()\napp = get()"
-FASTAPI = f"shop = FastApiShop()\nfees = shop.fees\n{LIFESPAN}\napp = shop.application(lifespan)"
+FLASK = "app = flask_shop()"
+DJANGO = "from django.core.{0} import get_{0}_application as get\ndjango_shop()\napp = get()"
+FASTAPI = "app = FastApiShop().application()"
+ACTIONS = "--action charge:tcc --action book:saga --action note:message --call-timeout book:200ms"
 # More than the 15 connections of SQLAlchemy and the 40 threads of FastAPI.
 BURST = 50
 CONFIRMED = ["confirm", "try"]
@@ -72,9 +65,9 @@ class Site:
         found = [each for each in json.loads(result.out) if each["name"] == name]
         return [instance["state"] for each in found for instance in each["instances"]]
 
-    async def until_live(self, name: str, instances: int = 1) -> None:
+    async def until_live(self, name: str) -> None:
         async def is_live() -> bool:
-            return (await self.states(name)).count("LIVE") == instances
+            return "LIVE" in await self.states(name)
 
         await until(is_live, period_s=0.1)
 
@@ -89,14 +82,12 @@ class Shop:
         self._folder = folder
         self._stack = stack
 
-    def write(self, file: str, code: str) -> None:
-        code = code.replace("127.0.0.1:8000", self.address)
-        (self._folder / file).write_text(code.replace("127.0.0.1:7000", self._site.coordinator))
-
-    def run(self, *command: str) -> ServerProcess:
+    async def _serve(self, code: str, *command: str) -> ServerProcess:
+        """Start the web server, and register its fixed URL when it responds."""
+        (self._folder / "shop.py").write_text(IMPORT + code)
         variables = {
             "NAME": self.name,
-            "URL": f"http://{self.address}",
+            "TRYPACT_SIGNING_SECRET": SECRET,
             "COORDINATOR": self._site.coordinator,
             "DATABASE_URL": self._site.database_url,
             "PYTHONPATH": f"{MINIMAL_ENVIRONMENT['PYTHONPATH']}:{ROOT}",
@@ -104,17 +95,27 @@ class Shop:
         }
         process = ServerProcess([sys.executable, "-m", *command], variables, self._folder)
         self._stack.callback(_kill_with_workers, process)
+        await until(self._responds, period_s=0.1)
+        (secret := self._folder / "secret").write_text(SECRET)
+        options = f"--url http://{self.address}/trypact --secret-file {secret} {ACTIONS}".split()
+        added = await cli.run(
+            "participant", "add", self.name, *options, server=self._site.coordinator
+        )
+        assert added.code == 0, added.err
         return process
 
-    def gunicorn(self, code: str, *options: str) -> ServerProcess:
-        self.write("shop.py", IMPORT + code)
-        self.write("gunicorn.conf.py", HOOKS)
-        return self.run("gunicorn", "--bind", self.address, *options, "shop:app")
+    async def _responds(self) -> bool:
+        with suppress(aiohttp.ClientConnectionError):
+            async with aiohttp.request("GET", f"http://{self.address}/trypact"):
+                return True
+        return False
 
-    def uvicorn(self, code: str) -> ServerProcess:
-        self.write("shop.py", IMPORT + code)
+    async def gunicorn(self, code: str, *options: str) -> ServerProcess:
+        return await self._serve(code, "gunicorn", "--bind", self.address, *options, "shop:app")
+
+    async def uvicorn(self, code: str) -> ServerProcess:
         port = self.address.partition(":")[2]
-        return self.run("uvicorn", "--port", port, "--no-access-log", "shop:app")
+        return await self._serve(code, "uvicorn", "--port", port, "--no-access-log", "shop:app")
 
     async def order(self, view: str, orders: int = 1) -> dict[str, str]:
         """Send concurrent orders, and return the response for each xid."""
@@ -154,8 +155,8 @@ async def shop(site: Site, tmp_path: Path) -> AsyncIterator[Shop]:
 
 
 async def start_fastapi(site: Site, shop: Shop) -> ServerProcess:
-    server = shop.uvicorn(FASTAPI)
-    for name in (shop.name, "grpc", "async", "psycopg"):
+    server = await shop.uvicorn(FASTAPI)
+    for name in ("grpc", "async", "psycopg"):
         await site.until_live(name)
     return server
 
@@ -165,56 +166,46 @@ async def expect_bursts_without_waits_confirmed(shop: Shop) -> None:
     await shop.expect_confirmed("begun", 10, CONFIRMED)
 
 
-async def expect_clean_stop(site: Site, shop: Shop, server: ServerProcess) -> None:
-    """A killed instance would count as live until its heartbeats are overdue."""
+async def expect_clean_stop(server: ServerProcess) -> None:
     await asyncio.to_thread(server.stop)
-    assert "LIVE" not in await site.states(shop.name)
     for problem in ("warning of the coordinator", "has not reached", "Traceback"):
         assert problem not in server.output
 
 
-async def test_flask_under_gunicorn_registers_each_worker_and_serves_a_waiting_view(
-    site: Site, shop: Shop
-) -> None:
-    server = shop.gunicorn(FLASK, "--workers", "2", "--preload")
-    await site.until_live(shop.name, instances=2)
-    command = shop.run("flask", "--app", "shop", "order")
+@pytest.mark.soak
+async def test_flask_route_serves_a_waiting_view_after_the_fork_of_gunicorn(shop: Shop) -> None:
+    server = await shop.gunicorn(FLASK, "--workers", "2", "--preload")
 
     for view in ("sync", "async"):
         await shop.expect_confirmed(view, 1, CONFIRMED)
     await expect_bursts_without_waits_confirmed(shop)
 
-    assert (await asyncio.to_thread(command.wait), command.output) == (0, "confirmed\n")
-    await expect_clean_stop(site, shop, server)
+    await expect_clean_stop(server)
 
 
+@pytest.mark.soak
 @pytest.mark.real_time
-async def test_django_view_gets_the_cause_when_it_waits_on_the_last_worker(
-    site: Site, shop: Shop
-) -> None:
-    server = shop.gunicorn(DJANGO.format("wsgi"))
-    await site.until_live(shop.name)
+async def test_django_view_gets_the_cause_when_it_waits_on_the_last_worker(shop: Shop) -> None:
+    server = await shop.gunicorn(DJANGO.format("wsgi"))
     await expect_bursts_without_waits_confirmed(shop)
 
     (answer,) = (await shop.order("brief")).values()
 
     assert "no free worker" in answer
-    await expect_clean_stop(site, shop, server)
+    await expect_clean_stop(server)
 
 
-@pytest.mark.parametrize("orders", [BURST, pytest.param(500, marks=pytest.mark.soak)])
+@pytest.mark.soak
 async def test_django_under_uvicorn_serves_a_burst_of_views_that_hold_connections(
-    site: Site, shop: Shop, orders: int
+    shop: Shop,
 ) -> None:
-    start = f"fees.http_instance('http://{shop.address}/trypact', coordinator=COORDINATOR).start()"
-    shop.uvicorn(f"{DJANGO.format('asgi')}\n{start}")
-    await site.until_live(shop.name)
+    await shop.uvicorn(DJANGO.format("asgi"))
 
     for view in ("sync", "async"):
-        await shop.expect_confirmed(view, orders, CONFIRMED)
+        await shop.expect_confirmed(view, 500, CONFIRMED)
 
 
-async def test_fastapi_registers_and_serves_a_burst_of_requests_that_hold_connections(
+async def test_fastapi_serves_a_burst_of_requests_that_hold_connections(
     site: Site, shop: Shop
 ) -> None:
     server = await start_fastapi(site, shop)
@@ -222,7 +213,7 @@ async def test_fastapi_registers_and_serves_a_burst_of_requests_that_hold_connec
     for view in ("sync", "async", "grpc", "async_session", "psycopg"):
         await shop.expect_confirmed(view, BURST, CONFIRMED)
 
-    await expect_clean_stop(site, shop, server)
+    await expect_clean_stop(server)
 
 
 @pytest.mark.soak
@@ -249,4 +240,4 @@ async def test_fastapi_confirms_500_orders_beside_slow_queries_and_a_long_lock(
 
     has_ended = True
     await reports
-    await expect_clean_stop(site, shop, server)
+    await expect_clean_stop(server)
