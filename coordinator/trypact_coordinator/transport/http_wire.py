@@ -63,7 +63,10 @@ _STATUS_FAILURES = {
 }
 # The usual causes of other statuses. Only some calls may get them, so the URL can be correct.
 _STATUS_HINTS = {
-    400: "the participant or its proxy cannot read the call; see their logs",
+    400: (
+        "the participant or its proxy rejects the URL's host or cannot read the call; allow the "
+        "host, as in Django's ALLOWED_HOSTS, or see their logs"
+    ),
     403: "a gateway, a login or a CSRF check rejects the call; use --header, or exempt the URL",
     413: f"the participant or its proxy must accept bodies of {limits.CALL_BYTES_MAX} bytes",
 }

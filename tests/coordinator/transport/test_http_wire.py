@@ -135,7 +135,9 @@ def test_other_response_decides_nothing_and_is_not_quoted(
     assert "secret" not in answer.error
 
 
-@pytest.mark.parametrize(("status", "remedy"), [(400, "logs"), (403, "CSRF"), (413, "bytes")])
+@pytest.mark.parametrize(
+    ("status", "remedy"), [(400, "ALLOWED_HOSTS"), (403, "CSRF"), (413, "bytes")]
+)
 def test_rejection_by_a_proxy_names_its_remedy(status: int, remedy: str) -> None:
     answer = answer_of(status, "text/html", "", b"", 0)
 
