@@ -11,8 +11,6 @@ It needs FastAPI, uvicorn and httpx. With `trypact dev` in another terminal:
 
 import os
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import fastapi
 import httpx
@@ -20,6 +18,7 @@ import trypact
 from fastapi.middleware.trustedhost import TrustedHostMiddleware
 from sqlalchemy import Connection
 from trypact import Call
+from trypact.contrib.fastapi import Trypact
 from trypact.contrib.httpx import propagate
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
@@ -29,7 +28,6 @@ COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 
 fence = SqlAlchemyFence(sqlite_engine("joining_http.db"))
 theatre = trypact.Participant("theatre", fence=fence)
-client = trypact.Client(COORDINATOR)
 
 
 @theatre.tcc("hold")
@@ -44,26 +42,17 @@ class Hold:
     def cancel(self, call: Call[int], connection: Connection) -> None: ...
 
 
-@asynccontextmanager
-async def lifespan(app: fastapi.FastAPI) -> AsyncIterator[None]:
-    fence.create_tables()
-    async with client, theatre.serve(coordinator=COORDINATOR) as server:
-        await server.wait_registered()
-        yield
-
-
-app = fastapi.FastAPI(lifespan=lifespan)
+fence.create_tables()
+app = fastapi.FastAPI()
+pact = Trypact(app, participants=[theatre])
 # Other names could be those of a web page that calls this machine (DNS rebinding).
 app.add_middleware(TrustedHostMiddleware, allowed_hosts=["localhost", "127.0.0.1"])
 
 
 @app.post("/seats/{number}/reserve")
-async def reserve(number: int, request: fastapi.Request) -> str:
-    try:
-        async with client.joined(request.headers.items()) as tx:
-            return f"seat {await tx.try_('theatre.hold', number)}"
-    except trypact.BranchRefused as error:
-        raise fastapi.HTTPException(409, error.reason) from None
+@pact.joins
+async def reserve(number: int, tx: trypact.JoinedTransaction) -> str:
+    return f"seat {await tx.try_('theatre.hold', number)}"
 
 
 # ---------------------------------------------------------------- its caller

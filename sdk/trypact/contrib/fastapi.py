@@ -6,24 +6,30 @@ It owns the clients, serves the participants during the application's lifespan, 
 of transactions into responses.
 """
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
 from typing import Any, cast
 
 from starlette.applications import Starlette
 from starlette.requests import HTTPConnection
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from trypact._client.async_client import Client
+from trypact._client.propagation import Metadata
 from trypact._client.rpc import REQUEST_TIMEOUT_S
 from trypact._client.sync_client import SyncClient
 from trypact._participant.participant import Participant
+from trypact._web.joining import Joins
 from trypact._web.service import Service
 from trypact.contrib.http import status_of
-from trypact.errors import ParticipantUnavailable, TrypactError, UnknownParticipant
+from trypact.errors import InvalidRequest, ParticipantUnavailable, TrypactError, UnknownParticipant
 from trypact.instrumentation import TransactionObserver
 
 __all__ = ["Trypact"]
+
+_request_scope: ContextVar[Scope] = ContextVar("trypact.request_scope")
 
 
 class Trypact:
@@ -45,6 +51,9 @@ class Trypact:
     Attributes:
         client: for `async def` views.
         sync_client: for `def` views.
+        joins: a decorator that runs a view in its caller's transaction: `@pact.joins`, or
+            `@pact.joins(requires=[...])`. A parameter `tx` receives the block of `Client.joined`.
+            The call fails if the view raises an exception or returns a status of 400 or more.
 
     Raises InvalidRequest for an invalid argument.
     """
@@ -72,6 +81,7 @@ class Trypact:
         self._service.declare(participants)
         self.client: Client = self._service.async_client
         self.sync_client: SyncClient = self._service.sync_client
+        self.joins = Joins(lambda: self._service, _request_headers, _response_status)
         if app is not None:
             self.init_app(app)
 
@@ -93,6 +103,7 @@ class Trypact:
                 yield state
 
         app.router.lifespan_context = lifespan
+        app.add_middleware(_bind_request)
         if TrypactError not in app.exception_handlers:
             app.add_exception_handler(TrypactError, self._respond)
 
@@ -105,3 +116,32 @@ class Trypact:
             )
         status, detail, headers = status_of(cast("TrypactError", error))
         return JSONResponse({"detail": detail}, status, headers)
+
+
+def _bind_request(app: ASGIApp) -> ASGIApp:
+    """Provide the request to `joins`, because a view of FastAPI need not have it as an argument."""
+
+    async def middleware(scope: Scope, receive: Receive, send: Send) -> None:
+        token = _request_scope.set(scope)
+        try:
+            await app(scope, receive, send)
+        finally:
+            _request_scope.reset(token)
+
+    return middleware
+
+
+def _request_headers(_arguments: Sequence[Any]) -> Metadata:
+    scope = _request_scope.get(None)
+    if scope is None:
+        raise InvalidRequest(
+            "joins: the view runs outside of a request of a known application; pass its "
+            "application to `Trypact` or to `init_app`"
+        )
+    return HTTPConnection(scope).headers.items()
+
+
+def _response_status(result: Any, arguments: Sequence[Any]) -> int | None:
+    # A view of FastAPI that returns no Response can set the status through a parameter.
+    responses = (each for each in (result, *arguments) if isinstance(each, Response))
+    return next((response.status_code for response in responses), None)

@@ -5,17 +5,21 @@
 It owns the client, serves the participants, and turns the errors of transactions into responses.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cache, wraps
 from typing import Any
 
 from flask import Flask, request
 from werkzeug.debug import DebuggedApplication
+from werkzeug.exceptions import HTTPException
 from werkzeug.serving import BaseWSGIServer
+from werkzeug.wrappers import Response
 
+from trypact._client.propagation import Metadata
 from trypact._client.rpc import REQUEST_TIMEOUT_S
 from trypact._client.sync_client import SyncClient
 from trypact._participant.participant import Participant
+from trypact._web.joining import Joins
 from trypact._web.service import Service
 from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread
 from trypact.contrib.http import status_of
@@ -34,6 +38,7 @@ class Trypact:
 
     Attributes:
         client: for all threads of the application.
+        joins: a decorator that runs a view in its caller's transaction, as in FastAPI.
     """
 
     def __init__(
@@ -59,6 +64,7 @@ class Trypact:
         self._service.declare(participants)
         self._thread = ServingThread(self._service)
         self.client: SyncClient = self._service.sync_client
+        self.joins = Joins(lambda: self._service, _request_headers, _response_status)
         if app is not None:
             self.init_app(app)
 
@@ -115,3 +121,21 @@ class Trypact:
 def _respond(error: TrypactError) -> tuple[dict[str, str], int, dict[str, str]]:
     status, detail, headers = status_of(error)
     return {"error": detail}, status, headers
+
+
+def _request_headers(_arguments: Sequence[Any]) -> Metadata:
+    return request.headers.items()
+
+
+def _response_status(result: Any, _arguments: Sequence[Any]) -> int | None:
+    """Read the status without `make_response`, because an outer decorator may convert the body."""
+    match result:
+        case tuple((_, int() | str() as status, *_)):
+            return Response(status=status).status_code
+        case Response():
+            return result.status_code
+        case HTTPException():
+            return result.code
+        case tuple((body, *_)):
+            return _response_status(body, ())
+    return None

@@ -14,6 +14,7 @@ from trypact.errors import (
     CallNotJoined,
     CoordinatorUnavailable,
     InvalidRequest,
+    NoTransaction,
     OutcomeUnknown,
     Overloaded,
     ParticipantMissing,
@@ -45,7 +46,8 @@ def status_of(error: TrypactError) -> HttpAnswer:
     409 with the reason of a refusal, or after another Cancel; 503 if a participant failed; 503 with
     a Retry-After if a retry with the same xid returns the outcome; 429 with a Retry-After if the
     transaction was not started; 422 if the xid was used with other content; 410 if the transaction
-    is confirmed and its results are deleted; 400 for a malformed xid; 500 otherwise.
+    is confirmed and its results are deleted; 400 for a malformed xid, or a request without the
+    transaction that its route joins; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
@@ -82,6 +84,8 @@ def _answer(error: TrypactError) -> HttpAnswer:
             return HttpAnswer(410, "done earlier; the result is no longer available", {})
         case XidConflict():
             return HttpAnswer(422, "this id was used for another request", {})
+        case NoTransaction():
+            return HttpAnswer(400, "this route needs the transaction of its caller", {})
         case InvalidRequest(violations=[("xid", description)]):
             # The xid usually contains a key from the request.
             return HttpAnswer(400, f"the id {description}", {})

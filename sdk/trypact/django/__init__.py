@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from trypact._optional_imports import lazy_exports
 
 if TYPE_CHECKING:
+    from trypact.django._joining import joins
     from trypact.django._middleware import TrypactMiddleware
     from trypact.django._service import async_client, client
     from trypact.django._serving import get_asgi_application, start_serving, stop_serving
@@ -28,6 +29,7 @@ __all__ = [
     "async_client",
     "client",
     "get_asgi_application",
+    "joins",
     "start_serving",
     "stop_serving",
 ]
@@ -36,6 +38,7 @@ __dir__ = __all__.copy
 __getattr__ = lazy_exports(
     __name__,
     {
+        "_joining": ["joins"],
         "_middleware": ["TrypactMiddleware"],
         "_service": ["async_client", "client"],
         "_serving": ["get_asgi_application", "start_serving", "stop_serving"],

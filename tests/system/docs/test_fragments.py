@@ -41,6 +41,8 @@ from trypact._call import IncomingCall, Ok
 from trypact.contrib.interceptors import ClientInterceptor
 from trypact.fence import SqlAlchemyFence
 from trypact.testing import Environment
+from trypact_coordinator.bootstrap import running
+from trypact_coordinator.settings import Settings
 
 from tests.support.calls import answer_one, run_call
 from tests.support.django_stock import add_database, configure
@@ -338,14 +340,14 @@ async def test_frameworks_page_django_fragment_adds_message(tmp_path: Path) -> N
     assert await asyncio.to_thread(add) == [("order.paid",)]
 
 
-async def test_frameworks_page_fragment_adds_routes(
+async def test_http_participants_page_fragment_adds_routes(
     rows: SqlAlchemyFence, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django.urls import path
     from fastapi import FastAPI
     from flask import Flask
 
-    mounting, in_flask, *_ = fragments("docs/how-to/frameworks.md", "Participants")
+    mounting, in_flask = fragments("docs/how-to/http-participants.md", "A route in Python")
     monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
     configure()
     names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}
@@ -547,7 +549,7 @@ async def test_existing_services_page_grpc_fragments_run(rows: SqlAlchemyFence) 
 async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) -> None:
     (ordering,) = fragments("docs/how-to/existing-services.md", "An order with two services")
     (requiring,) = fragments("docs/how-to/existing-services.md", "Required participants")
-    with_requests, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
+    with_requests, _ = fragments("docs/how-to/existing-services.md", "Over HTTP")
     (optional,) = fragments("docs/how-to/existing-services.md", "Optional calls")
     (by_hand,) = fragments("docs/how-to/existing-services.md", "Other clients")
     participants = [
@@ -560,7 +562,8 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
     async def serve(request: httpx.Request) -> httpx.Response:
         if request.url.host in limited:
             return httpx.Response(429)
-        await run(joining.replace("inventory", request.url.host), {**names, "request": request})
+        async with env.joined(request.headers.items()) as tx:
+            await tx.try_(f"{request.url.host}.reserve")
         return httpx.Response(200)
 
     async with Environment(participants) as env:
@@ -587,6 +590,29 @@ async def test_existing_services_page_http_fragments_run(rows: SqlAlchemyFence) 
         await run(by_hand, names)
         assert [branch.id for branch in names["tx"].outcome.branches] == ["reserve/reserve"]
     await run(with_requests, {"requests": SimpleNamespace(Session=RequestsSession)})
+
+
+async def test_existing_services_page_route_joins(rows: SqlAlchemyFence) -> None:
+    from fastapi import FastAPI
+    from trypact.contrib.fastapi import Trypact
+    from trypact.contrib.httpx import propagate
+
+    _, joining = fragments("docs/how-to/existing-services.md", "Over HTTP")
+    app = FastAPI()
+    http = propagate(httpx.AsyncClient(transport=httpx.ASGITransport(app)), to=["http://inventory"])
+
+    async with running(Settings(listen="127.0.0.1:0", journal="memory:")) as server:
+        pact = Trypact(
+            app, participants=taking("inventory.reserve", rows=rows), server=server.address
+        )
+        await run(joining, {**NAMES, "app": app, "pact": pact})
+        async with (
+            app.router.lifespan_context(app),
+            pact.client.transaction("order", requires=["inventory"]) as tx,
+        ):
+            await http.post("http://inventory/reserve", json={"sku": "pen"})
+
+    assert actions(tx) == ["inventory.reserve"]
 
 
 @asynccontextmanager

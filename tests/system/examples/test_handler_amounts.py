@@ -64,7 +64,7 @@ EXAMPLES = [
     Example("flask_app.py", "hold", arguments=("serve",)),
     Example("interactive.py", "hold", arguments=("1", "1")),
     Example("interactive.py", "charge", arguments=("1", "1")),
-    Example("joining_http.py", "hold", serve="fence.create_tables(); theatre.run()"),
+    Example("joining_http.py", "hold", serve="theatre.run()"),
     Example("message.py", "add_points"),
     Example("mixed.py", "add_miles"),
     Example("pending.py", "lend", '{"cents": %s}'),
