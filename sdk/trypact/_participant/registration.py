@@ -40,6 +40,7 @@ PING_WAIT_S = 5.0
 _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
 # The default heartbeat timeout, after which the coordinator sends no calls either.
 UNCONFIRMED_KEY_S = 15.0
+_LOOPBACK = ("127.", "localhost:", "[::1]:")
 _DENIALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
@@ -228,6 +229,7 @@ class Registration:
             logger.warning(
                 "warning of the coordinator at %s: %s", self._route.address, reply.warning
             )
+            self._explain_loopback()
         return max(float(reply.heartbeat_interval_ms) / 1000, 0.05)
 
     async def _renew(self) -> bool:
@@ -257,6 +259,16 @@ class Registration:
                 self._request.participant,
                 self._request.endpoint,
                 self._request.participant,
+            )
+            self._explain_loopback()
+
+    def _explain_loopback(self) -> None:
+        if not self._is_pinged and self.endpoint.startswith(_LOOPBACK):
+            logger.warning(
+                "%s is a loopback address; if the coordinator is on another machine or in another "
+                "container, listen on an address such as 0.0.0.0:7100-7115, which a web "
+                "application reads from TRYPACT_PARTICIPANT_LISTEN",
+                self.endpoint,
             )
 
     def _check_clock(self) -> None:
