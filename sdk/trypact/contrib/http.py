@@ -8,6 +8,7 @@ import logging
 import math
 from typing import NamedTuple
 
+from trypact._protocol.limits import XID_BYTES_MAX
 from trypact.errors import (
     AlreadyConfirmed,
     BranchRefused,
@@ -30,6 +31,7 @@ __all__ = ["HttpAnswer", "status_of"]
 _logger = logging.getLogger("trypact.http")
 
 _RETRY_AFTER_S = 1
+_INVALID_ID = f"the id needs 1 to {XID_BYTES_MAX} visible ASCII characters, and no spaces"
 
 
 class HttpAnswer(NamedTuple):
@@ -86,7 +88,7 @@ def _answer(error: TrypactError) -> HttpAnswer:
             return HttpAnswer(422, "this id was used for another request", {})
         case NoTransaction():
             return HttpAnswer(400, "this route needs the transaction of its caller", {})
-        case InvalidRequest(violations=[("xid", description)]):
+        case InvalidRequest(violations=[("xid", _)]):
             # The xid usually contains a key from the request.
-            return HttpAnswer(400, f"the id {description}", {})
+            return HttpAnswer(400, _INVALID_ID, {})
     return HttpAnswer(500, "internal error", {})

@@ -18,7 +18,7 @@ from trypact._database.time_limits import user_code_limits
 from trypact._database.transactions import is_autocommit
 from trypact._enums import Decision
 from trypact._protocol.limits import XID_BYTES_MAX
-from trypact.errors import InvalidRequest, OutcomeUnknown
+from trypact.errors import FieldViolation, InvalidRequest, OutcomeUnknown
 from trypact.fence import _rules as rules
 from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.table import MARKER_XID
@@ -60,9 +60,11 @@ def claim_pivot(fence: SqlFence[Any], rows: LocalTransaction[Any], call: Incomin
     It waits for any other request with this xid, and raises OutcomeUnknown if that wait fails.
     """
     if not re.fullmatch(f"[!-~]{{1,{XID_BYTES_MAX}}}", call.xid):
-        raise InvalidRequest(
-            f"xid: is {call.xid!r:.200}; allowed: 1 to {XID_BYTES_MAX} visible ASCII characters"
+        problem = (
+            f"is {call.xid!r:.200}; allowed: 1 to {XID_BYTES_MAX} visible ASCII characters "
+            "(no spaces, no line breaks)"
         )
+        raise InvalidRequest(f"xid: {problem}", (FieldViolation("xid", problem),))
     try:
         (claim,) = rows.claim([call], fence.now())
     except Exception as error:
