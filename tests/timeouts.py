@@ -47,6 +47,7 @@ CONSTANTS = {
         "PING_WAIT_S",
         "RPC_TIMEOUT_S",
     ],
+    "trypact._web.service": ["REGISTRATION_WAIT_S"],
     "trypact._protocol.streams": ["FIRST_REQUEST_TIMEOUT_S"],
     "trypact.testing._conformance_suite.http_target": ["CALL_TIMEOUT_S"],
     "trypact.testing._conformance_suite.target": ["CALL_TIMEOUT_S"],

@@ -82,7 +82,7 @@ class ServingThread:
             self.start()
         except Exception:
             logger.exception("the participants cannot be served")
-            os._exit(1)
+            os._exit(1)  # noqa: TID251
 
     def stop(self) -> None:
         """Deregister, and wait for the running calls. It has no effect in a forked child."""
