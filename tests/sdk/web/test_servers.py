@@ -10,8 +10,8 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from secrets import token_hex
 from typing import NamedTuple
-from uuid import uuid4
 
 import aiohttp
 import psycopg
@@ -77,7 +77,7 @@ class Shop:
     """The processes of one order service."""
 
     def __init__(self, site: Site, folder: Path, stack: ExitStack) -> None:
-        self.name = f"shop_{uuid4().hex}"
+        self.name = f"shop_{token_hex(8)}"
         self.port = free_port()
         self._site = site
         self._folder = folder
@@ -122,7 +122,7 @@ class Shop:
             return response.status, await response.text()
 
     async def place_orders(self, number: int) -> None:
-        xids = [uuid4().hex for _ in range(number)]
+        xids = [token_hex(8) for _ in range(number)]
         answers = await asyncio.gather(*(self.post(f"hold/{xid}") for xid in xids))
         assert [status for status, _ in answers] == [200] * number, answers
         query = "SELECT operation, count(*) FROM effects WHERE xid = ANY(%s) GROUP BY 1"
