@@ -557,7 +557,8 @@ class Participant(Generic[HandleT]):
         from trypact._participant.http.mounted import MountedParticipant, wsgi_application
 
         self._check_actions()
-        self.route_context = context
+        if context is not nullcontext:
+            self.route_context = context
         return wsgi_application(MountedParticipant(self.runner, secret, context))
 
     def add_command(self, url: str) -> str:

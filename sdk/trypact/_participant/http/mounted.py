@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import os
-import sys
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -44,6 +43,7 @@ from trypact._participant.http.json_calls import (
 )
 from trypact._protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact._protocol.signatures import SECRET_VARIABLE, SIGNATURE, key_of
+from trypact._threads import are_threads_greenlets
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
 
 if TYPE_CHECKING:
@@ -358,8 +358,7 @@ def _reject_gevent() -> None:
 
     All greenlets would then see the event loop, and Django would reject the queries of every view.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    if are_threads_greenlets():
         raise InvalidRequest(
             "gevent has patched this process, but a participant's route needs threads; allowed: "
             "other workers, such as gunicorn's sync or gthread, or `run` in a separate process"
