@@ -1,4 +1,4 @@
-"""A FastAPI application with one client; outcomes become HTTP status codes.
+"""A FastAPI application with a participant; outcomes become HTTP status codes.
 
 With `trypact dev` in another terminal:
 
@@ -13,25 +13,18 @@ With `trypact dev` in another terminal:
     {"detail":"this id was used for another request"}
 """
 
-import asyncio
-import logging
-import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import trypact
-from fastapi import FastAPI, Request
+from fastapi import FastAPI
 from fastapi.middleware.trustedhost import TrustedHostMiddleware
-from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 from sqlalchemy import Connection
 from trypact import Action, Call, tcc
-from trypact.contrib.http import status_of
+from trypact.contrib.fastapi import Trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
-
-logger = logging.getLogger(__name__)
 fence = SqlAlchemyFence(sqlite_engine("fastapi_app.db"))
 warehouse = trypact.Participant("warehouse", fence=fence)
 
@@ -57,34 +50,17 @@ class Reserve:
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     fence.create_tables()
-    async with (
-        warehouse.serve(coordinator=COORDINATOR) as server,
-        trypact.Client(COORDINATOR) as client,
-    ):
-        # Bounded, so that the application also starts without its coordinator and answers 503.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(5.0):
-                await server.wait_registered()
-        app.state.trypact = client
-        yield
+    yield
 
 
 app = FastAPI(lifespan=lifespan)
+pact = Trypact(app, participants=[warehouse])
 # Other names could be those of a web page that calls this machine (DNS rebinding).
 app.add_middleware(TrustedHostMiddleware, allowed_hosts=["localhost", "127.0.0.1"])
 
 
 @app.put("/orders/{number}")
-async def place(number: int, order: Order, request: Request) -> dict[str, str]:
-    client: trypact.Client = request.app.state.trypact
+async def place(number: int, order: Order) -> dict[str, str]:
     # Derived from the order id, so that a repeated request is the same transaction.
-    outcome = await client.execute("order", [tcc(RESERVE, order)], xid=f"order-{number}")
+    outcome = await pact.client.execute("order", [tcc(RESERVE, order)], xid=f"order-{number}")
     return {"state": outcome.state}
-
-
-@app.exception_handler(trypact.TrypactError)
-async def on_trypact_error(request: Request, error: trypact.TrypactError) -> JSONResponse:
-    answer = status_of(error)
-    if answer.status == 500:
-        logger.error("%s failed", request.url.path, exc_info=error)
-    return JSONResponse({"detail": answer.detail}, answer.status, answer.headers)

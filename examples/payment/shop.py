@@ -4,7 +4,6 @@ docs/how-to/pay-through-a-provider.md explains the program, and shows how to run
 """
 
 import asyncio
-import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -142,6 +141,4 @@ def webhook(key: str = Body(embed=True, pattern=r"^order-\d+/charge$")) -> None:
 @app.exception_handler(trypact.TrypactError)
 def on_trypact_error(request: Request, error: trypact.TrypactError) -> JSONResponse:
     answer = status_of(error)
-    if answer.status == 500:
-        logging.getLogger(__name__).error("%s failed", request.url.path, exc_info=error)
     return JSONResponse({"detail": answer.detail}, answer.status, answer.headers)

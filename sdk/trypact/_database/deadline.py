@@ -44,7 +44,7 @@ _OVERDUE = (
 )
 _POOL_TIMEOUT = (
     "{}; if the database is up and requests hold all connections, give the participant a pool of "
-    "its own; see docs/how-to/frameworks.md#connections"
+    "its own; see docs/how-to/fences.md#connections"
 )
 
 

@@ -21,10 +21,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from trypact import Participant, Refuse
 from trypact._call import IncomingCall, Ok, Refused
 from trypact._enums import Kind, Operation
+from trypact.contrib.flask import Trypact
 from trypact.errors import ParticipantError
 from trypact.fence import AsyncSqlAlchemyFence, DjangoFence, SqlAlchemyFence
 from trypact.inbox import Consumer, Inbox
-from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.serving import make_server
 
 from tests.support.call_sequences import STOCK, StockAction, judge
@@ -174,9 +174,10 @@ async def test_recipe_of_flask_leaves_right_rows(engine: sa.Engine, commits: boo
         "docs/how-to/fences.md",
         "Flask-SQLAlchemy",
         reserve,
-        DispatcherMiddleware=DispatcherMiddleware,
+        Trypact=Trypact,
     )
-    server = make_server("127.0.0.1", 0, names["create_app"](flask_config(engine)), threaded=True)
+    shop = names["create_app"](flask_config(engine)).extensions["shop"]
+    server = make_server("127.0.0.1", 0, shop.wsgi(), threaded=True)
     serving = asyncio.create_task(asyncio.to_thread(server.serve_forever))
     try:
         assert await faults(server.port, engine) == {}

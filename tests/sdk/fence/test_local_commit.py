@@ -155,12 +155,15 @@ async def test_order_commits_once_and_only_with_its_payment(orders: Orders, worl
 
 
 @on(["aiosqlite"])
-async def test_example_of_the_guide_places_one_order(orders: Orders, world: World) -> None:
+async def test_example_of_the_guide_places_one_order(
+    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TRYPACT_SERVER", world.endpoint)
     code = files(sections("docs/how-to/own-rows.md")["Commit with the transaction"])["orders.py"]
     names = {"Order": Order, "engine": orders.store.async_engine}
-    exec(code.replace("from .database", "#").replace("127.0.0.1:7000", world.endpoint), names)
+    exec(code.replace("from .database", "#"), names)
 
-    async with names["client"], AsyncSession(names["engine"]) as session:
+    async with names["pact"].client, AsyncSession(names["engine"]) as session:
         scoped = async_scoped_session(lambda: session, asyncio.current_task)
         for each in (scoped, session):
             async with each.begin():

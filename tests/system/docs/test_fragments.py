@@ -322,8 +322,8 @@ async def test_payload_page_fragments_accept_and_reject_unknown_fields(
             await env.execute("order", [trypact.tcc("strict_inventory.reserve", newer)])
 
 
-async def test_frameworks_page_django_fragment_adds_message(tmp_path: Path) -> None:
-    (adding,) = fragments("docs/how-to/frameworks.md", "Django")
+async def test_outbox_page_django_fragment_adds_message(tmp_path: Path) -> None:
+    (adding,) = fragments("docs/how-to/outbox.md", "Django")
     add_database(make_url(f"sqlite:///{tmp_path / 'shop.db'}"), alias="default")
     order = SimpleNamespace(id=17, save=lambda: None)
 
@@ -363,11 +363,28 @@ async def test_http_participants_page_fragment_adds_routes(
     assert names["app"].test_client().post("/trypact", json={}).status_code == 401
 
 
-async def test_frameworks_page_observers_are_accepted(rows: SqlAlchemyFence) -> None:
+async def test_frameworks_page_set_ups_are_accepted(rows: SqlAlchemyFence) -> None:
+    from fastapi import FastAPI
+    from flask import Flask
+
     (traces,) = fragments("docs/how-to/frameworks.md", "Logs and traces")
-    names = {**NAMES, "fence": rows}
-    await run(traces, names)
-    await names["client"].close()
+    for heading, app in (("FastAPI and Starlette", FastAPI()), ("Flask", Flask(__name__))):
+        (set_up,) = fragments("docs/how-to/frameworks.md", heading)
+        orders = trypact.Participant("orders", fence=rows)
+        names = {**NAMES, "app": app, "fence": rows, "orders": orders}
+        for fragment in (set_up, traces):
+            await run(fragment, names)
+            assert "local_commit" in names["orders"].actions
+
+
+async def test_frameworks_page_settings_name_existing_objects() -> None:
+    from django.utils.module_loading import import_string
+
+    (settings,) = fragments("docs/how-to/frameworks.md", "Django")
+    names: dict[str, Any] = {"INSTALLED_APPS": [], "MIDDLEWARE": []}
+    await run(settings, names)
+
+    assert all(map(import_string, names["MIDDLEWARE"] + names["INSTALLED_APPS"]))
 
 
 async def test_client_page_metadata_fragment_reaches_all_operations(rows: SqlAlchemyFence) -> None:

@@ -15,7 +15,6 @@ from urllib.parse import urlencode
 
 import psycopg
 import pytest
-import trypact
 from sqlalchemy import make_url
 
 from tests.support.django_stock import database_settings
@@ -86,13 +85,13 @@ class Project:
             "DJANGO_SETTINGS_MODULE": "settings",
             "DATABASE": json.dumps(database_settings(make_url(url))),
             "DATABASE_URL": url,
+            "TRYPACT_SERVER": self.coordinator,
         }
         shutil.copytree(Path(__file__).with_name("own_rows"), folder)
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
         for name, shown in files(PAGE["Django"] + PAGE["The order as a branch"]).items():
-            code = shown.replace("127.0.0.1:7000", self.coordinator)
-            code = code.replace("timeout=10", "timeout=faults.current.timeout")
+            code = shown.replace("timeout=10", "timeout=faults.current.timeout")
             (folder / "shop" / name).write_text(f"import faults\n{code}")
         self.run("django", "makemigrations", "shop")
         self.run("django", "migrate")
@@ -109,22 +108,11 @@ class Project:
     def serve(self, *options: str) -> ServerProcess:
         """Start the coordinator, the wallet and the shop, and return the shop."""
         self.stack.callback(start_coordinator("memory:", self.coordinator)[0].kill)
-        serve = (
-            "import django; django.setup(); from shop.urls import shop; "
-            f"shop.run({free_address()!r}, coordinator={self.coordinator!r})"
-        )
-        participant = ServerProcess([sys.executable, "-c", serve], self.variables, self.folder)
-        self.stack.callback(participant.kill)
         self._gunicorn(wallet := free_address(), "wallet", *THREADED)
         self._add_wallet(wallet)
-        with trypact.SyncClient(self.coordinator) as client:
-            wait_until(lambda: "shop.local_commit" in client.actions())
-        # With the URLs loaded before the fork, a killed worker is replaced at once.
-        (self.folder / "wsgi.py").write_text(
-            "from django.core.wsgi import get_wsgi_application\n"
-            "application = get_wsgi_application()\nimport shop.urls"
-        )
-        return self._gunicorn(self.address, "wsgi", *options)
+        application = "django.core.wsgi:get_wsgi_application()"
+        hooks = ("-c", "python:trypact.contrib.gunicorn")
+        return self._gunicorn(self.address, application, *hooks, *options)
 
     def _gunicorn(self, address: str, *options: str) -> ServerProcess:
         command = [sys.executable, "-m", "gunicorn", "--preload", "--bind", address, *options]

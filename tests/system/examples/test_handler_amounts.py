@@ -61,7 +61,7 @@ EXAMPLES = [
     Example("fence_mysql.py", "reserve", '{"quantity": %s}', ("{mariadb}", "1")),
     Example("fence_psycopg.py", "reserve", '{"quantity": %s}', ("{postgres}", "1")),
     Example("fence_redis.py", "reserve", '{"quantity": %s}', ("{redis}", "1")),
-    Example("flask_app.py", "hold", arguments=("serve",)),
+    Example("flask_app.py", "hold", serve="fence.create_tables(); train.run()"),
     Example("interactive.py", "hold", arguments=("1", "1")),
     Example("interactive.py", "charge", arguments=("1", "1")),
     Example("joining_http.py", "hold", serve="theatre.run()"),
