@@ -5,6 +5,7 @@ import logging
 import os
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 from weakref import WeakSet
@@ -76,14 +77,6 @@ class ServingThread:
         if at_exit := private_attribute(threading, "_register_atexit", consequence):
             at_exit(self.stop)
 
-    def start_or_exit(self) -> None:
-        """Start in a development server, whose reloader would outlive an exception of a thread."""
-        try:
-            self.start()
-        except Exception:
-            logger.exception("the participants cannot be served")
-            os._exit(1)  # noqa: TID251
-
     def stop(self) -> None:
         """Deregister, and wait for the running calls. It has no effect in a forked child."""
         running, self._running = self._running, None
@@ -100,3 +93,12 @@ class ServingThread:
             if started.done():
                 raise
             started.set_exception(error)
+
+
+def start_or_exit(start: Callable[[], None]) -> None:
+    """Start in a development server, whose reloader would outlive an exception of a thread."""
+    try:
+        start()
+    except Exception:
+        logger.exception("the participants cannot be served")
+        os._exit(1)  # noqa: TID251

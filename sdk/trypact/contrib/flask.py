@@ -21,7 +21,7 @@ from trypact._client.sync_client import SyncClient
 from trypact._participant.participant import Participant
 from trypact._web.joining import Joins
 from trypact._web.service import Service
-from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread
+from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread, start_or_exit
 from trypact.contrib.http import status_of
 from trypact.errors import TrypactError
 from trypact.instrumentation import TransactionObserver
@@ -79,7 +79,7 @@ class Trypact:
         for participant in self._service.participants:
             participant.route_context = app.app_context
         if self._service.serves_in_workers:
-            self._extend_development_server()
+            _extend_development_server()
             self._thread.offer_to_gunicorn()
             app.before_request(self._warn_unless_served)
 
@@ -102,20 +102,20 @@ class Trypact:
                 f"{GUNICORN_REMEDY}, or call `start_serving()` in each worker of another server"
             )
 
-    @staticmethod
-    @cache
-    def _extend_development_server() -> None:
-        """Wrap `serve_forever`, which neither other commands nor the reloader's parent call."""
-        serve_forever = BaseWSGIServer.serve_forever
 
-        @wraps(serve_forever)
-        def serve_with_participants(server: BaseWSGIServer, *args: Any, **kwargs: Any) -> None:
-            app = server.app.app if isinstance(server.app, DebuggedApplication) else server.app
-            if isinstance(app, Flask) and not app.testing and "trypact" in app.extensions:
-                app.extensions["trypact"]._thread.start_or_exit()  # noqa: SLF001
-            serve_forever(server, *args, **kwargs)
+@cache
+def _extend_development_server() -> None:
+    """Wrap `serve_forever`, which neither other commands nor the reloader's parent call."""
+    serve_forever = BaseWSGIServer.serve_forever
 
-        BaseWSGIServer.serve_forever = serve_with_participants  # type: ignore[method-assign, assignment]
+    @wraps(serve_forever)
+    def serve_with_participants(server: BaseWSGIServer, *args: Any, **kwargs: Any) -> None:
+        app = server.app.app if isinstance(server.app, DebuggedApplication) else server.app
+        if isinstance(app, Flask) and not app.testing and "trypact" in app.extensions:
+            start_or_exit(app.extensions["trypact"].start_serving)
+        serve_forever(server, *args, **kwargs)
+
+    BaseWSGIServer.serve_forever = serve_with_participants  # type: ignore[method-assign, assignment]
 
 
 def _respond(error: TrypactError) -> tuple[dict[str, str], int, dict[str, str]]:

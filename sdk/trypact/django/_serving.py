@@ -15,7 +15,7 @@ from django.db import connections
 
 from trypact._private_names import private_attribute
 from trypact._web.service import Service
-from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread, wsgi_threads
+from trypact._web.serving_thread import GUNICORN_REMEDY, ServingThread, start_or_exit, wsgi_threads
 from trypact.django._service import service
 
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
@@ -118,7 +118,7 @@ def _extend_runserver() -> None:
 
     @wraps(on_bind)
     def start_on_bind(command: runserver.Command, server_port: int) -> None:
-        _thread().start_or_exit()
+        start_or_exit(start_serving)
         on_bind(command, server_port)
 
     runserver.Command.on_bind = start_on_bind

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 import structlog
 import trypact
+from django.utils.functional import SimpleLazyObject
 from sqlalchemy import Engine
 from sqlalchemy.engine import make_url
 from trypact.fence import sqlite_engine
@@ -72,7 +73,9 @@ class Documented(NamedTuple):
 def names_of(module: str) -> dict[str, Any]:
     """The values that a public module exports, by name."""
     imported = importlib.import_module(module)
-    return {name: getattr(imported, name) for name in exported(module)}
+    values = {name: getattr(imported, name) for name in exported(module)}
+    # The clients of `trypact.django` would need its settings, even for `isinstance`.
+    return {name: value for name, value in values.items() if type(value) is not SimpleLazyObject}
 
 
 def public() -> list[Documented]:

@@ -8,7 +8,7 @@ from django.urls import path
 from trypact.django import async_client, client
 from trypact.fence import DjangoFence
 
-from tests.sdk.web.shops.common import GATE, INSERT, branches, participant_with
+from tests.sdk.web.shops.orders import GATE, INSERT, branches, participant_with
 
 
 def write(call: Any, _: Any) -> None:

@@ -7,7 +7,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from trypact.contrib.fastapi import Trypact
 from trypact.fence import AsyncSqlAlchemyFence
 
-from tests.sdk.web.shops.common import GATE, INSERT, URL, branches, participant_with
+from tests.sdk.web.shops.orders import GATE, INSERT, URL, branches, participant_with
 
 engine = create_async_engine(URL, pool_size=2, max_overflow=0)
 

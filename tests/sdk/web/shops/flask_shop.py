@@ -9,7 +9,7 @@ from sqlalchemy import create_engine
 from trypact.contrib.flask import Trypact
 from trypact.fence import SqlAlchemyFence
 
-from tests.sdk.web.shops.common import GATE, INSERT, URL, branches, participant_with, run_child
+from tests.sdk.web.shops.orders import GATE, INSERT, URL, branches, participant_with, run_child
 
 engine = create_engine(URL, pool_size=2, max_overflow=0)
 
