@@ -77,7 +77,8 @@ def test_missing_library_error_of_a_module_names_its_extra(
 def test_import_of_all_names_needs_no_extra() -> None:
     # These consist of code for the libraries of their extras.
     need_extras = {"trypact.testing", "trypact.contrib.otel", "trypact.django.fields"}
-    modules = {*documented_modules(), "trypact.contrib"} - need_extras
+    need_frameworks = {"trypact.contrib.fastapi", "trypact.contrib.flask"}
+    modules = {*documented_modules(), "trypact.contrib"} - need_extras - need_frameworks
     imports = "".join(f"from {module} import *\n" for module in sorted(modules))
     code = f"{NO_EXTRAS}{imports}Client, Fence, Message, Delivery"
 

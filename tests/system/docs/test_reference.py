@@ -17,7 +17,7 @@ from tests.support.sdk_reference import documented_modules
 
 REFERENCE = ROOT / "docs/reference"
 # An empty package, the stubs, and the modules that Django finds by their names.
-WITHOUT_PAGE = re.compile(r"trypact\.(contrib|v1|django(\.apps|\.models|\.migrations.*)?)")
+WITHOUT_PAGE = re.compile(r"trypact\.(contrib|v1|django\.(apps|models|migrations.*|management.*))")
 
 
 def public_modules() -> set[str]:
