@@ -8,7 +8,7 @@ pytest loads the plugin automatically; `-p no:trypact` disables it. The coordina
 when a test uses the fixture.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,12 +21,14 @@ _environments: "pytest.StashKey[list[Environment]]" = pytest.StashKey()
 
 
 @pytest.fixture
-def trypact_env(request: pytest.FixtureRequest) -> "Callable[..., Environment]":
+def trypact_env(request: pytest.FixtureRequest) -> "Iterator[Callable[..., Environment]]":
     """Return a function that creates an `Environment`, for `async with` or `with`.
 
     Its arguments are the participants, and the keyword arguments of `Environment`. If the test
-    fails, its report shows the timelines of all transactions.
+    fails, its report shows the timelines of all transactions. From its first fixture to its last,
+    the test neither calls a real coordinator nor registers a participant there.
     """
+    from trypact._client.redirection import isolated
     from trypact.testing import Environment
 
     environments = request.node.stash.setdefault(_environments, [])
@@ -36,7 +38,20 @@ def trypact_env(request: pytest.FixtureRequest) -> "Callable[..., Environment]":
         environments.append(env)
         return env
 
-    return make
+    # For `request.getfixturevalue`, which `item.fixturenames` does not show in advance.
+    with isolated():
+        yield make
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Isolate a test that uses `trypact_env`, including fixtures that start before that fixture."""
+    if "trypact_env" not in getattr(item, "fixturenames", ()):
+        return (yield)
+    from trypact._client.redirection import isolated
+
+    with isolated():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

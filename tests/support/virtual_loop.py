@@ -116,7 +116,7 @@ class SameLoopBridge:
         """Make a call, and return its result."""
         return await work()
 
-    async def close(self) -> None:
+    async def close(self, grace: float) -> None:
         """Stop calling `before_event`. The loop cancels its tasks when it ends."""
         self.loop.before_event = lambda: None
 
@@ -130,3 +130,7 @@ class StandaloneEnvironment(Environment):
         loop = asyncio.get_running_loop()
         assert isinstance(loop, StandaloneLoop)
         return SameLoopBridge(loop, self._before_event)
+
+    async def _reuses_xid(self, call: object, endpoint: object) -> bool:
+        """Save the query, because each simulation has new databases."""
+        return False

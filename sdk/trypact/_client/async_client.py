@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self, TypeVar, cast
 
 from trypact._client import local_commit
@@ -12,6 +11,7 @@ from trypact._client.connection import Connections
 from trypact._client.open_transaction import reject_open_transaction_async
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
+from trypact._client.redirection import RedirectableClient
 from trypact._client.rpc import (
     CHANNEL_OPTIONS,
     CLOSED,
@@ -32,7 +32,7 @@ from trypact.v1 import initiator_pb2
 ResultT = TypeVar("ResultT")
 
 
-class Client:
+class Client(RedirectableClient):
     """A client of one or several coordinators, for asyncio.
 
     Args:
@@ -72,7 +72,7 @@ class Client:
         installation: str = "",
         participant: local_commit.OwnParticipant | None = None,
     ) -> None:
-        self._rpc_client = RpcClient(endpoint, request_timeout)
+        self._own_rpc_client = RpcClient(endpoint, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._local_commits = participant.local_commits() if participant else None
@@ -82,7 +82,7 @@ class Client:
     @property
     def endpoint(self) -> str:
         """The coordinators' addresses, as given."""
-        return self._rpc_client.endpoint
+        return self._own_rpc_client.endpoint
 
     @property
     def installation(self) -> str:
@@ -359,11 +359,9 @@ class Client:
 
     # ------------------------------------------------------------ I/O
 
-    def _paused(self) -> AbstractContextManager[None]:
-        """Return a context in which the virtual time of an `Environment` stands still."""
-        return nullcontext()
-
     async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
+        if (redirection := self._redirection()) and not self._has_ended():
+            return await redirection.run(steps)
         try:
             step = next(steps)
             while True:
@@ -386,17 +384,21 @@ class Client:
         await asyncio.shield(task)
 
     async def _send(self, send: SendRequest) -> Any:
+        return CLOSED if self._has_ended() else await self._connections_of_loop().send(send)
+
+    def _has_ended(self) -> bool:
+        """Whether the client is closed, and no commit or rollback is in progress on this loop."""
+        if not self._closed:
+            return False
         connections = self._connections.get(asyncio.get_running_loop())
-        if self._closed and (connections is None or not connections.shielded):
-            return CLOSED
-        return await (connections or self._connections_of_loop()).send(send)
+        return connections is None or not connections.shielded
 
     def _connections_of_loop(self) -> Connections:
         """Return the connections of the running event loop."""
         loop = asyncio.get_running_loop()
         connections = self._connections.get(loop)
         if connections is None:
-            connections = Connections(self._connector, self._rpc_client.leave)
+            connections = Connections(self._connector, self._own_rpc_client.leave)
             self._connections = {
                 loop: connections,
                 **{each: old for each, old in self._connections.items() if not each.is_closed()},

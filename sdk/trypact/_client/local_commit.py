@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from trypact import errors
 from trypact._client import requests, rpc
 from trypact._client.branches import Branch, to_wire, with_ids
+from trypact._client.redirection import current_redirection
 from trypact._client.rpc import RpcClient, RpcSteps, logger
 from trypact._enums import Decision, WaitUntil
 from trypact._outcome import Outcome
@@ -146,6 +147,8 @@ class _Calls:
             yield from self._call(rpc.GET, initiator_pb2.GetRequest(xid=self._xid))
         except errors.UnknownTransaction as error:
             # The old row would confirm a new transaction, whose writes were just rolled back.
+            if redirection := current_redirection():
+                redirection.on_reused_xid(self._xid)
             raise errors.XidConflict(
                 f"the fence has a row of transaction {self._xid}, but the coordinator does not "
                 "have that transaction: its journal is another one, or has lost or removed it"

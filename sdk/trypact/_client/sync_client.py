@@ -3,8 +3,8 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Self, TypeVar, cast
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Self, TypeVar, cast
 
 import grpc
 
@@ -13,6 +13,7 @@ from trypact._client.branches import Branch
 from trypact._client.open_transaction import reject_open_transaction
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
+from trypact._client.redirection import RedirectableClient
 from trypact._client.routes import Route
 from trypact._client.rpc import (
     CHANNEL_OPTIONS,
@@ -39,19 +40,7 @@ from trypact.instrumentation import TransactionObserver, transaction_span
 ResultT = TypeVar("ResultT")
 
 
-class StandIn(NamedTuple):
-    """Replaces the clock and the network of all sync clients, which views create at import."""
-
-    # Receives the request timeout.
-    rpc_client: Callable[[float], RpcClient]
-    perform: Callable[[SendRequest | Sleep], Any]
-
-
-# One for each open `trypact.testing.SyncEnvironment`; the last applies.
-stand_ins: list[StandIn] = []
-
-
-class SyncClient:
+class SyncClient(RedirectableClient):
     """A client of one or several coordinators, for code without an event loop.
 
     It has the same methods, arguments and errors as `Client`, without `await`. Any number of
@@ -233,19 +222,14 @@ class SyncClient:
 
     # ------------------------------------------------------------ I/O
 
-    @property
-    def _rpc_client(self) -> RpcClient:
-        own = self._own_rpc_client
-        return stand_ins[-1].rpc_client(own.request_timeout) if stand_ins else own
-
     def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         _require_no_loop()
+        if (redirection := self._redirection()) and not self._closed.is_set():
+            return redirection.run_blocking(steps)
         try:
             step = next(steps)
             while True:
-                if stand_ins and not self._closed.is_set():
-                    step = steps.send(stand_ins[-1].perform(step))
-                elif isinstance(step, Sleep):
+                if isinstance(step, Sleep):
                     self._closed.wait(step.seconds)
                     step = next(steps)
                 else:

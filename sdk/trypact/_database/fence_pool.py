@@ -45,6 +45,11 @@ def connect_in_fence_pool(engine: Engine) -> Connection:
     return Connection(engine, pooled)
 
 
+def close_idle_connections(engine: Engine) -> None:
+    """Close the idle connections of the second pool only."""
+    _FencePool.of(engine.pool).close_idle()
+
+
 class _FencePool:
     """A pool with the class, the settings, the listeners and the lifetime of the application's."""
 
@@ -72,6 +77,11 @@ class _FencePool:
             return copy.connect()
         finally:
             _pass_on_invalidation(copy, self._original)
+
+    def close_idle(self) -> None:
+        """Close the idle connections of the fences."""
+        if copy := self._copies.get(os.getpid()):
+            copy.dispose()
 
     def dispose_both(self) -> None:
         """Close the idle connections of the application and of the fences."""

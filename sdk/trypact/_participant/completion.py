@@ -130,7 +130,8 @@ class PendingCompleter:
     def _complete(
         self, pending: "_Pending", effect: Effect, undo: Effect | None = None
     ) -> CompletionResult:
-        outcome = pending.commit(self._fence, effect, undo)
+        with self._client._paused():  # noqa: SLF001 (own class)
+            outcome = pending.commit(self._fence, effect, undo)
         try:
             return pending.reported(outcome, self._client.report(*pending, **_report_of(outcome)))
         except _REPORT_ERRORS as error:

@@ -22,6 +22,7 @@ with requires_extra("trypact.testing", "testing"):
     )
     from trypact.testing._environment import Environment
     from trypact.testing._faults import Script
+    from trypact.testing._redirection import XidReused
     from trypact.testing._simulation import SimulationFailed, SimulationResult, simulate
     from trypact.testing._sync_environment import SyncEnvironment
     from trypact.testing._virtual_time import HandlerTimeout
@@ -38,6 +39,7 @@ __all__ = [
     "SimulationFailed",
     "SimulationResult",
     "SyncEnvironment",
+    "XidReused",
     "assert_atomic",
     "conformance",
     "simulate",

@@ -7,8 +7,8 @@
         await assert_atomic(env)
 
 The coordinator is the real one, with a journal in memory and no network. The participants are real
-too: handlers, threads, fences and databases. `Environment` is a `trypact.Client`, so pass it to the
-code under test.
+too: handlers, threads, fences and databases. `Environment` is a `trypact.Client`, and all other
+clients of the process call it too while it is open.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from typing import Any, NoReturn, Self, TypeVar
 import structlog
 from msgspec.structs import replace
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.core.events import Answer, Ok, Unknown
+from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.sentences import entry_event
 from trypact_coordinator.core.step_result import Call
@@ -35,15 +35,21 @@ from trypact_coordinator.server import errors as wire_errors
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
+from trypact_coordinator.transport.loopback import EndpointHandler, Inspector
 from trypact_coordinator.transport.wire import write_call
 
 from trypact import _clock as clock
 from trypact._client.async_client import Client
-from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, failure_of
+from trypact._client.redirection import ENDPOINT, redirected
+from trypact._client.rpc import HEALTH, RpcFailure, RpcSteps, SendRequest, failure_of
 from trypact._enums import Operation
+from trypact._participant.calls.runner import Runner
+from trypact._participant.calls.scheduler import ContextFactory
 from trypact._participant.handlers.classes import METHODS
+from trypact._participant.local_instances import LocalInstance, local_instances
 from trypact._participant.participant import Participant
 from trypact._participant.registration import registration_request
+from trypact._protocol import health
 from trypact.errors import CoordinatorUnavailable, InvalidRequest
 from trypact.testing._crashable_coordinator import (
     CoordinatorCrashed,
@@ -51,10 +57,12 @@ from trypact.testing._crashable_coordinator import (
     CrashableJournal,
 )
 from trypact.testing._faults import Script
-from trypact.testing._history import EQUAL_FAILURES_MAX, History, describe_call
-from trypact.testing._in_process_participant import InProcessParticipant
+from trypact.testing._history import EQUAL_FAILURES_MAX, BranchKey, History, describe_call
+from trypact.testing._in_process_participant import SHUTDOWN_GRACE_S, InProcessParticipant
 from trypact.testing._log_folding import folded_log
+from trypact.testing._participant_host import ParticipantHost
 from trypact.testing._probes import Probe, ProbedAction
+from trypact.testing._redirection import EnvironmentRedirection, XidReused
 from trypact.testing._sync_environment import SyncEnvironment, opened_on_thread
 from trypact.testing._virtual_time import VirtualTimeBridge
 from trypact.v1 import participant_pb2
@@ -66,6 +74,7 @@ _FOREVER_MS = 1 << 40
 _NEVER_US = 1 << 62
 # The operations of message and notice actions.
 DELIVERED = (Operation.DELIVER,)
+_CRASHED = RpcFailure("UNAVAILABLE", "the coordinator has crashed")
 POLICY = Policy()
 SETTINGS = RuntimeSettings(
     # Transactions stay in memory, so timers are exact and the sweeper finds nothing.
@@ -92,7 +101,11 @@ class Environment(Client):
 
     In a test without an event loop, `with` returns a `SyncEnvironment`.
 
-    Virtual time advances while any task or async handler waits for the environment, and stands
+    Inside the block, every `Client` and `SyncClient` of the process calls this coordinator, with a
+    request timeout in virtual seconds. A participant that starts to `serve` joins it instead of a
+    real coordinator, unless `participants` has another participant with that name.
+
+    Virtual time advances while any task, thread or handler waits for the environment, and stands
     still while a handler or a completer runs. Handlers run one at a time, on real time; to test
     concurrent handlers, use `conformance`.
 
@@ -106,7 +119,8 @@ class Environment(Client):
             back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
         participant: one of `participants`, for `execute(commit=...)`; see `Client`.
 
-    Raises InvalidRequest for invalid participants, and for a probe of an unknown action.
+    Raises InvalidRequest for invalid participants, and for a probe of an unknown action. The end of
+    the block raises XidReused if a fence already had a row of one of its transactions.
 
     >>> async with Environment([inventory]) as env:
     ...     outcome = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
@@ -127,9 +141,7 @@ class Environment(Client):
         probes: Mapping[str, Probe] | None = None,
         participant: Participant | None = None,
     ) -> None:
-        super().__init__(
-            "inproc:environment", request_timeout=request_timeout, participant=participant
-        )
+        super().__init__(ENDPOINT, request_timeout=request_timeout, participant=participant)
         self.participant = participant
         self._participants: dict[str, Participant] = {}
         if isinstance(participants, Participant):
@@ -142,6 +154,14 @@ class Environment(Client):
                 raise InvalidRequest(
                     f"participants: two are called {each.name!r}; allowed: one of each name"
                 )
+        # The listed participants and those that have joined, by name.
+        self._hosts: dict[str, ParticipantHost] = {}
+        self._handlers: dict[str, EndpointHandler] = {}
+        self._inspectors: dict[str, Inspector] = {}
+        # The registered actions, by participant.
+        self._registered: dict[str, object] = {}
+        # By xid and branch id: whether the fence had a row before the branch's first call.
+        self._is_reused: dict[BranchKey, bool] = {}
         self.probed = {action: ProbedAction(probe) for action, probe in (probes or {}).items()}
         for action in self.probed:
             self._operations_of(action)
@@ -149,46 +169,54 @@ class Environment(Client):
         # By action and operation; None stands for all operations.
         self._scripts: dict[tuple[str, str | None], Script] = defaultdict(Script)
         self.history = History()
-        self._endpoints: dict[str, InProcessParticipant] = {}
         # Keeps crashed ones referenced: collecting their pending tasks would log warnings.
         self._coordinators: list[CrashableCoordinator] = []
         self._store = MemoryStore(self._now_us)
         self._bridge: VirtualTimeBridge
         self._coordinator: CrashableCoordinator
         self._open = False
-        self._log_silencer = contextlib.ExitStack()
+        self._clients: EnvironmentRedirection
+        self._has_own_thread = False
+        self._cleanup = contextlib.AsyncExitStack()
 
     # ------------------------------------------------------------ start and end
 
     def __enter__(self) -> SyncEnvironment:
-        self._on_thread = opened_on_thread(self, self._run, self._rpc_client.request_timeout)
+        self._has_own_thread = True
+        self._on_thread = opened_on_thread(self, self._rpc_client.request_timeout)
         return self._on_thread.__enter__()
 
     def __exit__(self, *_: object) -> None:
         self._on_thread.__exit__(None, None, None)
+        self._raise_first_mistake()
 
     async def __aenter__(self) -> Self:
         if self._coordinators:
             raise InvalidRequest("this environment was already used; create a new one")
-        self._log_silencer.enter_context(_silenced_coordinator_log())
-        self._log_silencer.enter_context(folded_log())
+        self._cleanup.enter_context(_silenced_coordinator_log())
+        self._cleanup.enter_context(folded_log())
         self._bridge = bridge = self._new_bridge()
         self._started_at_us = clock.now_us()
-        self._rpc_client = RpcClient(
-            self.endpoint,
-            self._rpc_client.request_timeout,
-            bridge.loop.time,
-            lambda: 0.5,
-        )
-        for name, participant in self._participants.items():
-            self._endpoints[name] = InProcessParticipant(participant, threads=self._threads)
+        self._clients = EnvironmentRedirection(bridge, self._run)
+        self._own_rpc_client = self._clients.rpc_client(self._rpc_client.request_timeout)
+        for participant in self._participants.values():
+            self._add_host(participant.runner, partial(_latest_context, participant))
         self._open = True
         try:
             await bridge.run_in_virtual_time(self._start())
         except BaseException:
             await self.close()
             raise
+        self._cleanup.enter_context(redirected(self._clients))
         return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+        self._raise_first_mistake()
+
+    def _raise_first_mistake(self) -> None:
+        if self._clients.mistakes:
+            raise self._clients.mistakes[0]
 
     def _new_bridge(self) -> VirtualTimeBridge:
         return VirtualTimeBridge(self._seed, self._before_event)
@@ -199,10 +227,9 @@ class Environment(Client):
         if not self._open:
             return
         self._open = False
-        await self._bridge.close()
-        for endpoint in self._endpoints.values():
-            await endpoint.close()
-        self._log_silencer.close()
+        async with self._cleanup:
+            await self._bridge.close(SHUTDOWN_GRACE_S)
+            await self._clients.close()
 
     async def _start(self) -> None:
         """Start a coordinator with the records of the store; runs on the virtual loop."""
@@ -210,26 +237,18 @@ class Environment(Client):
             f"coordinator {len(self._coordinators) + 1}",
             self._bridge.loop,
             _ObservedJournal(self._store, self._on_record),
-            dict.fromkeys(self._endpoints, self._serve),
+            self._handlers,
             POLICY,
             SETTINGS,
             lambda line: None,  # the history has its own trace
-            inspectors=dict.fromkeys(self._endpoints, self._inspect),
+            inspectors=self._inspectors,
         )
         self._coordinators.append(process)
         self.note(f"{process.name} started")
         process.crashed.add_done_callback(partial(self._on_crashed, process.name))
-        with contextlib.suppress(CoordinatorCrashed):
-            await process.start()
-            for name, served in self._participants.items():
-                request = registration_request(
-                    name, name, name, served.actions, served.topics, served.call_timeouts
-                )
-                try:
-                    instance = wire.instance_of(request, process.coordinator.clock.now())
-                    await process.call(process.coordinator.registration.register(instance))
-                except CoordinatorError as error:
-                    raise InvalidRequest(f"participant {name} was rejected: {error}") from error
+        await process.start()
+        for name in list(self._hosts):
+            await self._register(name)
 
     def _on_crashed(self, name: str, moment: "asyncio.Future[str]") -> None:
         # The future is cancelled if the loop ends first.
@@ -239,6 +258,54 @@ class Environment(Client):
     def note(self, text: str) -> None:
         """Add a line to the trace."""
         self.history.note(self._bridge.loop.now_us, text)
+
+    # ------------------------------------------------------------ participants
+
+    def _add_host(self, runner: Runner, context: ContextFactory) -> None:
+        name = runner.actions.participant
+        self._hosts[name] = host = ParticipantHost(
+            runner, context, self._threads, keeps_connections=not self._has_own_thread
+        )
+        self._cleanup.push_async_callback(host.close)
+        self._handlers[name] = self._serve
+        self._inspectors[name] = self._inspect
+
+    def _joining(self) -> dict[str, LocalInstance]:
+        """Return the latest redirected server of each participant that is not listed."""
+        return {
+            name: instance
+            for instance in local_instances.copy()
+            if instance.is_redirected
+            and (name := instance.runner.actions.participant) not in self._participants
+        }
+
+    def _add_joining(self) -> None:
+        """Add the hosts of new servers. A host outlives its server, so that branches can finish."""
+        for name, instance in self._joining().items():
+            if name not in self._hosts or self._hosts[name].runner is not instance.runner:
+                self._add_host(instance.runner, instance.context)
+
+    async def _register_changes(self) -> None:
+        """Register new hosts, and new actions such as that of `Client(participant=...)`."""
+        for name, host in list(self._hosts.items()):
+            if self._registered.get(name) != host.runner.actions.kinds:
+                await self._register(name)
+
+    async def _register(self, name: str) -> None:
+        process = self._coordinator
+        actions = self._hosts[name].runner.actions
+        kinds = dict(actions.kinds)
+        request = registration_request(
+            name, name, name, kinds, actions.topics, actions.call_timeouts
+        )
+        try:
+            instance = wire.instance_of(request, process.coordinator.clock.now())
+            await process.call(process.coordinator.registration.register(instance))
+        except CoordinatorCrashed:
+            return
+        except CoordinatorError as error:
+            raise InvalidRequest(f"participant {name} was rejected: {error}") from error
+        self._registered[name] = kinds
 
     # ------------------------------------------------------------ time
 
@@ -318,10 +385,15 @@ class Environment(Client):
 
     def _operations_of(self, action: str) -> list[Operation]:
         """Return the operations of an action. Raises InvalidRequest unless it is served."""
+        sources: dict[str, ParticipantHost | LocalInstance | Participant] = {
+            **self._hosts,
+            **self._joining(),
+            **self._participants,
+        }
         served = {
             f"{name}.{verb}": kinds
-            for name, participant in self._participants.items()
-            for verb, kinds in participant.actions.items()
+            for name, source in sources.items()
+            for verb, kinds in source.runner.actions.kinds.items()
         }
         if action not in served:
             raise InvalidRequest(f"action: {action!r} is not served; allowed: {', '.join(served)}")
@@ -389,10 +461,7 @@ class Environment(Client):
     async def _serve(self, call: Call) -> Answer:
         """Deliver a call with the next fault of its operation, or else of its action."""
         # A fault is meant for the call that runs, and not for the choice of its database.
-        if (
-            call.database
-            or not self._participants[call.branch.participant].runner.databases.are_named
-        ):
+        if call.database or not self._hosts[call.branch.participant].runner.databases.are_named:
             for operation in (call.operation.name.lower(), None):
                 if fault := self._scripts[call.branch.action, operation].next():
                     self.history.record_fault(self._bridge.loop.now_us, call, fault.name)
@@ -405,26 +474,50 @@ class Environment(Client):
         not_after = call.not_after and max(1, call.not_after - ahead_us)
         if call.not_after >= self._now_us():
             not_after += _REAL_TIME_ALLOWANCE_US
-        endpoint = self._endpoints[call.branch.participant]
 
-        async def send(*, rehearsal: bool) -> Answer:
-            body = participant_pb2.BranchCall(rehearsal=rehearsal)
-            write_call(body, replace(call, not_after=not_after))
-            return await endpoint.call(body, Operation[call.operation.name], call.decision.value)
+        async def deliver(endpoint: InProcessParticipant) -> Answer:
+            async def send(*, rehearsal: bool) -> Answer:
+                body = participant_pb2.BranchCall(rehearsal=rehearsal)
+                write_call(body, replace(call, not_after=not_after))
+                return await endpoint.call(body, operation, call.decision.value)
 
-        work = partial(send, rehearsal=crash)
-        if not crash and (probed := self.probed.get(call.branch.action)):
-            # In one step, so that no other handler runs between the readings of the probe.
-            work = partial(probed.call, call, send)
+            operation = Operation[call.operation.name]
+            if await self._reuses_xid(call, endpoint):
+                # Even a Cancel must not reach the fence, because it would undo the earlier test.
+                is_cancel = operation is Operation.CANCEL
+                return Ok() if is_cancel else Refused(f"XID_REUSED: {XidReused(call.xid)}")
+            if not crash and (probed := self.probed.get(call.branch.action)):
+                return await probed.call(call, send)
+            return await send(rehearsal=crash)
+
+        # In one step, so that no other handler runs between the readings of a probe.
+        work = partial(self._hosts[call.branch.participant].run, deliver)
         answer = await self._bridge.run_in_real_time(describe_call(call), work)
         if isinstance(answer, Ok) and answer.expires_at_us:
             answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
         self.history.record_answer(self._bridge.loop.now_us, call, answer)
         return answer
 
+    async def _reuses_xid(self, call: Call, endpoint: InProcessParticipant) -> bool:
+        """Return whether the fence had a row of a branch before its first call."""
+        name = call.branch.participant
+        runner = self._hosts[name].runner
+        chooses_database = runner.databases.are_named and not call.database
+        # The initiator writes the row of its local commit, and reports an older row itself.
+        if chooses_database or call.branch.action == runner.actions.local_commit:
+            return False
+        key = (call.xid, call.branch_id)
+        if key not in self._is_reused:
+            page = await endpoint.inspect(FenceQuery(name, (key,), database=call.database))
+            # A failed query is not repeated, because it could then find the row of this call.
+            self._is_reused[key] = isinstance(page, FencePage) and bool(page.rows)
+            if self._is_reused[key]:
+                self._clients.on_reused_xid(call.xid)
+        return self._is_reused[key]
+
     async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
         """Read a participant's fence, without faults. The page has instants of real time."""
-        read = partial(self._endpoints[query.participant].inspect, query)
+        read = partial(self._hosts[query.participant].run, lambda endpoint: endpoint.inspect(query))
         return await self._bridge.run_in_real_time(f"Inspect of {query.participant}", read)
 
     # ------------------------------------------------------------ inspection
@@ -445,12 +538,19 @@ class Environment(Client):
 
     # ------------------------------------------------------------ client transport
 
+    def _redirection(self) -> None:
+        """Return None, because an environment always calls its own coordinator."""
+
     async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         self._require_open()
+        self._add_joining()
         return await self._bridge.run_in_virtual_time(super()._run(steps))
 
     async def _send(self, send: SendRequest) -> Any:
+        await self._register_changes()
         process = self._coordinator
+        if send.rpc is HEALTH:
+            return health.Response(value=health.Status.SERVING) if process.alive else _CRASHED
         is_registry = "RegistryService" in send.rpc.path
         service = (RegistryService if is_registry else TransactionService)(process.coordinator)
         method = send.rpc.path.rpartition("/")[2]
@@ -459,7 +559,7 @@ class Environment(Client):
             async with asyncio.timeout(send.timeout):
                 return await process.call(work)
         except CoordinatorCrashed:
-            return RpcFailure("UNAVAILABLE", "the coordinator has crashed")
+            return _CRASHED
         except TimeoutError:
             return RpcFailure("DEADLINE_EXCEEDED", f"no answer within {send.timeout:g} s")
         except CoordinatorError as error:
@@ -488,6 +588,11 @@ class _ObservedJournal(CrashableJournal):
         if status is WriteStatus.APPLIED:
             self._on_record(transaction, before)
         return status
+
+
+def _latest_context(participant: Participant) -> contextlib.AbstractContextManager[object]:
+    """Read the attribute at each call, because a later fixture may create the application."""
+    return participant.route_context()
 
 
 @contextlib.contextmanager

@@ -12,9 +12,9 @@ from trypact_coordinator.transport import inspection, wire
 
 from trypact._enums import Operation
 from trypact._participant.calls.inspection import FenceInspector
-from trypact._participant.calls.scheduler import Scheduler
+from trypact._participant.calls.runner import Runner
+from trypact._participant.calls.scheduler import ContextFactory, Scheduler
 from trypact._participant.grpc.server import ParticipantServicer
-from trypact._participant.participant import Participant
 from trypact.v1 import participant_pb2, transaction_pb2
 
 logger = logging.getLogger("trypact.testing")
@@ -27,7 +27,8 @@ class InProcessParticipant:
     """Handles calls like a participant process. Create it in a running event loop.
 
     Args:
-        participant: the participant.
+        runner: runs the participant's calls.
+        context: surrounds each use of its fence.
         instances: the number of simulated instances, which receive the calls in turn. An instance
             runs the calls of a branch one after another, so one alone cannot test the fence's
             locks.
@@ -35,16 +36,17 @@ class InProcessParticipant:
     """
 
     def __init__(
-        self, participant: Participant, instances: int = 1, threads: Executor | None = None
+        self,
+        runner: Runner,
+        context: ContextFactory,
+        instances: int = 1,
+        threads: Executor | None = None,
     ) -> None:
-        self.participant = participant
+        self._runner = runner
         loop = asyncio.get_running_loop()
-        self._schedulers = [
-            Scheduler(participant.runner, loop, threads, participant.route_context)
-            for _ in range(instances)
-        ]
+        self._schedulers = [Scheduler(runner, loop, threads, context) for _ in range(instances)]
         self._servicers = itertools.cycle(map(ParticipantServicer, self._schedulers))
-        self._inspector = FenceInspector(participant.runner, threads)
+        self._inspector = FenceInspector(runner, threads, context)
         self._calls = 0
         self._idle = asyncio.Event()
         self._idle.set()
@@ -72,16 +74,17 @@ class InProcessParticipant:
         response = await self._inspector.answer(inspection.request_of(query))
         return inspection.page_of_message(query, response.SerializeToString())
 
-    async def close(self) -> None:
+    async def close(self, grace: float = SHUTDOWN_GRACE_S) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SHUTDOWN_GRACE_S):
+            async with asyncio.timeout(grace):
                 await self._idle.wait()
-        if self._idle.is_set() or self.participant.fence.is_async:
+        if self._idle.is_set() or self._runner.is_async:
             for scheduler in self._schedulers:
                 await scheduler.close()
             await self._inspector.close()
         else:
             logger.warning(
-                "a handler of %s does not return; its thread is abandoned", self.participant.name
+                "a handler of %s does not return; its thread is abandoned",
+                self._runner.actions.participant,
             )

@@ -8,15 +8,14 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from trypact._client.rpc import RpcClient, RpcSteps, SendRequest, Sleep
-from trypact._client.sync_client import StandIn, SyncClient, stand_ins
+from trypact._client.redirection import Redirection
+from trypact._client.sync_client import SyncClient
 
 
 class SyncEnvironment(SyncClient):
     """The result of `with Environment(...)`, which has the same methods without `await`.
 
-    Inside the block, every `SyncClient` of the process calls this environment instead of its own
-    address, and its request timeout is in virtual seconds.
+    The environment runs on a thread of its own, so the test can use a blocking test client.
 
     >>> def test_order_is_atomic():
     ...     with Environment([inventory]) as env:
@@ -35,6 +34,10 @@ class SyncEnvironment(SyncClient):
         found = getattr(self._environment, name)
         return partial(self.run, found.__func__) if inspect.ismethod(found) else found
 
+    def _redirection(self) -> Redirection:
+        redirection: Redirection = self._environment._clients  # noqa: SLF001 (own class)
+        return redirection
+
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function such as `assert_atomic` with the `Environment`, and await its result."""
 
@@ -46,22 +49,11 @@ class SyncEnvironment(SyncClient):
 
 
 @contextmanager
-def opened_on_thread(
-    environment: Any, run_steps: Callable[..., Any], request_timeout: float
-) -> Iterator[SyncEnvironment]:
-    """Open an environment on a thread, and let `run_steps` perform the I/O of all sync clients."""
+def opened_on_thread(environment: Any, request_timeout: float) -> Iterator[SyncEnvironment]:
+    """Open an environment on a new thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="trypact-environment", daemon=True)
     opened = SyncEnvironment(environment, loop, request_timeout)
-    stand_in = StandIn(
-        partial(
-            RpcClient,
-            opened.endpoint,
-            clock=lambda: environment.elapsed,
-            random=lambda: 0.5,
-        ),
-        lambda step: opened.run(lambda _: run_steps(_only(step))),
-    )
     with ExitStack() as stack:
         thread.start()
         stack.callback(loop.close)
@@ -69,10 +61,4 @@ def opened_on_thread(
         stack.callback(loop.call_soon_threadsafe, loop.stop)
         opened.run(type(environment).__aenter__)
         stack.callback(opened.run, type(environment).close)
-        stand_ins.append(stand_in)
-        stack.callback(stand_ins.remove, stand_in)
         yield opened
-
-
-def _only(step: SendRequest | Sleep) -> RpcSteps[Any]:
-    return (yield step)

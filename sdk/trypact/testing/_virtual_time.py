@@ -12,6 +12,7 @@ serialised, which makes the history deterministic for a seed, even with threads.
 import asyncio
 import contextvars
 import random
+import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -58,7 +59,7 @@ class _VirtualTask(NamedTuple):
     caller: _RealTimeCall | None
 
 
-_current_call: contextvars.ContextVar[_RealTimeCall | None] = contextvars.ContextVar(
+current_call: contextvars.ContextVar[_RealTimeCall | None] = contextvars.ContextVar(
     "current_call", default=None
 )
 
@@ -75,6 +76,7 @@ class VirtualTimeBridge:
         self.loop = VirtualLoop(random.Random(seed), before_event)  # noqa: S311 - not a secret
         self.loop.set_exception_handler(self._on_unhandled_error)
         self._outer = asyncio.get_running_loop()
+        self._thread = threading.current_thread()
         # Callbacks run in this context, not in that of the caller that happens to trigger them.
         self._context = contextvars.copy_context()
         self._tasks: dict[asyncio.Task[Any], _VirtualTask] = {}
@@ -82,6 +84,7 @@ class VirtualTimeBridge:
         self._idle_waiters: list[asyncio.Future[None]] = []
         # Running calls, except those that wait for the virtual loop.
         self._running: set[_RealTimeCall] = set()
+        self._real_tasks: set[asyncio.Task[Any]] = set()
         self._step_is_scheduled = False
 
     async def run_in_virtual_time(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
@@ -96,7 +99,7 @@ class VirtualTimeBridge:
                 "one, for example in a fixture with the scope of the test"
             )
         task = self.loop.create_task(work)
-        entry = _VirtualTask(self._outer.create_future(), _current_call.get())
+        entry = _VirtualTask(self._outer.create_future(), current_call.get())
         self._tasks[task] = entry
         task.add_done_callback(self._on_task_done)
         self._begin_wait(entry.caller)
@@ -114,7 +117,7 @@ class VirtualTimeBridge:
     async def wait_idle(self) -> None:
         """Wait until the virtual loop has nothing left to do at the current virtual time."""
         reached: asyncio.Future[None] = self._outer.create_future()
-        caller = _current_call.get()
+        caller = current_call.get()
         self._idle_waiters.append(reached)
         self._begin_wait(caller)
         self._schedule_step()
@@ -136,21 +139,32 @@ class VirtualTimeBridge:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Stop virtual time during the block, except while the block waits for the virtual loop."""
+        """Stop virtual time during the block, except while the block waits for the virtual loop.
+
+        Unlike the other methods, it can be used on any thread.
+        """
         self._running.add(call := _RealTimeCall())
-        token = _current_call.set(call)
+        token = current_call.set(call)
         try:
             yield
         finally:
-            _current_call.reset(token)
-            self._end_call(call)
+            current_call.reset(token)
+            if threading.current_thread() is self._thread:
+                self._end_call(call)
+            elif not self.loop.is_closed():
+                self._outer.call_soon_threadsafe(self._end_call, call)
 
-    async def close(self) -> None:
-        """Cancel all tasks of the virtual loop."""
+    async def close(self, grace: float) -> None:
+        """Cancel all tasks of the virtual loop, and after `grace` seconds their real calls."""
         closed: asyncio.Future[None] = self._outer.create_future()
         # The virtual loop runs in callbacks only: a task cannot run inside another task.
         self._outer.call_soon(self._cancel_all, closed)
         await closed
+        if self._real_tasks:
+            _, late = await asyncio.wait(self._real_tasks, timeout=grace)
+            for task in late:
+                task.cancel()
+            await asyncio.gather(*late, return_exceptions=True)
 
     # ------------------------------------------------------------ callbacks of the outer loop
 
@@ -191,14 +205,17 @@ class VirtualTimeBridge:
 
         def on_done(task: asyncio.Task[Any]) -> None:
             timer.cancel()
+            self._real_tasks.remove(task)
             if not done.done():
                 done.set_result(task)
             self._end_call(call)
 
-        # Tasks that the call starts inherit `_current_call`.
+        # Tasks that the call starts inherit `current_call`.
         context = self._context.copy()
-        context.run(_current_call.set, call)
-        self._outer.create_task(work(), context=context).add_done_callback(on_done)
+        context.run(current_call.set, call)
+        task = self._outer.create_task(work(), context=context)
+        self._real_tasks.add(task)
+        task.add_done_callback(on_done)
 
     def _end_call(self, call: _RealTimeCall) -> None:
         call.done = True

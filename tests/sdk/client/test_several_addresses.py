@@ -118,7 +118,7 @@ async def test_client_repeats_a_request_if_its_coordinator_does_not_respond(
     async with Proxy(int(world.endpoint.rpartition(":")[2])) as proxy:
         addresses = f"127.0.0.1:{proxy.port},{world.endpoint}"
         async with trypact.Client(addresses) as client:
-            client._rpc_client = rpc.RpcClient(addresses, 5.0, random=lambda: 0.5)
+            client._own_rpc_client = rpc.RpcClient(addresses, 5.0, random=lambda: 0.5)
             await client.execute("order", [tcc("bank.freeze", freeze(1))])
             proxy.is_silent = True
 

@@ -18,7 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from trypact import errors
 from trypact._participant.calls.lock_waits import LockWaits
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.testing import Environment
+from trypact.testing import Environment, XidReused
 
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, open_store
@@ -242,10 +242,13 @@ async def test_repeated_request_writes_nothing_after_cleanup(orders: Orders, wor
     await orders.place("x", PAY)
 
     def place_with_another_journal() -> None:
-        with Environment([orders.participant, world.bank.participant]):
+        with (
+            Environment([orders.participant, world.bank.participant]),
+            pytest.raises(errors.XidConflict, match="the fence has a row"),
+        ):
             orders._place("x", [PAY], True)
 
-    with pytest.raises(errors.XidConflict, match="the fence has a row"):
+    with pytest.raises(XidReused):
         await asyncio.to_thread(place_with_another_journal)
     orders.store.clock.us += 2 * 3600 * 10**6
     await asyncio.to_thread(clean_up, orders.fence.inspect, {"x": CLOSED}, participant="shop")

@@ -25,7 +25,7 @@ from trypact.testing import (
     assert_atomic,
 )
 from trypact.testing import (
-    _in_process_participant as in_process_participant,
+    _environment as environment,
 )
 from trypact.testing import (
     _virtual_time as virtual_time,
@@ -307,7 +307,7 @@ async def test_environment_closes_when_a_handler_thread_hangs(
     warehouse: Warehouse, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(virtual_time, "HANDLER_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(in_process_participant, "SHUTDOWN_GRACE_S", 0.05)
+    monkeypatch.setattr(environment, "SHUTDOWN_GRACE_S", 0.05)
     release = threading.Event()
     warehouse.participant.message("hang")(lambda call, connection: release.wait())
 

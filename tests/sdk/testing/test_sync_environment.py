@@ -10,7 +10,7 @@ import pytest
 import trypact
 from sqlalchemy import text
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.testing import assert_atomic
+from trypact.testing import Environment, assert_atomic
 
 from tests.support.pages import sections
 
@@ -71,11 +71,9 @@ def test_sync_client_times_out_in_virtual_time(site: SimpleNamespace, trypact_en
     assert site.effects() == ["try in station", "confirm in station"]
 
 
-def test_sync_client_uses_its_address_after_the_block(
-    site: SimpleNamespace, trypact_env: Any
-) -> None:
+def test_sync_client_uses_its_address_after_the_block(site: SimpleNamespace) -> None:
     with trypact.SyncClient("127.0.0.1:1", request_timeout=0.1) as own:
-        with pytest.raises(KeyError, match="other"), trypact_env(site.train):
+        with pytest.raises(KeyError, match="other"), Environment([site.train]):
             own.actions()["train.other"]
 
         with pytest.raises(trypact.CoordinatorUnavailable, match=r"127\.0\.0\.1:1"):

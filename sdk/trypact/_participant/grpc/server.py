@@ -14,9 +14,11 @@ import grpc
 import grpc.aio
 
 from trypact._call import IncomingCall
+from trypact._client.redirection import ENDPOINT, current_redirection
 from trypact._client.routes import split_endpoint
 from trypact._database.outage_log import OutageLog
 from trypact._enums import Decision, Kind, Operation, from_wire
+from trypact._loop_calls import LoopCalls
 from trypact._participant.calls.answers import error_answer, to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.inspection import FenceInspector
@@ -25,6 +27,7 @@ from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Sche
 from trypact._participant.grpc.addresses import Addresses
 from trypact._participant.grpc.call_key import CallKey, RpcContext
 from trypact._participant.grpc.call_stream import CallStreamHandler, Reply
+from trypact._participant.local_instances import LocalInstance, local_instances
 from trypact._participant.registration import Registration, registration_request
 from trypact._protocol import health
 from trypact._protocol.certificate import ServerCertificate
@@ -162,6 +165,7 @@ class ParticipantServer:
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
         self._registration: Registration | None = None
+        self._local_instance: LocalInstance | None = None
         self._stopping: asyncio.Task[None] | None = None
         self._closed = asyncio.Event()
 
@@ -194,8 +198,21 @@ class ParticipantServer:
 
         Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
         """
+        is_redirected = self._coordinator is not None and current_redirection() is not None
         await self._inspector.check_database()
+        if is_redirected and self._add_services is None:
+            # An environment calls the handlers directly, and a real service may have the port.
+            self._endpoint = ENDPOINT
+        else:
+            await self._serve(None if is_redirected else self._coordinator)
         if self._coordinator is not None:
+            self._local_instance = LocalInstance(
+                self._runner, self._context, LoopCalls(), is_redirected
+            )
+            local_instances.append(self._local_instance)
+
+    async def _serve(self, coordinator: str | None) -> None:
+        if coordinator is not None:
             await self._inspector.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
@@ -210,7 +227,7 @@ class ParticipantServer:
         self._endpoint = self._addresses.endpoint(self._bind_first_free(server))
         await server.start()
         self._server = server
-        if self._coordinator is not None:
+        if coordinator is not None:
             request = registration_request(
                 self._name,
                 self.instance,
@@ -222,7 +239,7 @@ class ParticipantServer:
             host = self._addresses.listen.rpartition(":")[0]
             family = None if self._addresses.advertise else _FAMILY_OF_ALL_ADDRESSES.get(host)
             self._registration = Registration(
-                self._coordinator,
+                coordinator,
                 request,
                 local_family=family,
                 clock=clock,
@@ -283,6 +300,9 @@ class ParticipantServer:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._grace
         self._health.stop()
+        if self._local_instance is not None:
+            local_instances.remove(self._local_instance)
+            await self._local_instance.calls.close(self._grace)
         if self._registration is not None:
             await self._registration.stop()
         if self._servicer is not None:

@@ -175,12 +175,10 @@ class LocalTarget:
         self._start()
 
     def _start(self) -> None:
-        self._process = InProcessParticipant(self._make(), instances=2)
-
-    @property
-    def participant(self) -> Participant:
-        """The current participant."""
-        return self._process.participant
+        self.participant = participant = self._make()
+        self._process = InProcessParticipant(
+            participant.runner, participant.route_context, instances=2
+        )
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
         return await self._process.inspect(query)
