@@ -436,8 +436,9 @@ class Participant(Generic[HandleT]):
             listen: the address to listen on. Port 0 selects any free port, and HOST:7100-7115 the
                 first free port of that range; see `server.endpoint`.
             coordinator: the address of the coordinator with which to register, or several
-                addresses, as for `Client`. By default, the participant does not register. In a test,
-                it joins the `trypact.testing.Environment` instead, and listens only for `services`.
+                addresses, as for `Client`. By default, the participant does not register. In a
+                test, it joins the `trypact.testing.Environment` instead, and opens a port only
+                for `services`.
             instance: the unique name of this instance, which should stay the same after a restart.
                 Default: the advertised endpoint.
             advertise: HOST:PORT at which the coordinator reaches the participant, if it differs

@@ -9,15 +9,10 @@ import flask
 import pytest
 import trypact
 from sqlalchemy import text
+from trypact.contrib.flask import Trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment, assert_atomic
 
-from tests.support.pages import sections
-
-SHOWN = (
-    ("docs/how-to/frameworks.md", "HTTP responses"),
-    ("docs/how-to/frameworks.md", "Tests of views"),
-)
 client = trypact.SyncClient("127.0.0.1:1")
 
 
@@ -43,22 +38,24 @@ def site(tmp_path: Path) -> Iterator[SimpleNamespace]:
         return client.execute("booking", [trypact.tcc("train.hold")], xid=xid).xid
 
     train.tcc("hold")(SimpleNamespace(try_=write, confirm=write, cancel=write))
-    train.wsgi(context=app.app_context)
-    names = {"app": app, "train": train, "trypact": trypact}
-    for page, heading in SHOWN:
-        (block,) = sections(page)[heading]
-        exec(block.text, names)
-    yield SimpleNamespace(**names, effects=effects)
+    pact = Trypact(participants=[train])
+    yield SimpleNamespace(app=app, train=train, pact=pact, effects=effects)
     engine.dispose()
 
 
-def test_frameworks_page_tests_a_view(site: SimpleNamespace, trypact_env: Any) -> None:
-    site.test_booking_survives_a_lost_reply(trypact_env)
+def test_handlers_get_the_context_of_a_later_application(
+    site: SimpleNamespace, trypact_env: Any
+) -> None:
+    with trypact_env(site.train) as env:
+        site.pact.init_app(site.app)
+        env.faults("train.hold").lose_reply()
+        assert site.app.test_client().put("/bookings/1").status_code == 200
 
     assert site.effects() == ["try in station", "confirm in station"]
 
 
 def test_sync_client_times_out_in_virtual_time(site: SimpleNamespace, trypact_env: Any) -> None:
+    site.pact.init_app(site.app)
     with trypact_env(site.train) as env:
         env.crash_at("after-decision")
         response = site.app.test_client().put("/bookings/1")

@@ -30,6 +30,9 @@ def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> 
     run_as_shown(sandbox, page["Run the conformance suite"])
     run_as_shown(sandbox, page["Test whole transactions"])
     run_as_shown(sandbox, page["Open an environment in a fixture"])
+    test, command = page["Tests of views"]
+    sandbox.save([test])
+    assert "1 passed" in sandbox.run(command.text)
 
 
 @pytest.mark.soak
