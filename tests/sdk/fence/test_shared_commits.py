@@ -94,7 +94,7 @@ def test_call_runs_alone_when_its_batch_handler_refuses_it_for_a_violation(
 
 
 @on(DRIVERS)
-def test_refusal_names_its_constraint_and_is_logged_once(
+def test_violated_constraint_is_named_only_in_the_log_and_once(
     inventory: Inventory, caplog: pytest.LogCaptureFixture
 ) -> None:
     inventory.sql(
@@ -108,12 +108,12 @@ def test_refusal_names_its_constraint_and_is_logged_once(
 
     answers = inventory.answers(*(call("try", str(i), one, "book") for i, one in enumerate(seats)))
 
-    unique = answers[1].reason.split()[-1]
+    assert answers == [Ok(), *[Refused("taken: violates a constraint")] * 4]
+    logged = [one.message for one in caplog.records if one.name.startswith("trypact")]
+    unique = logged[0].partition(";")[0].split()[-1]
     # MySQL adds the table, and SQLite names the column.
     assert unique in ("seat_once", "seat.seat_once", "seat.sku")
-    names = [unique] * 2 + ["seat_exists"] * 2
-    assert answers == [Ok(), *(Refused(f"taken: violates the constraint {n}") for n in names)]
-    assert [one.message for one in caplog.records if one.name.startswith("trypact")] == [
+    assert logged == [
         f"inventory.book try of {xid} is refused, because it violates the constraint {name}; "
         "further such refusals are not logged"
         for xid, name in (("1", unique), ("3", "seat_exists"))

@@ -140,7 +140,7 @@ def test_statement_failure_affects_only_its_call(
 
     assert first == last == Ok()
     assert [record for record in caplog.records if record.name == "psycopg"] == []
-    assert constraint.reason.startswith("out_of_stock: violates the constraint")
+    assert constraint == Refused("out_of_stock: violates a constraint")
     assert incomplete == Refused("invalid payload: n: is missing", failed=True)
     assert isinstance(late, TryTooLate)
     assert inventory.store.stock() == (6, 4, 0)

@@ -212,19 +212,22 @@ def test_upsert_of_mysql_counts_each_row_once(inventory: Inventory) -> None:
 
 
 @on(DRIVERS)
-def test_try_is_refused_when_it_violates_a_constraint(inventory: Inventory) -> None:
+@pytest.mark.parametrize(("refuse", "code"), [("taken", "taken"), (None, "rejected")])
+def test_try_is_refused_when_it_violates_a_constraint(
+    inventory: Inventory, refuse: str | None, code: str
+) -> None:
     deferred = " DEFERRABLE INITIALLY DEFERRED" * (inventory.fence.dialect == "postgresql")
     inventory.sql(
         f"CREATE TABLE seat (sku VARCHAR(8) PRIMARY KEY, n INT UNIQUE{deferred}, CHECK (n > 0))"
     )
-    insert = statement("INSERT INTO seat VALUES (:sku, :n)", refuse="taken")
+    insert = statement("INSERT INTO seat VALUES (:sku, :n)", refuse=refuse)
     book = declare(inventory, "book", Pieces, insert, insert)
     seats = [Pieces("a", 1), Pieces("a", 2), Pieces("b", 1), Pieces("c", 0), Pieces("d", 4)]
 
     answers = inventory.answers(*(call("try", str(i), one, "book") for i, one in enumerate(seats)))
 
     assert answers[0] == answers[4] == Ok()
-    assert all(one.reason.startswith("taken: violates the constraint") for one in answers[1:4])
+    assert answers[1:4] == [Refused(f"{code}: violates a constraint")] * 3
     assert isinstance(book("confirm", "0", seats[0]), Exception)
     assert inventory.sql("SELECT sku FROM seat ORDER BY sku") == [("a",), ("d",)]
 

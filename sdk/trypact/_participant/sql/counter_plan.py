@@ -26,7 +26,7 @@ from trypact._participant.sql.fields import (
     elements_of,
     invalid_payload,
 )
-from trypact._participant.sql.problems import FirstWarnings
+from trypact._participant.sql.problems import REJECTED, FirstWarnings
 from trypact.errors import Refuse
 from trypact.payload._places import decimal_places
 
@@ -37,7 +37,6 @@ INELIGIBLE = "ineligible"
 INVALID_AMOUNT = "invalid_amount"
 NULL_AMOUNT = "null_amount"
 OVERFLOW = "overflow"
-REJECTED = "rejected"
 
 
 class Line(NamedTuple):

@@ -9,6 +9,9 @@ from trypact.errors import ParticipantError, Refuse
 
 logger = logging.getLogger("trypact.participant")
 
+# The code of a refusal that a rule of the database has caused.
+REJECTED = "rejected"
+
 
 @dataclass(frozen=True)
 class Problem:

@@ -30,7 +30,7 @@ def statement(
         sql: a string of SQL with parameters such as `:sku`, or a statement of SQLAlchemy Core with
             `bindparam("sku")`.
         refuse: the reason with which the call is refused if the statement changes too few rows, or
-            if a Try violates a unique or check constraint, whose name is then appended. A refused
+            if a Try violates a unique or check constraint, whose name is only logged. A refused
             Try cancels the transaction. If a Confirm, Cancel or message is refused, the branch is
             stuck and an operator sees the reason. Pass a code, or a code and a text:
             `("taken", "the seat is booked")`.

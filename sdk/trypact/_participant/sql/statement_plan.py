@@ -8,7 +8,7 @@ from enum import Enum
 
 from trypact._call import Call
 from trypact._database.adapters.guard import SqlConnection
-from trypact._database.errors import constraint_name, driver_message, is_violation
+from trypact._database.errors import constraint_name, is_violation
 from trypact._database.queries import Result
 from trypact._participant.sql.checks import inexact_ids
 from trypact._participant.sql.columns import Catalog
@@ -23,7 +23,7 @@ from trypact._participant.sql.fields import (
 )
 from trypact._participant.sql.key_parameters import row_key
 from trypact._participant.sql.null_operands import null_operands
-from trypact._participant.sql.problems import FirstWarnings
+from trypact._participant.sql.problems import REJECTED, FirstWarnings
 from trypact._participant.sql.statement_declaration import (
     OF_CALL,
     TRY_PREFIX,
@@ -246,9 +246,8 @@ class StatementPlan(Plan):
         message = "%s try of %s is refused, because it %s; further such refusals are not logged"
         self._warnings.warn(why, message, call.action, call.xid, why)
         label = self._label(run) if run else ""
-        if self.declared.refuse:
-            return Refuse(f"{self.declared.refuse}{label}: {why}")
-        return Refuse(driver_message(error) + label)
+        # A buyer may see the reason, and the name of a constraint usually contains its table.
+        return Refuse(f"{self.declared.refuse or REJECTED}{label}: violates a constraint")
 
     def _changed(self, call: Call[object], changed: int) -> str:
         rows = f"{changed or 'no'} {'rows' if changed > 1 else 'row'}"
