@@ -65,6 +65,11 @@ def check_commands(
         if block.language == "sh":
             output = next(outputs)
         elif block.language == "text":
-            assert output.split() == block.text.split()
+            assert _words(output) == _words(block.text), output
         elif block.language == "json":
             assert json.loads(block.text).items() <= json.loads(output).items()
+
+
+def _words(output: str) -> list[str]:
+    """Return the words of an output, without the duration that pytest prints."""
+    return re.sub(r"(?<= passed) in .*", "", output).split()

@@ -202,6 +202,7 @@ def test_fragments_of_all_pages_are_run() -> None:
         "docs/how-to/pay-through-a-provider.md",
         "docs/how-to/shared-commits.md",
         "docs/reference/brokers.md",
+        "docs/tutorial/fastapi.md",
     }
     pages = {page for page, block in shown() if is_fragment(block)} - checked_elsewhere
     missing = [

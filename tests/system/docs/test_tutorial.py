@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import sections
+from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 from tests.support.sandbox import Sandbox
 from tests.support.tutorials import check_commands
 
 REGISTERED = "is registered with the coordinator"
+# Starlette warns about the httpx of this repository; the tutorial installs httpx2.
+WITH_HTTPX = {"PYTEST_ADDOPTS": "-W 'ignore:Using `httpx`'"}
 
 
 async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
@@ -69,3 +71,40 @@ def test_tutorial_without_code_prints_shown_output(tmp_path: Path) -> None:
     quoted = [block.text for block in blocks if block.language == "toml"]
     assert quoted == [text.partition("\n")[2] for text in files]
     check_commands(blocks, "", "", tmp_path)
+
+
+def as_command(block: Block) -> Block:
+    """Turn the text of a file into a command that appends it to the path in its first line."""
+    if block.language not in ("python", "ini"):
+        return block
+    path = block.text.partition("\n")[0].removeprefix("# ")
+    return Block("sh", f"cat >>{path} <<'END'\n{block.text}END\n")
+
+
+def fastapi_tutorial(*, before: str) -> list[Block]:
+    """Return the blocks between the installation and a heading."""
+    page = sections("docs/tutorial/fastapi.md")
+    headings = list(page)
+    selected = headings[headings.index("Install") + 1 : headings.index(before)]
+    return [as_command(block) for heading in selected for block in page[heading]]
+
+
+@pytest.mark.curl
+@pytest.mark.sqlite3
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_fastapi_tutorial_prints_shown_output_on_sqlite(tmp_path: Path) -> None:
+    check_commands(fastapi_tutorial(before="PostgreSQL"), "", "", tmp_path, **WITH_HTTPX)
+
+
+@pytest.mark.curl
+@pytest.mark.sqlite3
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+@pytest.mark.soak
+def test_fastapi_tutorial_prints_shown_output_with_tls_and_a_reload(
+    postgres_url: str, tmp_path: Path
+) -> None:
+    check_commands(fastapi_tutorial(before="Next steps"), "", postgres_url, tmp_path, **WITH_HTTPX)
+
+    assert (tmp_path / "inventory.log").read_text().count("Booting worker") == 4
