@@ -139,8 +139,9 @@ class Client(RedirectableClient):
             independent: permits this transaction inside the block of another one, even a joined
                 block, or inside Django's `atomic()`. Their rollback will not undo this transaction.
             commit: a session or connection of SQLAlchemy, which is committed if and only if the
-                transaction is confirmed. It is rolled back otherwise, and for a repeated request.
-                With Django, a function that writes your rows. See the guide "Your own rows".
+                transaction is confirmed. It is rolled back otherwise, and for a repeated request,
+                so a retry must write its rows again. With Django, a function that writes your rows.
+                See the guide "Your own rows".
 
         If a Confirm is decided but not settled within the request timeout, the outcome is returned
         with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing

@@ -11,6 +11,7 @@ from sqlalchemy import MetaData
 from trypact._call import IncomingCall, Ok, Refused
 from trypact._clock import now_us
 from trypact._database.adapters.django import DjangoDatabase, in_users_thread
+from trypact._database.loaded_types import is_orm_session
 from trypact._enums import Decision, Operation
 from trypact.errors import InvalidRequest, Refuse
 from trypact.fence._sql.fence import SqlFence
@@ -57,8 +58,9 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
     @contextmanager
     def claim_for_initiator(self, commit: object, call: IncomingCall) -> Iterator[Claimed]:
         """Write a pivot's row, and run the function of `execute(commit=...)`, in one `atomic()`."""
-        # The call of a decorator such as `atomic` would write nothing.
-        if not callable(commit) or commit is atomic or isinstance(commit, Atomic):
+        # These are callable too, but their call would write nothing.
+        is_transaction = commit is atomic or isinstance(commit, Atomic) or is_orm_session(commit)
+        if is_transaction or not callable(commit):
             raise InvalidRequest(
                 f"commit: is a {type(commit).__name__}; allowed with a DjangoFence: a function "
                 "without arguments that writes your rows, such as `order.save`"

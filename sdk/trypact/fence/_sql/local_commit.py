@@ -35,6 +35,11 @@ _OTHER_DATABASE = (
     "commit: does not use the database and the driver of the participant's fence; create the "
     "fence and the session with the same engine"
 )
+_NOTHING_TO_COMMIT = (
+    "commit: has no open transaction, so there is nothing to commit. Write your rows first, and "
+    "again before a retry, because an error of `execute` rolls them back. To commit without rows, "
+    "call its `begin()` first"
+)
 
 
 class Claimed(NamedTuple):
@@ -87,6 +92,7 @@ class EngineFence(SqlFence[HandleT]):
     def claim_for_initiator(self, commit: object, call: IncomingCall) -> Iterator[Claimed]:
         """Write a pivot's row in the session or connection of `execute(commit=...)`."""
         handle = _session_or_connection(commit)
+        has_begun = handle.in_transaction()
         connection = self._connection_of(handle)
         self._require_same_address(connection)
         # Before any read, after which SQLite would no longer wait for its write lock.
@@ -107,6 +113,8 @@ class EngineFence(SqlFence[HandleT]):
         try:
             # Before the flush, in which a repeated request could violate a unique key.
             stored = claim_pivot(self, rows, call)
+            if stored is Decision.UNDECIDED and not has_begun:
+                raise InvalidRequest(_NOTHING_TO_COMMIT)
             if stored is Decision.UNDECIDED and not isinstance(handle, Connection):
                 handle.flush()
                 _require_sole_owner(handle)
