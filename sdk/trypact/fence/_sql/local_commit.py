@@ -97,7 +97,12 @@ class EngineFence(SqlFence[HandleT]):
         self._require_same_address(connection)
         # Before any read, after which SQLite would no longer wait for its write lock.
         self._require_transaction(connection)
-        if not self._finds_own_id(connection):
+        if self.database.backend.has_server and not self._rows.has_schema:
+            # Otherwise the session's search_path could select another table.
+            self.read(lambda reader: None)
+        # At SERIALIZABLE, a read of the table would conflict with the rows of concurrent orders.
+        has_own_pool = connection.engine.pool is self._engine.pool
+        if not (has_own_pool or self._finds_own_id(connection)):
             raise InvalidRequest(_OTHER_DATABASE)
         rows = self._rows.join(cast("HandleT", connection), user_code_limits(call.timeout_ms))
 
@@ -156,14 +161,10 @@ class EngineFence(SqlFence[HandleT]):
             found = reader.send(self._select_id).rows
             return str(found[0][0]) if found else ""
 
-        # The fence reads first, because its first transaction adds the schema to the table's name.
-        self._compared_id = self._compared_id or self.read(read_id)
         seen = connection.scalar(text(self._select_id)) or ""
-        if seen != self._compared_id:
+        if not seen or seen != self._compared_id:
             self._compared_id = self.read(read_id)
-        # A new fence gets its id from the coordinator's first call, which a snapshot can precede.
-        may_precede_id = not seen and connection.engine.pool is self._engine.pool
-        return seen == self._compared_id or may_precede_id
+        return seen == self._compared_id
 
     @property
     def _select_id(self) -> str:
