@@ -32,7 +32,10 @@ class ClaimedTransaction(Protocol):
 
     @property
     def stored_decision(self) -> Decision:
-        """The decision that follows from a committed row; UNDECIDED if the row is new."""
+        """The decision that follows from a committed row; UNDECIDED if the row is new.
+
+        UNKNOWN after a deadlock or a serialization failure, as between concurrent duplicates.
+        """
         ...
 
     @property
@@ -111,9 +114,9 @@ def execute(
                 logger.warning("the local commit of %s has raised", begin.xid, exc_info=error)
                 commit_error = error
     if is_repeated:
-        run(calls.repeat())
+        run(calls.repeat(has_row=expected is not Decision.UNKNOWN))
     outcome = run(calls.wait(until))
-    if expected not in (Decision.UNDECIDED, outcome.decision):
+    if expected not in (Decision.UNDECIDED, Decision.UNKNOWN, outcome.decision):
         raise _contradiction(outcome)
     if outcome.cancelled:
         raise requests.cancellation_error(outcome) from commit_error
@@ -141,11 +144,14 @@ class _Calls:
                 ) from error
             raise
 
-    def repeat(self) -> RpcSteps[Outcome]:
-        """Compare the request with the transaction that has left a row. Raises XidConflict."""
+    def repeat(self, *, has_row: bool) -> RpcSteps[Outcome]:
+        """Compare the request with the existing transaction, but start none. Raises XidConflict."""
         try:
             yield from self._call(rpc.GET, initiator_pb2.GetRequest(xid=self._xid))
         except errors.UnknownTransaction as error:
+            if not has_row:
+                reason = "the local database has aborted your transaction for a concurrent one"
+                raise errors.OutcomeUnknown(self._xid, reason) from error
             # The old row would confirm a new transaction, whose writes were just rolled back.
             if redirection := current_redirection():
                 redirection.on_reused_xid(self._xid)

@@ -62,7 +62,8 @@ class CommittingFence(Protocol):
 def claim_pivot(fence: SqlFence[Any], rows: LocalTransaction[Any], call: IncomingCall) -> Decision:
     """Insert the row of a successful Try, or return the decision that an existing row implies.
 
-    It waits for any other request with this xid, and raises OutcomeUnknown if that wait fails.
+    It waits for any other request with this xid. It returns UNKNOWN if the database aborts this
+    transaction for a concurrent one, and raises OutcomeUnknown if the wait fails otherwise.
     """
     if not re.fullmatch(f"[!-~]{{1,{XID_BYTES_MAX}}}", call.xid):
         problem = (
@@ -73,8 +74,11 @@ def claim_pivot(fence: SqlFence[Any], rows: LocalTransaction[Any], call: Incomin
     try:
         (claim,) = rows.claim([call], fence.now())
     except Exception as error:
-        if fence.store.classify_error(error) is ErrorClass.NONE:
+        error_class = fence.store.classify_error(error)
+        if error_class is ErrorClass.NONE:
             raise
+        if error_class is ErrorClass.RETRYABLE:
+            return Decision.UNKNOWN
         reason = f"its row in the local database could not be locked: {driver_message(error)}"
         raise OutcomeUnknown(call.xid, reason) from error
     if (stored := rules.resolve(claim, fence.now())) is None:
