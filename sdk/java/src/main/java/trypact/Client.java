@@ -228,7 +228,7 @@ public final class Client {
           .log(
               System.Logger.Level.WARNING,
               "a decision is requested inside an open transaction of Spring, whose rollback would"
-                  + " not undo it; commit your own rows first, as in docs/how-to/own-rows.md",
+                  + " not undo it; write your rows in a branch, as in docs/how-to/own-rows.md",
               new Throwable("the decision is requested here"));
     }
   }

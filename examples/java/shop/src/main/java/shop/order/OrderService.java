@@ -37,7 +37,6 @@ class OrderService {
       return transaction.run(
           tx -> {
             tx.add(Branch.message("order.settle", order).on(DeliverOn.ANY));
-            orders.save(xid, order, "pending");
             storage.sell(order.user(), order.item(), order.count());
             return new Result(Decision.CONFIRM, "");
           });
