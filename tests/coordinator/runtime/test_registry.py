@@ -67,6 +67,18 @@ async def test_registry_admits_branches_until_a_deregistered_instance_lapses(
     assert fixture.rejection() == DEREGISTERED
 
 
+async def test_registry_keeps_the_rest_of_a_gap_after_a_restart(fixture: RegistryFixture) -> None:
+    fixture.clock.us += 60 * SECOND
+    await fixture.registry.renew("inventory", "one")
+    await fixture.deregister("one", "two")
+    fixture.clock.us += 14 * SECOND
+    await fixture.registry.load()
+    fixture.registry.check([branch()])
+
+    fixture.clock.us += SECOND
+    assert fixture.rejection() == DEREGISTERED
+
+
 async def test_registry_accepts_new_participant_at_its_limit_after_a_removal(
     fixture: RegistryFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

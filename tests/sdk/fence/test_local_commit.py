@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 import trypact
 from django.db import connections, transaction
-from sqlalchemy import String, create_engine, make_url, text
+from sqlalchemy import String, create_engine, event, make_url, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
@@ -154,6 +155,76 @@ async def test_order_commits_once_and_only_with_its_payment(orders: Orders, worl
     await until(lambda: world.bank.calls.count(("deliver", "mail")) == 2)
 
 
+@on(["postgresql", "mysql", "mariadb"])
+async def test_serializable_orders_and_their_duplicates_do_not_fail_each_other(
+    orders: Orders, world: World
+) -> None:
+    engine = orders.engine.execution_options(isolation_level="SERIALIZABLE")
+    if engine.name == "postgresql":
+        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
+        # Any read of this small table now scans it, and so conflicts with each concurrent order.
+        orders.sql("ANALYZE trypact_fence")
+    else:
+        waiting = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'INSERT%fence%'"
+
+    def place(xid: str, amount: int) -> str:
+        pay = trypact.tcc("bank.freeze", freeze(amount, hold=True))
+        with Session(engine) as session:
+            write(session, xid)
+            try:
+                return orders.sync_client.execute("order", [pay], xid=xid, commit=session).decision
+            except errors.TransactionCancelled as cancelled:
+                return cancelled.reason
+
+    # After the rollback of "c", its two duplicates deadlock on MySQL.
+    requests = [("a", 10)] * 2 + [("b", 10)] + [("c", 999)] * 3
+    with ThreadPoolExecutor(len(requests)) as threads:
+        placing = [asyncio.wrap_future(threads.submit(place, *each)) for each in requests]
+        await until(lambda: len(orders.sql(waiting)) >= 3)
+        world.bank.release.set()
+        answers = await asyncio.gather(*placing, return_exceptions=True)
+
+    assert answers == ["confirm"] * 3 + ["TOO_LITTLE: 999 wanted"] * 3
+    assert (orders.xids, world.bank.account) == (["a", "b"], (80, 0))
+
+
+@on(["sqlite"])
+async def test_retry_takes_no_payment_when_its_writes_were_rolled_back(
+    orders: Orders, world: World
+) -> None:
+    def check(xid: str, handle: Any) -> None:
+        place = partial(orders.sync_client.execute, "order", xid=xid, commit=handle)
+        with handle:
+            write(handle, xid)
+            with pytest.raises(errors.UnknownParticipant):
+                place([trypact.tcc("absent.pay")])
+            with pytest.raises(errors.InvalidRequest, match="nothing to commit"):
+                place([PAY])
+            write(handle, xid)
+            # After the commit, a retry needs no writes.
+            assert all(place([PAY]).confirmed for _ in range(2))
+
+    await asyncio.to_thread(check, "a", Session(orders.engine))
+    await asyncio.to_thread(check, "b", orders.engine.connect())
+
+    assert (orders.xids, world.bank.account) == (["a", "b"], (80, 0))
+
+
+def test_order_commits_when_each_sqlite_transaction_takes_the_write_lock(tmp_path: Path) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", connect_args={"isolation_level": None})
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
+    Base.metadata.create_all(engine)
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+
+    with Environment([shop], participant=shop) as env, Session(engine) as session:
+        write(session, "x")
+        assert env.execute("order", [], commit=session).confirmed
+        assert [order.xid for order in session.query(Order)] == ["x"]
+    engine.dispose()
+
+
 @on(["aiosqlite"])
 async def test_example_of_the_guide_places_one_order(
     orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
@@ -222,6 +293,34 @@ async def test_failed_commit_cancels_the_payment(orders: Orders, world: World) -
         await orders.place("x", PAY)
 
     assert (orders.xids, world.bank.account) == ([], UNPAID)
+
+
+@on(["sqlite"])
+async def test_slow_commit_survives_the_deadline_an_operator_and_a_restart(
+    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    committing = threading.Event()
+    resumed = threading.Event()
+
+    def stall(session: Session) -> None:
+        committing.set()
+        resumed.wait(SECONDS_MAX)
+
+    with Session(orders.engine) as session:
+        event.listen(session, "before_commit", stall)
+        write(session, "x")
+        place = partial(orders.sync_client.execute, "order", [PAY], xid="x", timeout=10)
+        placing = asyncio.create_task(asyncio.to_thread(place, commit=session))
+        await until(committing.is_set)
+        await world.skip_time("x", 11, monkeypatch)
+        cancel = await cli.run("tx", "cancel", "x", "--reason", "slow", server=world.endpoint)
+        await world.stop()
+        await world.start()
+        resumed.set()
+        assert (await placing).confirmed
+
+    assert "PIVOT_SENT" in cancel.err
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
 @on(ASYNC)
@@ -350,7 +449,7 @@ async def test_django_needs_a_function_outside_of_atomic(orders: Orders) -> None
 
     def check() -> None:
         alias = orders.store.alias
-        for wrong in (connections[alias], transaction.atomic(alias), None):
+        for wrong in (connections[alias], transaction.atomic(alias), None, scoped_session(Session)):
             with pytest.raises(errors.InvalidRequest, match="a function"):
                 place(commit=wrong)
         with pytest.raises(ZeroDivisionError):
@@ -414,7 +513,8 @@ async def test_waiting_pivots_leave_workers_for_other_handlers(
         place = partial(asyncio.to_thread, client.execute, "order")
         async with shop.serve(coordinator=world.endpoint) as server:
             await server.wait_registered()
-            placing = asyncio.gather(*(place([], commit=StallingSession(engine)) for _ in range(3)))
+            sessions = [StallingSession(engine).begin().session for _ in range(3)]
+            placing = asyncio.gather(*(place([], commit=session) for session in sessions))
             try:
                 await until(lambda: len(stalled) == 3)
                 for _ in range(2):
