@@ -153,7 +153,7 @@ class Participant(Generic[HandleT]):
         # The first one, if there are several.
         self.fence = databases.first
         # Surrounds the handlers. A `wsgi` route or the integration of a web framework sets it.
-        self.route_context: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.handler_context: Callable[[], AbstractContextManager[object]] = nullcontext
         self._declared = Actions(name)
         self.topics = self._declared.topics
         self.call_timeouts = self._declared.call_timeouts
@@ -462,7 +462,7 @@ class Participant(Generic[HandleT]):
             advertise,
             grace,
             services,
-            self.route_context,
+            self.handler_context,
         )
 
     def run(
@@ -492,7 +492,7 @@ class Participant(Generic[HandleT]):
             advertise,
             grace,
             services,
-            self.route_context,
+            self.handler_context,
         )
         run(server, loop_factory)
 
@@ -560,7 +560,7 @@ class Participant(Generic[HandleT]):
 
         self._check_actions()
         if context is not nullcontext:
-            self.route_context = context
+            self.handler_context = context
         return wsgi_application(MountedParticipant(self.runner, secret, context))
 
     def add_command(self, url: str) -> str:

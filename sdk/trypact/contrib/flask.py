@@ -77,7 +77,7 @@ class Trypact:
         if TrypactError not in app.error_handler_spec[None][None]:
             app.register_error_handler(TrypactError, _respond)
         for participant in self._service.participants:
-            participant.route_context = app.app_context
+            participant.handler_context = app.app_context
         if self._service.serves_in_workers:
             _extend_development_server()
             self._thread.offer_to_gunicorn()

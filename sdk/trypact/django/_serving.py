@@ -156,4 +156,4 @@ def _separate_pools(served: Service) -> None:
 
     for participant in served.participants:
         if aliases and not participant.fence.is_async:
-            participant.route_context = use_handler_pools
+            participant.handler_context = use_handler_pools

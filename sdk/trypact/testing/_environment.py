@@ -592,7 +592,7 @@ class _ObservedJournal(CrashableJournal):
 
 def _latest_context(participant: Participant) -> contextlib.AbstractContextManager[object]:
     """Read the attribute at each call, because a later fixture may create the application."""
-    return participant.route_context()
+    return participant.handler_context()
 
 
 @contextlib.contextmanager

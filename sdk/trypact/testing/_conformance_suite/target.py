@@ -177,7 +177,7 @@ class LocalTarget:
     def _start(self) -> None:
         self.participant = participant = self._make()
         self._process = InProcessParticipant(
-            participant.runner, participant.route_context, instances=2
+            participant.runner, participant.handler_context, instances=2
         )
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
