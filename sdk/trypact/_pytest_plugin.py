@@ -46,12 +46,45 @@ def trypact_env(request: pytest.FixtureRequest) -> "Iterator[Callable[..., Envir
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Isolate a test that uses `trypact_env`, including fixtures that start before that fixture."""
-    if "trypact_env" not in getattr(item, "fixturenames", ()):
+    if not _is_isolated(item):
         return (yield)
     from trypact._client.redirection import isolated
 
     with isolated():
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(
+    fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
+) -> Generator[None, object, object]:
+    """Isolate the start of a fixture that a test with `trypact_env` shares with earlier tests.
+
+    Otherwise the order of the tests would determine whether a shared `TestClient` registers the
+    test's database with a real coordinator.
+    """
+    if request.scope == "function" or not any(
+        _is_isolated(item) and request.node in item.listchain() and _uses(item, fixturedef)
+        for item in request.session.items
+    ):
+        return (yield)
+    from trypact._client.redirection import isolated
+
+    with isolated():
+        return (yield)
+
+
+def _is_isolated(item: pytest.Item) -> bool:
+    return "trypact_env" in getattr(item, "fixturenames", ())
+
+
+def _uses(item: pytest.Item, fixture: "pytest.FixtureDef[Any]") -> bool:
+    """Compare definitions, because another fixture with the same name may override this fixture."""
+    from trypact._private_names import private_attribute
+
+    consequence = "a shared fixture is isolated only if a test with trypact_env starts it"
+    info = private_attribute(item, "_fixtureinfo", consequence)
+    return info is not None and fixture in info.name2fixturedefs.get(fixture.argname, ())[-1:]
 
 
 @pytest.hookimpl(wrapper=True)
