@@ -13,6 +13,7 @@ clients of the process call it too while it is open.
 
 import asyncio
 import contextlib
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
@@ -182,6 +183,8 @@ class Environment(Client):
     # ------------------------------------------------------------ start and end
 
     def __enter__(self) -> SyncEnvironment:
+        for participant in self._participants.values():
+            _warn_inside_atomic_block(participant)
         self._has_own_thread = True
         self._on_thread = opened_on_thread(self, self._rpc_client.request_timeout)
         return self._on_thread.__enter__()
@@ -588,6 +591,20 @@ class _ObservedJournal(CrashableJournal):
         if status is WriteStatus.APPLIED:
             self._on_record(transaction, before)
         return status
+
+
+def _warn_inside_atomic_block(participant: Participant) -> None:
+    """Warn about Django's `TestCase`. It is no error, because the test may call no handler."""
+    for fence in list(participant.runner.databases.fences.values()):
+        database = getattr(fence.store, "database", None)
+        is_in_atomic_block = getattr(database, "is_in_atomic_block", None)
+        if is_in_atomic_block and is_in_atomic_block():
+            warnings.warn(
+                "this test runs inside a transaction of Django, so the handlers of "
+                f"{participant.name} cannot see its rows, wait for its locks, and leave their rows "
+                "to later tests; use TransactionTestCase or transactional_db",
+                stacklevel=3,
+            )
 
 
 def _latest_context(participant: Participant) -> contextlib.AbstractContextManager[object]:

@@ -15,6 +15,7 @@ import httpx
 import pytest
 import trypact
 from django.db import connections
+from django.db.transaction import atomic
 from django.http import HttpResponse
 from django.urls import path
 from sqlalchemy import event, text
@@ -261,6 +262,18 @@ async def test_django_client_calls_the_environment(site: Site) -> None:
             assert django.test.Client().get("/a").content == b"confirmed"
 
     await asyncio.to_thread(blocking_part)
+
+
+@on(["django sqlite"])
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_environment_warns_inside_a_transaction_of_django(store: Any) -> None:
+    shop = trypact.Participant("shop", fence=store.fence)
+    shop.local_commits()
+
+    with Environment([shop]):
+        pass
+    with atomic(store.alias), pytest.warns(match="TransactionTestCase"), Environment([shop]):
+        pass
 
 
 @on(DJANGO)

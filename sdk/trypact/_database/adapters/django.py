@@ -173,6 +173,10 @@ class DjangoDatabase(SqlDatabase):
     def _create_table(self, table: Table) -> None:
         create_table(connections[self._using], table)
 
+    def is_in_atomic_block(self) -> bool:
+        """Whether this thread is inside `atomic()` of this database."""
+        return bool(connections[self._using].in_atomic_block)
+
 
 class DjangoTransaction(SqlTransaction):
     """An `atomic()` block: that of `begin`, or the caller's."""
