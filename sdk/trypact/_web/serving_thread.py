@@ -17,7 +17,10 @@ from trypact.errors import InvalidRequest
 
 logger = logging.getLogger("trypact.participant")
 
-GUNICORN_REMEDY = "start gunicorn with `-c python:trypact.contrib.gunicorn`"
+GUNICORN_REMEDY = (
+    "start gunicorn with `-c python:trypact.contrib.gunicorn` (if it has a configuration file, "
+    "import the hooks of that module there instead)"
+)
 
 # The hooks of gunicorn read this set, because middleware may hide the application from them.
 wsgi_threads: "WeakSet[ServingThread]" = WeakSet()

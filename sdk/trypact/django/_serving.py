@@ -23,7 +23,7 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 _ASGI_REMEDY = (
     "import `get_asgi_application` from `trypact.django` in asgi.py, and let the server run its "
-    "lifespan"
+    "lifespan; if the server has none, such as Daphne, call `trypact.django.start_serving()` there"
 )
 _WSGI_REMEDY = (
     f"{GUNICORN_REMEDY}, or call `trypact.django.start_serving()` in each worker of another server"

@@ -322,6 +322,21 @@ async def test_start_names_the_remedy_for_a_wrong_set_up(
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("command", [GUNICORN, WITHOUT_HOOKS], ids=["option", "file"])
+async def test_gunicorn_hook_warns_only_when_the_option_hides_a_configuration_file(
+    shop: Shop, tmp_path: Path, command: str
+) -> None:
+    hooks = "from trypact.contrib.gunicorn import post_worker_init, worker_exit"
+    (tmp_path / "gunicorn.conf.py").write_text(hooks)
+    server = shop.run(f"{command} {FLASK}")
+
+    await shop.place_orders(1)
+    server.stop()
+
+    assert ("ignores gunicorn.conf.py" in server.output) == (command == GUNICORN)
+
+
+@pytest.mark.soak
 async def test_first_request_names_the_remedy_under_another_server(shop: Shop) -> None:
     server = shop.run(f"{SHOPS}.flask_shop forgotten {{port}}")
 
