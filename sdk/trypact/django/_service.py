@@ -16,12 +16,6 @@ from trypact.errors import InvalidRequest
 
 _KEYS = ("PARTICIPANTS", "SERVER", "LISTEN", "ADVERTISE", "SERVE", "REQUEST_TIMEOUT", "OBSERVER")
 
-client: SyncClient = SimpleLazyObject(lambda: service().sync_client)
-"""The client for sync views, commands and tasks."""
-
-async_client: Client = SimpleLazyObject(lambda: service().async_client)
-"""The client for async views."""
-
 
 @cache
 def service() -> Service:
@@ -33,6 +27,13 @@ def service() -> Service:
         return Service(**arguments)
     except InvalidRequest as error:
         raise ImproperlyConfigured(f"TRYPACT: {error}") from None
+
+
+client: SyncClient = SimpleLazyObject(lambda: service().sync_client)
+"""The client for sync views, commands and tasks."""
+
+async_client: Client = SimpleLazyObject(lambda: service().async_client)
+"""The client for async views."""
 
 
 def import_participants() -> None:

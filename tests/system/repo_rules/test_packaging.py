@@ -22,6 +22,10 @@ MAY_IMPORT = {
     "trypact": [
         "trypact[django,mongodb,msgspec,otel,psycopg,redis,testing]",
         "trypact[kafka,nats,rabbitmq,rocketmq]",
+        # An application that imports the integration for its framework has installed it.
+        "flask",
+        "starlette",
+        "werkzeug",
     ],
     "trypact_coordinator": ["trypact[server]"],
     "trypact_shop": ["trypact-shop", "trypact[kafka,nats,rabbitmq,rocketmq]"],
@@ -77,6 +81,7 @@ def test_package_imports_only_declared_dependencies(package: str) -> None:
 
     # Only type checkers import these.
     builtin = {*sys.stdlib_module_names, "psycopg_pool", "requests", "typing_extensions"}
+    builtin.add("annotationlib")  # since Python 3.14
     undeclared = {
         f"{source.path} imports {module}"
         for source in python()
