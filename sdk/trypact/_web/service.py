@@ -3,11 +3,14 @@
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 from trypact._client.async_client import Client
+from trypact._client.branches import Branch
+from trypact._client.local_commit import ClaimedTransaction, LocalCommits
 from trypact._client.rpc import REQUEST_TIMEOUT_S
 from trypact._client.sync_client import SyncClient
 from trypact._participant.grpc.addresses import Addresses
@@ -15,9 +18,9 @@ from trypact._participant.local_commit import can_commit
 from trypact._participant.participant import Participant
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver
+from trypact.v1 import initiator_pb2
 
 if TYPE_CHECKING:
-    from trypact._client.local_commit import LocalCommits
     from trypact._participant.grpc.server import ParticipantServer
 
 logger = logging.getLogger("trypact.participant")
@@ -130,23 +133,28 @@ class _ReusableClient(Client):
 
 
 class _OwnParticipant:
-    """Finds the participant for `execute(commit=...)` at its first use."""
+    """Delegates `execute(commit=...)` to the only participant whose fence supports it.
+
+    It chooses that participant at the first call, because the clients may exist before the
+    participants, and an application without such calls may have any number of these fences.
+    """
 
     def __init__(self, participants: list[Participant[Any]]) -> None:
         self._participants = participants
-        self._found: LocalCommits | None = None
 
-    def local_commits(self) -> "LocalCommits":
-        return cast("LocalCommits", self)
+    def local_commits(self) -> LocalCommits:
+        return self
 
-    def __getattr__(self, name: str) -> object:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        if self._found is None:
-            self._found = self._only_participant().local_commits()
-        return getattr(self._found, name)
+    def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
+        return self._commits.pivot(begin, branches)
 
-    def _only_participant(self) -> Participant[Any]:
+    def claim(
+        self, commit: object, xid: str, pivot: Branch, timeout_s: float
+    ) -> AbstractContextManager[ClaimedTransaction]:
+        return self._commits.claim(commit, xid, pivot, timeout_s)
+
+    @cached_property
+    def _commits(self) -> LocalCommits:
         committing = _committing(self._participants)
         if not committing:
             raise InvalidRequest(
@@ -158,7 +166,7 @@ class _OwnParticipant:
                 f"commit: could use the fence of each of {_names(committing)}; choose it with a "
                 "client of your own, Client(..., participant=...) or SyncClient"
             )
-        return committing[0]
+        return committing[0].local_commits()
 
 
 def _committing(participants: list[Participant[Any]]) -> list[Participant[Any]]:
