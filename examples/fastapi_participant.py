@@ -64,8 +64,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
-# Verifies calls with TRYPACT_SIGNING_SECRET. A process that registers its own URL with
-# `fees.http_instance` needs neither the secret nor the command.
+# Verifies calls with TRYPACT_SIGNING_SECRET. If the coordinator can reach each web worker,
+# `trypact.contrib.fastapi.Trypact` needs neither the secret nor the command.
 app.add_route("/trypact", fees.asgi())
 
 
