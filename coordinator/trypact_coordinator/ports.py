@@ -761,6 +761,8 @@ class Endpoint(NamedTuple):
     registrations: int = 0
     # Sent with each request to a URL. They are secret.
     headers: tuple[tuple[str, str], ...] = ()
+    # Whether the instance has announced its stop, so that a failed connection is no fault.
+    is_deregistered: bool = False
 
 
 class LateAnswer(msgspec.Struct, frozen=True, gc=False):

@@ -84,8 +84,8 @@ class GrpcTransport:
             return verifying if address.startswith(TLS_PREFIX) else None
 
         self._connector = Connector(log, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
-        # The callers of `ping` and `inspect` report their errors.
-        self._ping_connector = Connector(None, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
+        # For deregistered instances, and for `ping` and `inspect`, whose callers report the errors.
+        self._quiet_connector = Connector(None, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
         self._connections: dict[Endpoint, ParticipantConnection] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -163,7 +163,7 @@ class GrpcTransport:
             async with asyncio.timeout_at(times_out_at):
                 target = await self._resolver.target_of(address)
             # The connection for calls may be in back-off, and would then return its last error.
-            async with AsyncChannel(self._ping_connector, address, target=target) as channel:
+            async with AsyncChannel(self._quiet_connector, address, target=target) as channel:
                 method = channel.unary_unary(path, None, parse)
                 return await method(request, timeout=times_out_at - loop.time(), metadata=metadata)
         except Exception as error:  # a gRPC status, NoTarget, or an unreadable file of TLS
@@ -184,7 +184,8 @@ class GrpcTransport:
         if connection is None:
             if len(self._connections) >= self._connections_max:
                 self._close_idle()
-            connection = ParticipantConnection(self._connector, self._resolver, endpoint)
+            connector = self._quiet_connector if endpoint.is_deregistered else self._connector
+            connection = ParticipantConnection(connector, self._resolver, endpoint)
             self._connections[endpoint] = connection
         return connection
 

@@ -235,7 +235,7 @@ class HttpTransport:
     def _answer(self, pool: "_Pool", pending: "_PendingCall", answer: Answer) -> None:
         if type(answer) is Unknown and not answer.responded:
             pool.on_failure()
-            if answer is not _CLOSED:
+            if answer is not _CLOSED and not pool.endpoint.is_deregistered:
                 self._log_once(pool.endpoint.address, answer)
         elif type(answer) is Retry and answer.failure is None:
             # The status 503: a load balancer may have a server that does not stop.

@@ -67,6 +67,19 @@ async def test_registry_admits_branches_until_a_deregistered_instance_lapses(
     assert fixture.rejection() == DEREGISTERED
 
 
+async def test_route_marks_the_endpoint_of_a_deregistered_instance(
+    fixture: RegistryFixture,
+) -> None:
+    route = fixture.registry.participants()["inventory"]
+    marks = []
+    for instance in ("one", "two"):
+        await fixture.deregister(instance)
+        endpoint = route.next_endpoint(fixture.clock.us)
+        marks.append(endpoint and endpoint.is_deregistered)
+
+    assert marks == [False, True]
+
+
 async def test_registry_keeps_the_rest_of_a_gap_after_a_restart(fixture: RegistryFixture) -> None:
     fixture.clock.us += 60 * SECOND
     await fixture.registry.renew("inventory", "one")

@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 import pytest
 import pytest_asyncio
+import structlog
 from trypact._protocol import limits
 from trypact.v1.transaction_pb2 import Answer as WireAnswer
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
@@ -357,3 +358,17 @@ async def test_ping_reaches_a_restarted_participant_immediately(
 
     async with ScriptedParticipant(port=participant.port):
         assert await transport.ping(Endpoint(participant.endpoint), LONG_MS) is None
+
+
+@pytest.mark.parametrize(("is_deregistered", "warnings"), [(False, 1), (True, 0)])
+async def test_transport_logs_an_unreachable_instance_unless_it_is_deregistered(
+    transport: GrpcTransport, is_deregistered: bool, warnings: int
+) -> None:
+    endpoint = Endpoint(free_address(), is_deregistered=is_deregistered)
+    answers: asyncio.Queue[Answer | LateAnswer] = asyncio.Queue()
+
+    with structlog.testing.capture_logs() as logs:
+        transport.send(a_call(), endpoint, lambda call, answer: answers.put_nowait(answer))
+        assert isinstance(await answers.get(), Unknown)
+
+    assert sum("cannot be reached" in each["event"] for each in logs) == warnings

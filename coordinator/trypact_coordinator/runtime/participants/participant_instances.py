@@ -210,6 +210,7 @@ class ParticipantInstances:
                 tuple(sorted(keys[i.endpoint])),
                 self.registrations[i.instance],
                 i.headers,
+                is_deregistered=i.draining,
             )
             for i in instances
             if branch is None or _serves(i, branch)
