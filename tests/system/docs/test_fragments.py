@@ -185,7 +185,6 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
 @pytest.mark.reads_repository
 def test_fragments_of_all_pages_are_run() -> None:
     others = (
-        "testing/test_sync_environment.py",
         "fence/test_application_sessions.py",
         "fence/test_locks_and_caches.py",
     )
@@ -369,8 +368,9 @@ async def test_frameworks_page_set_ups_are_accepted(rows: SqlAlchemyFence) -> No
     from flask import Flask
 
     (traces,) = fragments("docs/how-to/frameworks.md", "Logs and traces")
-    for heading, app in (("FastAPI and Starlette", FastAPI()), ("Flask", Flask(__name__))):
-        (set_up,) = fragments("docs/how-to/frameworks.md", heading)
+    (for_fastapi,) = fragments("docs/how-to/frameworks.md", "FastAPI and Starlette")
+    (for_flask,) = fragments("docs/how-to/frameworks.md", "Flask")
+    for set_up, app in ((for_fastapi, FastAPI()), (for_flask, Flask(__name__))):
         orders = trypact.Participant("orders", fence=rows)
         names = {**NAMES, "app": app, "fence": rows, "orders": orders}
         for fragment in (set_up, traces):
