@@ -504,6 +504,31 @@ class InspectRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class Skip(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ACTION_FIELD_NUMBER: _builtins.int
+        KIND_FIELD_NUMBER: _builtins.int
+        OPERATION_FIELD_NUMBER: _builtins.int
+        action: _builtins.str
+        """For example "inventory.reserve"."""
+        kind: _transaction_pb2.BranchKind.ValueType
+        operation: _transaction_pb2.Operation.ValueType
+        """The operation that must not take effect afterwards."""
+        def __init__(
+            self,
+            *,
+            action: _builtins.str = ...,
+            kind: _transaction_pb2.BranchKind.ValueType = ...,
+            operation: _transaction_pb2.Operation.ValueType = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "kind", b"kind", "operation", b"operation"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Action(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -584,6 +609,7 @@ class InspectRequest(_message.Message):
     DATABASE_FIELD_NUMBER: _builtins.int
     CLEANUP_FIELD_NUMBER: _builtins.int
     SHARED_COMMITS_OF_FIELD_NUMBER: _builtins.int
+    SKIP_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -610,6 +636,12 @@ class InspectRequest(_message.Message):
         this action, instead of rows. A participant to which none of them applies ignores it.
         """
 
+    @_builtins.property
+    def skip(self) -> Global___InspectRequest.Skip:
+        """Closes the row of the only branch in `branches`, without running a handler. It is a field of
+        Inspect, so that a participant that ignores it only reads the row.
+        """
+
     def __init__(
         self,
         *,
@@ -621,10 +653,11 @@ class InspectRequest(_message.Message):
         database: _builtins.str = ...,
         cleanup: Global___InspectRequest.Cleanup | None = ...,
         shared_commits_of: Global___InspectRequest.Action | None = ...,
+        skip: Global___InspectRequest.Skip | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup", "shared_commits_of", b"shared_commits_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup", "shared_commits_of", b"shared_commits_of", "skip", b"skip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cleanup", b"cleanup", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "shared_commits_of", b"shared_commits_of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cleanup", b"cleanup", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "shared_commits_of", b"shared_commits_of", "skip", b"skip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -635,6 +668,30 @@ class InspectResponse(_message.Message):
     """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Skip(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CLOSED_FIELD_NUMBER: _builtins.int
+        PREVIOUS_STATUS_FIELD_NUMBER: _builtins.int
+        closed: _builtins.bool
+        """This skip or an earlier one has closed the row, which refuses all further calls with the code
+        BRANCH_SKIPPED. False if the row is unchanged, because it already excludes the operation.
+        """
+        previous_status: Global___FenceStatus.ValueType
+        """The status before the first skip. Unspecified for the row of another action or kind."""
+        def __init__(
+            self,
+            *,
+            closed: _builtins.bool = ...,
+            previous_status: Global___FenceStatus.ValueType = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "previous_status", b"previous_status"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class Databases(_message.Message):
@@ -697,6 +754,7 @@ class InspectResponse(_message.Message):
     SHARED_OPERATIONS_FIELD_NUMBER: _builtins.int
     COUNTER_OPERATIONS_FIELD_NUMBER: _builtins.int
     IS_ON_SQLITE_FIELD_NUMBER: _builtins.int
+    SKIP_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -736,6 +794,10 @@ class InspectResponse(_message.Message):
     def counter_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
         """If that action is a counter of the SDK: the operations that change its row."""
 
+    @_builtins.property
+    def skip(self) -> Global___InspectResponse.Skip:
+        """The committed result of `InspectRequest.skip`. Unset if the participant ignores that field."""
+
     def __init__(
         self,
         *,
@@ -749,10 +811,11 @@ class InspectResponse(_message.Message):
         shared_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
         counter_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
         is_on_sqlite: _builtins.bool = ...,
+        skip: Global___InspectResponse.Skip | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error", "skip", b"skip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations", "skip", b"skip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -114,7 +114,7 @@ class ParticipantServiceServicer(object):
         """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
         handler and locks no row. The rows are committed, current, and read from the primary. This
         method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-        `cleanup`, it lists or deletes expired rows instead.
+        `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -50,7 +50,7 @@ class ParticipantServiceStub:
     """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
     handler and locks no row. The rows are committed, current, and read from the primary. This
     method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-    `cleanup`, it lists or deletes expired rows instead.
+    `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
     """
 
 @_typing.type_check_only
@@ -75,7 +75,7 @@ class ParticipantServiceAsyncStub(ParticipantServiceStub):
     """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
     handler and locks no row. The rows are committed, current, and read from the primary. This
     method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-    `cleanup`, it lists or deletes expired rows instead.
+    `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
     """
 
 class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -133,7 +133,7 @@ class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
         handler and locks no row. The rows are committed, current, and read from the primary. This
         method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-        `cleanup`, it lists or deletes expired rows instead.
+        `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
         """
 
 def add_ParticipantServiceServicer_to_server(servicer: ParticipantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
