@@ -27,7 +27,9 @@ def can_commit(fence: object) -> bool:
 
 def _refuse(call: object, connection: object) -> NoReturn:
     """Answer a Try that has found no row. The stored refusal excludes any later commit."""
-    raise Refuse("NOT_COMMITTED", "the initiator has not committed its local transaction")
+    raise Refuse(
+        "NOT_COMMITTED", "the initiator has not committed its local transaction", failed=True
+    )
 
 
 _TRY = BoundHandler(str, _refuse, no_cancel=True)

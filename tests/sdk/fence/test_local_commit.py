@@ -267,7 +267,7 @@ async def test_decision_follows_a_commit_that_loses_its_connection(
 
     for orm in (False, True):
         assert (await place(f"kept-{orm}", Cut.REPLY, orm)).confirmed
-        with pytest.raises(errors.TransactionCancelled, match="NOT_COMMITTED") as raised:
+        with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED") as raised:
             await place(f"lost-{orm}", Cut.REQUEST, orm)
         assert raised.value.__cause__ is not None
         await orders.client.wait(f"lost-{orm}")
@@ -284,12 +284,12 @@ async def test_failed_commit_cancels_the_payment(orders: Orders, world: World) -
         " xid VARCHAR(8) REFERENCES stock DEFERRABLE INITIALLY DEFERRED)"
     )
     for xid, orm in (("x", True), ("y", False)):
-        with pytest.raises(errors.TransactionCancelled, match="NOT_COMMITTED") as raised:
+        with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED") as raised:
             await orders.place(xid, PAY, orm=orm)
         assert type(raised.value.__cause__).__name__ == IntegrityError.__name__
         await orders.client.wait(xid)
     orders.sql("INSERT INTO stock VALUES ('x', 0, 0, 0)")
-    with pytest.raises(errors.TransactionCancelled, match="NOT_COMMITTED"):
+    with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED"):
         await orders.place("x", PAY)
 
     assert (orders.xids, world.bank.account) == ([], UNPAID)
