@@ -6,14 +6,11 @@ The command line uses it before it imports anything large. `trypact._protocol` w
 import csv
 import io
 import json
-import textwrap
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 # A spreadsheet evaluates cells that start with one of these.
 _FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r")
-# As in Markdown, this marks a paragraph as a block of code, whose lines must not be wrapped.
-_BLOCK_INDENT = "    "
 
 
 def one_line(text: str) -> str:
@@ -22,16 +19,6 @@ def one_line(text: str) -> str:
     if line.isprintable():
         return line
     return "".join(c if c.isprintable() else "\ufffd" for c in line)
-
-
-def as_block(code: str) -> str:
-    """Return lines of code as a paragraph of a text."""
-    return textwrap.indent(code, _BLOCK_INDENT)
-
-
-def code_of(paragraph: str) -> str:
-    """Return the code of a paragraph from `as_block`; "" for a paragraph of prose."""
-    return textwrap.dedent(paragraph) if paragraph.startswith(_BLOCK_INDENT) else ""
 
 
 def plural(number: int, one: str, many: str = "") -> str:

@@ -14,7 +14,7 @@ from trypact._protocol import tables
 
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import as_json, remaining_text
-from trypact_coordinator.text import code_of, csv_text
+from trypact_coordinator.text import csv_text
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
 
@@ -113,7 +113,7 @@ def print_prose(text: str) -> None:
     """Print paragraphs, wrapped to the terminal and at most 88 columns. Code is not wrapped."""
     width = min(shutil.get_terminal_size().columns, PROSE_WIDTH_MAX)
     paragraphs = text.split("\n\n")
-    click.echo("\n\n".join(each if code_of(each) else fold(each, width) for each in paragraphs))
+    click.echo("\n\n".join(fold(each, width) for each in paragraphs))
 
 
 def fold(paragraph: str, width: int) -> str:

@@ -108,7 +108,6 @@ async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> Non
     assert "This operation must not be refused, so an operator is needed." in page
     assert "Skip branch money inventory is not called again for Confirm of money" in page
     assert "Confirm refused (branch money)" in page
-    assert "<pre><code>SELECT action, status FROM" in (await browser.client.get(ADDRESS)).text
     assert "An operator is needed." in await browser.open("/transactions?view=stuck")
     assert page.count("card 4711 has expired") == 2
 

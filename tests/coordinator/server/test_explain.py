@@ -190,24 +190,10 @@ def test_explain_advises_retry_and_skip_for_stuck_confirm() -> None:
     assert "An operator is needed. Next attempt: " in text
     advice = paragraphs("""
         What to do: repair inventory, then `trypact tx retry order-17 --reason ...` retries
-        immediately. Only if you must correct its effect by hand, pause the transaction, run the SQL
-        below, and then `trypact tx skip-branch order-17 stock --reason ...`. Afterwards, resume the
-        transaction if it is still open. The decision cannot be changed.
-
-        SQL for branch stock, in the database of inventory. Run it in the same local transaction as
-        your correction. If the INSERT adds the row, check that the data has the effect of a Try.
+        immediately. Only if that is impossible, run `trypact tx skip-branch order-17 stock --reason
+        ...`, which reports what is left to correct by hand. The decision cannot be changed.
     """)
-    assert advice in text
-    assert "\n    SET status = 'CONFIRMED', " in text
-
-
-def test_explain_has_sql_for_recently_stuck_branch_only_when_it_is_paused() -> None:
-    scenario = Scenario(STOCK).confirmed_tries().fails_until_stuck("stock", Operation.CONFIRM)
-    assert "UPDATE trypact_fence" not in scenario.explain_after(1)
-
-    scenario.apply(PauseCommand(actor="ada", reason="a correction"))
-
-    assert "UPDATE trypact_fence" in scenario.explain_after(1)
+    assert text.endswith(advice)
 
 
 def test_explain_flags_refused_confirm_as_not_allowed() -> None:
@@ -268,20 +254,6 @@ def test_explain_describes_paused_transaction() -> None:
     assert "The deadline still applies." in text
     assert "The next attempt is made after it is resumed." in text
     assert text.endswith("What to do: `trypact tx resume order-17 --reason ...` resumes its calls.")
-
-
-def test_explain_has_sql_for_a_failing_branch_that_was_paused_before_it_was_stuck() -> None:
-    scenario = Scenario(STOCK, MONEY).confirmed_tries()
-    scenario.answers("stock", Operation.CONFIRM, Unknown("X: y"), 1)
-    scenario.apply(PauseCommand(actor="ann", reason="paying by hand"))
-
-    text = scenario.explain_after(1)
-
-    assert not scenario.tx.stuck
-    assert "`trypact tx skip-branch order-17 stock --reason ...`. Afterwards, resume" in text
-    assert "SQL for branch stock" in text
-    # The Confirm of this branch is in flight, and has not failed.
-    assert "SQL for branch money" not in text
 
 
 def test_explain_describes_frozen_transaction() -> None:
@@ -402,7 +374,6 @@ def test_explain_lists_skipped_branch() -> None:
 
     assert "The outcome is final, but 1 branch was skipped by an operator." in text
     assert "Skipped by an operator, without the participant's confirmation: stock." in text
-    assert "lists a skipped branch until its fence row shows the decision.\n\nSQL for" in text
 
 
 def test_explain_reports_journal_that_accepts_no_writes() -> None:

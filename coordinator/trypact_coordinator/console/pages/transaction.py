@@ -10,7 +10,6 @@ from trypact_coordinator.console.model.commands import COMMANDS, find_command_te
 from trypact_coordinator.console.model.waterfall import waterfall
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import micros
-from trypact_coordinator.text import code_of
 from trypact_coordinator.timeline import combine_repeated
 
 
@@ -41,7 +40,7 @@ async def transaction(site: Site, request: Request) -> Response:
         tx=tx,
         now=now,
         with_payloads=with_payloads,
-        explanation=[(each, code_of(each)) for each in response.explanation.split("\n\n")],
+        explanation=response.explanation.split("\n\n"),
         # The branches and the timeline do not repeat an error that the explanation quotes in full.
         is_quoted=lambda error: f"“{error}”" in response.explanation,
         commands=[(COMMANDS[each.kind], each) for each in tx.summary.allowed_commands],

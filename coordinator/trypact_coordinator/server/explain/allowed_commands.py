@@ -129,7 +129,7 @@ def _skip(tx: Transaction, branch: Branch) -> _Candidate:
         kind=admin_pb2.COMMAND_KIND_SKIP_BRANCH,
         branch_id=branch_id,
         cause=branch_cause_id(tx, branch) or "",
-        effect=f"{effect} Correct the effect by hand first, with the explanation's SQL.",
+        effect=f"{effect} Afterwards, the result shows what is left to correct by hand.",
         irreversible=True,
     )
     return SkipCommand(**_UNRECORDED, branch_id=branch_id), description

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterator
 from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 
 from trypact_coordinator.core.policy import SECOND
-from trypact_coordinator.core.reconciliation import final_status, proven_decision, shows_end
+from trypact_coordinator.core.reconciliation import proven_decision
 from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
@@ -24,14 +24,12 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Doubt,
     Failure,
-    FenceStatus,
     Operation,
     Role,
     State,
     Transaction,
 )
 from trypact_coordinator.durations import in_words
-from trypact_coordinator.server.explain.fence_statements import keep_row, set_status
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     calls_in_backoff,
@@ -45,7 +43,7 @@ from trypact_coordinator.server.explain.progress import (
     next_delivery,
 )
 from trypact_coordinator.server.explain.urgency import branch_needs_operator, needs_operator
-from trypact_coordinator.text import abridged, as_block, one_line, plural
+from trypact_coordinator.text import abridged, one_line, plural
 
 # Further blocking branches are counted instead of described.
 _DESCRIBED_MAX = 5
@@ -55,20 +53,6 @@ _CHECK_LOG = "check the log of {participant}"
 _PENDING_IS_NO_RETRY = (
     "Only an ExternalFence runs a handler again after PENDING; to be called again, any other "
     "handler must raise RetryLater instead."
-)
-_RESUME_AFTER_SKIP = "Afterwards, resume the transaction if it is still open."
-_OTHER_FENCES = (
-    "The SQL is for PostgreSQL, MySQL, MariaDB and SQLite. If the fence's table has another name, "
-    "replace trypact_fence. For Redis and MongoDB, see “Correct a branch by hand” in "
-    "docs/how-to/stuck-transactions.md."
-)
-# The statuses of a fence row that has no operation in progress.
-_AT_REST = (
-    FenceStatus.TRIED,
-    FenceStatus.REFUSED,
-    FenceStatus.CONFIRMED,
-    FenceStatus.CANCELLED,
-    FenceStatus.DELIVERED,
 )
 # The repair for each failure. The others are backpressure, which ends without an operator.
 _REPAIRS: dict[Failure | None, str] = {
@@ -131,18 +115,16 @@ def explain(
 
     `stall` is set while the journal accepts no writes: for how many seconds, and the error.
     `over_http` has the participants with a URL.
-    Paragraphs are separated by empty lines. Each is one line, which the caller wraps, or a block
-    of SQL (see `text.code_of`).
+    Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
     """
     paragraphs = [_headline(tx, now), *_suspension(tx)]
     if stall and tx.is_open:
         paragraphs.append(_journal_stall(*stall))
     elif dispute(tx) and not tx.frozen:
-        paragraphs += [*_dispute(tx, now), *_corrections(tx, now)]
+        paragraphs += _dispute(tx, now)
     else:
         advice = _advice(tx, _repair(tx, over_http), now)
         paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), advice]
-        paragraphs += _corrections(tx, now)
     return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
 
 
@@ -413,11 +395,6 @@ def _advice(tx: Transaction, repair: str, now: int) -> str:
             f"corrected by hand, {_skip(tx, stuck)}. If calls remain, "
             f"{_command(tx, 'resume')} resumes them."
         )
-    if tx.paused and tx.decided and (failing := _stuck_or_failing(tx)):
-        return (
-            f"What to do: {_command(tx, 'resume')} resumes its calls. To correct the effect by "
-            f"hand instead, {_skip(tx, failing[0])}. {_RESUME_AFTER_SKIP}"
-        )
     if tx.paused:
         return f"What to do: {_command(tx, 'resume')} resumes its calls."
     if not tx.decided:
@@ -434,26 +411,16 @@ def _advice_stuck(tx: Transaction, stuck: Branch, repair: str, now: int) -> str:
         return _find_report(stuck)
     retry = f"{_command(tx, 'retry')} retries immediately."
     if not needs_operator(tx, now):
-        return (
-            f"{repair} {retry} To correct the effect by hand instead, pause the transaction; this "
-            "explanation then has the SQL for the fence."
-        )
+        return f"{repair} {retry}"
     return (
-        f"repair {stuck.spec.participant}, then {retry} Only if you must correct its effect by "
-        f"hand, pause the transaction, {_skip(tx, stuck)}. {_RESUME_AFTER_SKIP} "
+        f"repair {stuck.spec.participant}, then {retry} Only if that is impossible, "
+        f"{_skip(tx, stuck)}, which reports what is left to correct by hand. "
         "The decision cannot be changed."
     )
 
 
-def _stuck_or_failing(tx: Transaction) -> list[Branch]:
-    """Return the stuck branches, and then the other branches whose last call has failed."""
-    failing = [b for b in tx.branches if not b.stuck and not b.pending and failed_calls(tx, b)]
-    stuck = [b for b in tx.branches if b.stuck]
-    return stuck + [b for b in failing if b.state not in SETTLED and b.role is not Role.NOTICE]
-
-
 def _skip(tx: Transaction, branch: Branch) -> str:
-    return f"run the SQL below, and then {_command(tx, 'skip-branch', branch.spec.id)}"
+    return f"run {_command(tx, 'skip-branch', branch.spec.id)}"
 
 
 def _command(tx: Transaction, name: str, *branch_ids: str) -> str:
@@ -470,8 +437,6 @@ def _advice_closed(tx: Transaction) -> str:
         )
     if failed := tx.branch(tx.failed_branch_id):
         return f"What to do: find the error in the log of {failed.spec.participant}, and repair it."
-    if any(branch.state is BranchState.SKIPPED for branch in tx.branches):
-        return "`trypact reconcile` lists a skipped branch until its fence row shows the decision."
     return "No action is needed."
 
 
@@ -547,87 +512,16 @@ def _dispute(tx: Transaction, now: int) -> Iterator[str]:
             yield f"What to do: find the outcome that the initiator has received, and {decide}."
         case Doubt.PAYLOADS_LOST:
             yield (
-                "What to do: complete or undo each branch by hand, with the SQL below for the "
-                f"outcome that you choose. Then {decide} to record the outcome. No handler is "
-                "called, and a branch stays stuck if its row does not show that outcome."
+                f"What to do: choose the outcome, and {decide}. No handler is called. Each branch "
+                "whose row does not show that outcome stays stuck: skip it, and then complete or "
+                "undo it by hand."
             )
         case _:
             branch = next(branch for branch in tx.branches if branch.is_contradicted)
             yield (
-                f"What to do: correct the data of {branch.spec.participant} by hand, "
-                f"{_skip(tx, branch)}. The decision cannot be changed."
+                f"What to do: {_skip(tx, branch)}, and then correct the data of "
+                f"{branch.spec.participant} by hand. The decision cannot be changed."
             )
-
-
-# ---------------------------------------------------------------- corrections by hand
-
-
-def _corrections(tx: Transaction, now: int) -> Iterator[str]:
-    """Yield the SQL for each branch that an operator may correct, or has skipped.
-
-    With its final status in the fence, a branch ignores a call that follows a lost skip.
-    """
-    corrections = _correctable(tx, now)
-    for branch, decision in corrections:
-        yield from _correction(tx, branch, decision, now)
-    if corrections:
-        yield _OTHER_FENCES
-
-
-def _correctable(tx: Transaction, now: int) -> list[tuple[Branch, Decision]]:
-    """Return the branches that get SQL, each with the decision that its row must show."""
-    if tx.frozen:
-        return []
-    if not tx.decided:
-        is_lost = tx.doubt is Doubt.PAYLOADS_LOST
-        outcomes = (Decision.CONFIRM, Decision.CANCEL) if is_lost else ()
-        return [
-            (branch, decision)
-            for decision in outcomes
-            for branch in tx.branches
-            if not shows_end(branch.spec.kind, branch.fence, decision)
-        ]
-    if tx.paused:
-        # Without further calls, a failing branch cannot become stuck.
-        blocked = _stuck_or_failing(tx)
-    elif needs_operator(tx, now):
-        # A pending operation is finished with its completer, which writes the row.
-        blocked = [b for b in tx.branches if b.stuck and not b.pending]
-    else:
-        blocked = []
-    skipped = [b for b in tx.branches if b.state is BranchState.SKIPPED and not b.stuck]
-    return [(branch, tx.decision) for branch in blocked + skipped if branch.role is not Role.NOTICE]
-
-
-def _correction(tx: Transaction, branch: Branch, decision: Decision, now: int) -> Iterator[str]:
-    spec = branch.spec
-    status = final_status(spec.kind, decision)
-    outcome = "" if tx.decided else f", if the outcome is {decision.name.capitalize()}"
-    database = f"the database {branch.database}" if branch.database else "the database"
-    title = f"SQL for branch {spec.id}, in {database} of {spec.participant}{outcome}."
-    if branch.is_contradicted and branch.fence is status:
-        yield f"{title} Its fence row is {status.name} already, and only has to outlast cleanup:"
-        yield as_block(keep_row(tx.xid, branch, now))
-        return
-    sentences = [title, "Run it in the same local transaction as your correction."]
-    if branch.state is BranchState.SKIPPED and not branch.stuck:
-        sentences = [title, "Run it if the data has your correction."]
-    # In a dispute, the explanation has already described the row that the coordinator has read.
-    is_disputed = branch.is_contradicted or not tx.decided
-    former = branch.fence if is_disputed and branch.fence in _AT_REST else None
-    if former:
-        sentences.append(f"It replaces the status {former.name}, which the data may still reflect.")
-    if tx.decided and not spec.is_delivery:
-        sentences.append("If the INSERT adds the row, check that the data has the effect of a Try.")
-    yield " ".join(sentences)
-    yield as_block(set_status(tx.xid, branch, status, now, former))
-    done = "CANCELLED or REFUSED" if status is FenceStatus.CANCELLED else status.name
-    yield (
-        f"If no row changes, roll back, and read the result of the SELECT. With {done}, nothing is "
-        "left to correct. With a status that ends in PENDING, an effect outside of the database "
-        "may be in progress. With any other status or action, the fence contradicts this outcome. "
-        "In these two cases, examine the effects before you put that status into the UPDATE."
-    )
 
 
 # ---------------------------------------------------------------- helpers
