@@ -12,9 +12,16 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow
-from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
+from trypact_coordinator.core.events import Answer, Ok, Refused, SkippedRow, Unknown
 from trypact_coordinator.core.step_result import Call, Record
-from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, State, Transaction
+from trypact_coordinator.core.transaction import (
+    Decision,
+    FenceStatus,
+    Kind,
+    Operation,
+    State,
+    Transaction,
+)
 
 # ---------------------------------------------------------------- time
 
@@ -784,6 +791,14 @@ class Cleanup(msgspec.Struct, frozen=True, gc=False):
     before: int = 0
 
 
+class Skip(msgspec.Struct, frozen=True, gc=False):
+    """Makes a query close the row of its only branch, so that an operation can no longer run."""
+
+    action: str
+    kind: Kind
+    operation: Operation
+
+
 class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     """Selects rows of a participant's fence: those of `branches`, or else the changed ones."""
 
@@ -798,6 +813,7 @@ class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     # As in `Call`.
     database: str = ""
     fence_id: str = ""
+    skip: Skip | None = None
 
 
 class FenceRow(msgspec.Struct, frozen=True, gc=False):
@@ -827,6 +843,8 @@ class FencePage(msgspec.Struct, frozen=True, gc=False):
     expired_until: int = 0
     # Replaces the other fields if the participant has several databases and the query names none.
     databases: tuple[str, ...] | None = None
+    # Set if the query has a skip.
+    skip: SkippedRow | None = None
 
 
 class Transport(Protocol):

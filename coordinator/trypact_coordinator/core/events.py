@@ -250,6 +250,15 @@ class DecideCommand(OperatorCommand, frozen=True, gc=False):
     branch_ids: tuple[str, ...] = ()
 
 
+class SkippedRow(msgspec.Struct, frozen=True, gc=False):
+    """The answer of a fence to a skip."""
+
+    # False if the row is unchanged, because it already excludes the operation.
+    closed: bool
+    # The status before the first skip; None for the row of another action or kind.
+    previous_status: FenceStatus | None
+
+
 class SkipCommand(OperatorCommand, frozen=True, gc=False):
     """Mark a branch as settled without its participant. Allowed after the decision."""
 

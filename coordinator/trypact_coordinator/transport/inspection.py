@@ -5,19 +5,19 @@ any part becomes Unknown, and never a page with fewer rows.
 """
 
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
 from google.protobuf.message import DecodeError
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 from trypact._protocol import limits
 from trypact._protocol.signatures import signed_headers
 from trypact._protocol.text import is_database_name
 from trypact.v1 import participant_pb2
 
-from trypact_coordinator.core.events import Retry, Unknown
-from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
+from trypact_coordinator.core.events import Retry, SkippedRow, Unknown
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind, Operation
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
 from trypact_coordinator.transport import http_wire, wire
 
@@ -30,7 +30,17 @@ _STATUSES: dict[str, FenceStatus] = {
     status.name: status for status in FenceStatus if status is not FenceStatus.MISSING
 }
 _DELIVERY_STATUSES = (FenceStatus.DELIVER_PENDING, FenceStatus.DELIVERED)
+# The rows that a skip may leave unchanged. None stands for the row of another action.
+_ENDED = {None, FenceStatus.REFUSED, FenceStatus.CONFIRMED, FenceStatus.CANCELLED}
+_EXCLUDING = {
+    Operation.TRY: _ENDED
+    | {FenceStatus.TRIED, FenceStatus.CONFIRM_PENDING, FenceStatus.CANCEL_PENDING},
+    Operation.CONFIRM: _ENDED | {FenceStatus.CANCEL_PENDING},
+    Operation.CANCEL: _ENDED | {FenceStatus.CONFIRM_PENDING},
+    Operation.DELIVER: _ENDED | {FenceStatus.DELIVERED},
+}
 _NO_CLEANUP = "the answer to an Inspect with `cleanup` lacks `expired_until_us`"
+_NO_SKIP = "its library or its SQL routines are too old to close a fence row"
 
 
 class _JsonRow(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -42,12 +52,18 @@ class _JsonRow(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     changed_at_us: int
 
 
+class _JsonSkip(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    closed: bool
+    previous_status: str | None
+
+
 class _JsonPage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     rows: Annotated[list[_JsonRow], msgspec.Meta(max_length=limits.INSPECTED_ROWS_MAX)]
     now_us: int
     cleaned_until_us: int
     next_cursor: str
     expired_until_us: int | None = None
+    skip: _JsonSkip | None = None
 
 
 class _JsonDatabases(msgspec.Struct, gc=False):
@@ -75,6 +91,9 @@ def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
         add: Callable[..., object] = request.cleanup.rows.add
         for xid, branch_id, action, kind, status, _ in map(astuple, query.cleanup.rows):
             add(xid=xid, branch_id=branch_id, action=action, kind=kind, status=status)
+    if query.skip:
+        skip: Callable[..., Any] = participant_pb2.InspectRequest.Skip
+        request.skip.CopyFrom(skip(**asdict(query.skip)))
     return request
 
 
@@ -88,6 +107,11 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
             for row in query.cleanup.rows
         ],
     }
+    skip = query.skip and {
+        "action": query.skip.action,
+        "kind": query.skip.kind.name.lower(),
+        "operation": query.skip.operation.name.lower(),
+    }
     return msgspec.json.encode(
         {
             "operation": "inspect",
@@ -99,6 +123,7 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
             **({"database": query.database} if query.database else {}),
             **({"fence_id": query.fence_id} if query.fence_id else {}),
             **({"cleanup": cleanup} if cleanup else {}),
+            **({"skip": skip} if skip else {}),
             # A service without Inspect parses the body as a call, and then finds no handler.
             "payload": None,
         }
@@ -124,7 +149,9 @@ def page_of_message(query: FenceQuery, data: bytes) -> FencePage | Unknown:
     if len(response.rows) > limits.INSPECTED_ROWS_MAX:
         return wire.invalid_answer(f"the page has more than {limits.INSPECTED_ROWS_MAX} rows")
     kinds = {kind.value: kind for kind in Kind}
-    return _page(query, response, kinds, {status.value: status for status in _STATUSES.values()})
+    page = _page(query, response, kinds, {status.value: status for status in _STATUSES.values()})
+    skip = response.skip if response.HasField("skip") else None
+    return _with_skip(query, page, skip, {status.value: status for status in FenceStatus})
 
 
 def page_of_body(query: FenceQuery, body: bytes) -> FencePage | Unknown:
@@ -135,7 +162,9 @@ def page_of_body(query: FenceQuery, body: bytes) -> FencePage | Unknown:
     try:
         if (names := _decode_databases(body).databases) is not None:
             return _databases(query, names)
-        return _page(query, _decode_page(body.decode()), _KINDS, _STATUSES)
+        answer = _decode_page(body.decode())
+        page = _page(query, answer, _KINDS, _STATUSES)
+        return _with_skip(query, page, answer.skip, FenceStatus.__members__)
     except (ValueError, RecursionError):
         return wire.invalid_answer("HTTP 200: the body is not a page of fence rows")
 
@@ -189,6 +218,22 @@ def _page(
         page = replace(page, expired_until=answer.expired_until_us)
     problem = _page_problem(query, page) or _rows_problem(query, rows)
     return wire.invalid_answer(problem) if problem else page
+
+
+def _with_skip(
+    query: FenceQuery, page: FencePage | Unknown, skip: Any, statuses: Mapping[Any, FenceStatus]
+) -> FencePage | Unknown:
+    """Add the answer to a query's skip. A participant that ignores it has only read the row."""
+    if query.skip is None or isinstance(page, Unknown):
+        return page
+    if skip is None:
+        return Unknown(_NO_SKIP, Failure.NO_HANDLER)
+    previous = statuses.get(skip.previous_status)
+    if previous is None and (skip.closed or skip.previous_status):
+        return wire.invalid_answer("the skip has an invalid previous_status")
+    if not skip.closed and previous not in _EXCLUDING[query.skip.operation]:
+        return wire.invalid_answer("the skip has left a row with which the operation can still run")
+    return replace(page, skip=SkippedRow(skip.closed, previous))
 
 
 def _page_problem(query: FenceQuery, page: FencePage) -> str:
