@@ -43,7 +43,8 @@
     │   ├── CompletionTooEarly
     │   └── NotPending
     │       ├── AlreadyCompleted
-    │       └── CancelledBeforeCompletion
+    │       ├── CancelledBeforeCompletion
+    │       └── SkippedBeforeCompletion
     └── HandlerAnswer                   raised by handlers as an answer, not as a failure
         ├── Refuse
         └── RetryLater
@@ -104,6 +105,7 @@ __all__ = [
     "RequestRefused",
     "ResultTooLarge",
     "RetryLater",
+    "SkippedBeforeCompletion",
     "TransactionCancelled",
     "TransactionFailed",
     "TryTooLate",
@@ -537,6 +539,10 @@ class NotPending(ParticipantError):
 
 class AlreadyCompleted(NotPending):
     """The operation already has its result or its refusal. Nothing was written."""
+
+
+class SkippedBeforeCompletion(NotPending):
+    """An operator has skipped the branch, and corrects its data by hand. Nothing was written."""
 
 
 class CancelledBeforeCompletion(NotPending):

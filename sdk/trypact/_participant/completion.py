@@ -60,12 +60,13 @@ class CompletionResult(NamedTuple):
 class PendingCompleter:
     """Completes PENDING operations and reports them; see `Participant.completer`.
 
-    If the operation is not pending, all methods raise one of three errors:
+    If the operation is not pending, all methods raise one of four errors:
 
     * CompletionTooEarly: its handler has not committed yet. Repeat the completion later.
     * AlreadyCompleted: an earlier completion has succeeded. Do not repeat it.
     * CancelledBeforeCompletion: the decision is Cancel. Do not repeat it. The error's `completed`
       is True if the effect has been written, so that the Cancel undoes it.
+    * SkippedBeforeCompletion: an operator has skipped the branch. Do not repeat it.
 
     They raise FenceUnavailable if the database does not respond. An unavailable coordinator is not
     an error; the result's `reported` is then None.

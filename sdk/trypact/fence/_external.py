@@ -17,7 +17,15 @@ from trypact._enums import Operation
 from trypact.errors import AlreadyCompleted, CompletionTooEarly, NotPending, Refuse
 from trypact.fence import _rules as rules
 from trypact.fence._fence import Fence
-from trypact.fence._rules import WITH_RESULT, CallResult, Claim, HandlerResult, Outcome, Status
+from trypact.fence._rules import (
+    WITH_RESULT,
+    CallResult,
+    Claim,
+    HandlerResult,
+    Outcome,
+    SkipResult,
+    Status,
+)
 from trypact.fence._store import Work
 
 logger = logging.getLogger("trypact.fence")
@@ -123,6 +131,13 @@ class ExternalFence(Fence[Effect]):
         """Complete a PENDING operation. `effect` receives a connection of the other fence."""
         return self._fence.run_and_complete(xid, branch_id, operation, effect, undo)
 
+    def skip(self, call: IncomingCall, /) -> SkipResult:
+        """Close the row of a call, without waiting for a running handler.
+
+        If the row was pending, the effect is unknown, and a running handler may still cause it.
+        """
+        return self._fence.skip(call)
+
     def _commit_intent(self, call: IncomingCall) -> tuple[Outcome, Claim | None]:
         """Return the stored outcome, and the claim if this transaction has made it pending."""
         new: list[Claim] = []
@@ -151,7 +166,7 @@ class ExternalFence(Fence[Effect]):
         try:
             answer = self._retry(attempt)
         except (CompletionTooEarly, NotPending) as error:
-            # A concurrent attempt has completed it, or the branch has been cancelled.
+            # A concurrent attempt has completed it, or the branch has been cancelled or skipped.
             (stored, _), _ = self._retry(partial(self._commit_intent, call))
             if is_first and isinstance(error, AlreadyCompleted) and isinstance(stored, Refused):
                 # A completer has declined the Try. No Cancel would follow a first call's refusal.

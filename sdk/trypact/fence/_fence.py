@@ -43,6 +43,7 @@ from trypact.fence._rules import (
     Key,
     Outcome,
     Row,
+    SkipResult,
     Status,
     key_of,
 )
@@ -255,10 +256,10 @@ class Fence(Generic[HandleT]):
         Returns False if a Cancel will undo the refused Try, so that the caller must write nothing.
         After True, write the effect, or undo the writes of a refused operation.
 
-        Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion if the operation is
-        not pending; then roll back the local transaction. Raises ResultTooLarge, InvalidRequest for
-        both `ok` and `refused` and for a connection without a transaction, and TypeError for
-        another type of handle.
+        Raises CompletionTooEarly or a subclass of NotPending if the operation is not pending; then
+        roll back the local transaction. Raises ResultTooLarge, InvalidRequest for both `ok` and
+        `refused` and for a connection without a transaction, and TypeError for another type of
+        handle.
         """
         operation = Operation(operation)
         if refused is None:
@@ -290,9 +291,9 @@ class Fence(Generic[HandleT]):
         only if no Cancel follows, and any other exception rolls them back. `undo` runs after such
         a refusal. Like a handler, both run again if the database aborts the transaction.
 
-        Raises CompletionTooEarly, AlreadyCompleted, CancelledBeforeCompletion, FenceUnavailable,
-        and the errors of `effect`. Raises ParticipantError if a refused Try would keep its writes,
-        because it gets no Cancel, the effect has written nothing, and `undo` is None.
+        Raises CompletionTooEarly, a subclass of NotPending, FenceUnavailable, and the errors of
+        `effect`. Raises ParticipantError if a refused Try would keep its writes, because it gets no
+        Cancel, the effect has written nothing, and `undo` is None.
         """
         key = (xid, branch_id)
         attempt = partial(self._attempt_completion, key, Operation(operation), undo=undo)
@@ -342,7 +343,7 @@ class Fence(Generic[HandleT]):
         self, transaction: LocalTransaction[HandleT], key: Key, operation: Operation
     ) -> Row:
         """Lock and return a row. Raises the errors of `rules.require_pending`."""
-        if not all(map(re.fullmatch, _ID_PATTERNS, key)):
+        if not is_valid_key(key):
             raise InvalidRequest(
                 f"xid, branch_id: {key!r:.250}; allowed: those of the pending call, which have at "
                 f"most {XID_BYTES_MAX} and {BRANCH_ID_BYTES_MAX} visible ASCII characters"
@@ -362,12 +363,33 @@ class Fence(Generic[HandleT]):
         rows, cleaned_until, cursor = self._retry(partial(self.store.find_rows, query))
         return InspectedPage(selected_rows(query, rows), now, cleaned_until, cursor)
 
+    def skip(self, call: IncomingCall, /) -> SkipResult:
+        """Close the row of a call without running its handler. Raises FenceUnavailable.
+
+        It claims the row as the call would, so a running handler commits before the skip or never.
+        """
+
+        def attempt() -> SkipResult:
+            with self.store.begin([call]) as transaction:
+                (claim,) = transaction.claim([call], self.now())
+                result, row = rules.skip(claim)
+                transaction.store({key_of(call): row}, self.now())
+                transaction.commit()
+            return result
+
+        return self._retry(attempt)
+
     def identity(self) -> str:
         """Return the fence's id, 32 hex digits that the first call of this method has drawn.
 
         Raises FenceUnavailable.
         """
         return self._retry(lambda: self.store.identity(secrets.token_hex(16)))
+
+
+def is_valid_key(key: Key) -> bool:
+    """Whether a branch can have this xid and this branch id."""
+    return all(map(re.fullmatch, _ID_PATTERNS, key))
 
 
 def follows_database_error(result: object) -> bool:

@@ -64,7 +64,7 @@ from trypact.fence._inspection import (
     InspectQuery,
     RowFilter,
 )
-from trypact.fence._rules import CallResult, Claim, Key, Row, RowColumns
+from trypact.fence._rules import CallResult, Claim, Key, Row, RowColumns, SkipResult
 from trypact.fence._store import UnsupportedDatabase, Work, subject_of
 
 if pymongo.version_tuple[:2] < (4, 17):
@@ -145,6 +145,11 @@ class _Fence(Fence[SessionT]):
         """Do the same as `Fence.run_and_complete`, and retry write conflicts for 15 s."""
         run = partial(super().run_and_complete, xid, branch_id, operation, effect, undo)
         return self._after_conflicts(run, COMPLETER, time_limits().lock_ms, lambda: None)
+
+    def skip(self, call: IncomingCall, /) -> SkipResult:
+        """Do the same as `Fence.skip`, and retry write conflicts until the limit of a lock wait."""
+        wait_ms = time_limits(call.timeout_ms).lock_ms
+        return self._after_conflicts(partial(super().skip, call), "a skip", wait_ms, lambda: None)
 
     def _after_conflicts(
         self, run: Callable[[], ResultT], subject: str, wait_ms: int, on_timeout: Callable[[], None]

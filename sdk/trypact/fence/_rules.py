@@ -14,6 +14,7 @@ from trypact.errors import (
     CancelledBeforeCompletion,
     CompletionTooEarly,
     Refuse,
+    SkippedBeforeCompletion,
     TryTooLate,
 )
 
@@ -41,6 +42,9 @@ class Status(StrEnum):
     DELIVER_PENDING = "DELIVER_PENDING"
     DELIVERED = "DELIVERED"
 
+
+# Stands for the status of a branch without a row.
+MISSING: Final = "MISSING"
 
 # The primary key of a fence row: xid and branch id.
 Key = tuple[str, str]
@@ -75,8 +79,8 @@ class RowColumns(NamedTuple):
 class Row(NamedTuple):
     """The state of a branch, on which the rules depend.
 
-    The last five fields refine one status each. `encode_row` stores them in the columns `result`
-    and `reason`, because a new status would need a migration of each user's table.
+    The last six fields refine the status. `encode_row` stores them in the columns `result` and
+    `reason`, because a new status would need a migration of each user's table.
     """
 
     action: str
@@ -94,6 +98,8 @@ class Row(NamedTuple):
     runs_again: bool = False
     # TRIED: the record of what the Try has done, if its handler keeps one.
     effect: str = ""
+    # Any status of `DONE_STATUS`: a skip has closed the row, which had this status or was MISSING.
+    skipped_from: str = ""
 
 
 class Claim(NamedTuple):
@@ -139,6 +145,15 @@ class Outcome(NamedTuple):
     result: CallResult
     # None if the branch must have no row.
     row: Row | None
+
+
+class SkipResult(NamedTuple):
+    """The answer to a skip, which is valid once its row has been committed."""
+
+    # Whether this skip or an earlier one has closed the row.
+    closed: bool
+    # The status before the first skip, or MISSING. None for the row of another action or kind.
+    previous_status: str | None
 
 
 class Resolution(Enum):
@@ -212,6 +227,8 @@ _RUNS_AGAIN_REASON = "runs again"
 _DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
 # Precedes the effect of a Try. The routines and 0.4 ignore such a reason.
 EFFECT_PREFIX = "effect: "
+# Precedes the former status of a skipped row. 0.4 ignores it, and takes the operation for done.
+SKIPPED_PREFIX = "skipped: "
 
 
 def encode_row(row: Row) -> RowColumns:
@@ -229,6 +246,8 @@ def encode_row(row: Row) -> RowColumns:
         reason = _RUNS_AGAIN_REASON
     elif row.effect:
         reason = EFFECT_PREFIX + row.effect
+    elif row.skipped_from:
+        reason = SKIPPED_PREFIX + row.skipped_from
     return RowColumns(row.action, row.kind, str(row.status), result, reason)
 
 
@@ -237,6 +256,8 @@ def decode_row(action: str, kind: str, status: str, result: bytes, reason: str) 
     row = Row(action, kind, Status(status), result)
     if row.status is Status.REFUSED:
         return row._replace(refusal=Refused(reason, result == _FAILED_RESULT))
+    if reason.startswith(SKIPPED_PREFIX) and row.status in DONE_STATUS.values():
+        return row._replace(skipped_from=reason.removeprefix(SKIPPED_PREFIX))
     if row.status is Status.TRIED and reason == _RUNS_AGAIN_REASON:
         return row._replace(runs_again=True)
     if row.status is Status.TRIED and reason.startswith(EFFECT_PREFIX):
@@ -326,8 +347,10 @@ def try_too_late(call: IncomingCall, now_us: int) -> TryTooLate | None:
 
 def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
     """Return the answer that follows from the stored row; None if the handler has to run."""
-    if (row.action, row.kind) != (call.action, str(call.kind)):
+    if _is_of_other_action(row, call):
         return _refused(call, "KEY_IN_USE", f"the branch exists as {row.kind} {row.action}")
+    if row.skipped_from:
+        return _refused(call, "BRANCH_SKIPPED", "the branch was skipped by an operator")
     match RESOLUTIONS.get((call.operation, row.status)):
         case Resolution.RUN:
             return None
@@ -345,6 +368,10 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
             return _refused(call, "NOT_TRIED", f"the branch is {row.status}")
 
 
+def _is_of_other_action(row: Row, call: IncomingCall) -> bool:
+    return (row.action, row.kind) != (call.action, str(call.kind))
+
+
 def _refused(call: IncomingCall, code: str, why: str) -> Refused:
     return Refused(f"{code}: the fence refused {call.operation}: {why}")
 
@@ -358,13 +385,38 @@ def _refused_row(row: Row, refusal: Refused) -> Row:
     return Row(row.action, row.kind, Status.REFUSED, refusal=refusal)
 
 
+# ---------------------------------------------------------------- skips
+
+# With these, the row already keeps the operation's handler from ever running.
+_NEEDS_NO_SKIP = (Resolution.DONE, Resolution.ALREADY_CANCELLED, Resolution.ALREADY_CONFIRMED)
+
+
+def skip(claim: Claim) -> tuple[SkipResult, Row]:
+    """Return the answer to the skip of a call, and a row with which its handler never runs.
+
+    A closed row has the status of the operation's success, so that cleanup and earlier releases
+    treat it as finished.
+    """
+    call, row = claim
+    if row is None:
+        return SkipResult(True, MISSING), new_row(call)._replace(skipped_from=MISSING)
+    if _is_of_other_action(row, call):
+        return SkipResult(False, None), row
+    if row.skipped_from:
+        return SkipResult(True, row.skipped_from), row
+    if RESOLUTIONS.get((call.operation, row.status)) in _NEEDS_NO_SKIP:
+        return SkipResult(False, row.status), row
+    closed = _changed(row, DONE_STATUS[call.operation])._replace(skipped_from=row.status)
+    return SkipResult(True, row.status), closed
+
+
 # ---------------------------------------------------------------- completions
 
 
 def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
     """Return the row of an operation that can be completed.
 
-    Raises CompletionTooEarly, AlreadyCompleted or CancelledBeforeCompletion for any other row.
+    Raises CompletionTooEarly or a subclass of NotPending for any other row.
     """
     xid, branch_id = key
     subject = f"the {operation} of branch {branch_id!r} of transaction {xid}"
@@ -372,6 +424,11 @@ def require_pending(key: Key, row: Row | None, operation: Operation) -> Row:
         raise CompletionTooEarly(
             f"{subject} is unknown to this fence; repeat the completion later, or check its xid "
             "and its branch id"
+        )
+    if row.skipped_from:
+        raise SkippedBeforeCompletion(
+            f"{subject} cannot be completed, because an operator has skipped the branch; do not "
+            "apply its effect"
         )
     if row.refusal or row.declined or (row.runs_again and operation is not Operation.TRY):
         raise AlreadyCompleted(f"{subject} is already refused")

@@ -2,6 +2,7 @@
 
 Queries do not wait in the queues of calls, because the coordinator needs them most when handlers
 are busy. They run one at a time in each database, so that they take at most one of its connections.
+Skips have a queue of their own, because a skip may wait for a lock, and must not delay a ping.
 """
 
 import asyncio
@@ -13,8 +14,9 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TypeVar
 
+from trypact._call import IncomingCall
 from trypact._database.outage_log import OutageLog
-from trypact._enums import Kind, from_wire
+from trypact._enums import Kind, Operation, from_wire
 from trypact._participant.calls.answers import error_answer, other_fence_answer
 from trypact._participant.calls.databases import OtherFence
 from trypact._participant.calls.runner import Runner
@@ -24,7 +26,9 @@ from trypact._protocol.ids import PING_BRANCH
 from trypact._protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact._threads import in_own_thread
 from trypact.errors import FenceUnavailable
+from trypact.fence._fence import is_valid_key
 from trypact.fence._inspection import Cleanup, ExpiredRow, InspectedPage, InspectedRow, InspectQuery
+from trypact.fence._rules import SkipResult
 from trypact.fence._store import UnsupportedDatabase
 from trypact.v1 import transaction_pb2
 from trypact.v1.participant_pb2 import FenceStatus, InspectRequest, InspectResponse
@@ -43,7 +47,7 @@ _BLOCKED = (
 
 
 class FenceInspector:
-    """Reads and cleans a participant's fence for the coordinator, on one event loop.
+    """Reads, cleans and skips a participant's fence rows for the coordinator, on one event loop.
 
     Args:
         runner: has the participant's name and fences.
@@ -60,13 +64,14 @@ class FenceInspector:
         self._context = context
         self._runner = runner
         self._thread = thread or ThreadPoolExecutor(
-            runner.databases.threads(1), f"{runner.actions.participant}-inspect"
+            runner.databases.threads(2), f"{runner.actions.participant}-inspect"
         )
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._skip_turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._outage_log = OutageLog(logger)
 
-    async def answer(self, request: InspectRequest) -> InspectResponse:
-        """Return the rows of a request, or its error."""
+    async def answer(self, request: InspectRequest, timeout_ms: int = 0) -> InspectResponse:
+        """Return the rows of a request, or its error. The timeout limits a skip's lock wait."""
         name = self._runner.actions.participant
         if request.participant != name:
             why = f"this process serves {name}, and not {request.participant}"
@@ -76,6 +81,9 @@ class FenceInspector:
             return _error(f"Inspect names more than {INSPECTED_BRANCHES_MAX} branches")
         if kind := from_wire(Kind, request.shared_commits_of.kind):
             return describe_action(self._runner, request.shared_commits_of.name, kind)
+        skipped = _skipped_call(request, timeout_ms)
+        if request.HasField("skip") and skipped is None:
+            return _error(f"a skip needs one branch, an action of {name}, its kind and operation")
         databases = self._runner.databases
         if databases.are_named and not request.database:
             return InspectResponse(databases=InspectResponse.Databases(names=[*databases.fences]))
@@ -86,12 +94,14 @@ class FenceInspector:
             self._outage_log.warn(f"{name}: a ping failed", why)
             return _error(why)
 
-        def inspect() -> InspectedPage:
+        def inspect() -> InspectResponse:
             fence = databases.identified(request.database, request.fence_id, age_max_s=0)
-            return fence.inspect(_query(request))
+            skip = fence.skip(skipped) if skipped else None
+            return _response(fence.inspect(_query(request)), skip)
 
+        turns = self._skip_turns if skipped else self._turns
         try:
-            return _response(await self._read(request.database, inspect))
+            return await self._run(turns[request.database], inspect)
         except OtherFence as error:
             return InspectResponse(error=other_fence_answer(error).error)
         except FenceUnavailable as error:
@@ -142,7 +152,9 @@ class FenceInspector:
         await in_own_thread(lambda: self._thread.shutdown(cancel_futures=True))
 
     async def _read(self, database: str, query: Callable[[], ResultT]) -> ResultT:
-        turn = self._turns[database]
+        return await self._run(self._turns[database], query)
+
+    async def _run(self, turn: asyncio.Lock, query: Callable[[], ResultT]) -> ResultT:
         if self._runner.is_async:
             from sqlalchemy.util import greenlet_spawn
 
@@ -197,7 +209,22 @@ def _query(request: InspectRequest) -> InspectQuery:
     return query._replace(cleanup=Cleanup(cleanup.retention_ms, rows, cleanup.before_us))
 
 
-def _response(page: InspectedPage) -> InspectResponse:
+def _skipped_call(request: InspectRequest, timeout_ms: int) -> IncomingCall | None:
+    """Return the call that a request skips; None unless it has a valid skip."""
+    kind = from_wire(Kind, request.skip.kind)
+    operation = from_wire(Operation, request.skip.operation)
+    if kind is None or operation is None or len(request.branches) != 1:
+        return None
+    key = (request.branches[0].xid, request.branches[0].branch_id)
+    # Participants may share a table. The action itself need not exist any more.
+    is_own = request.skip.action.startswith(f"{request.participant}.")
+    fits_kind = (operation is Operation.DELIVER) == (kind in (Kind.MESSAGE, Kind.NOTICE))
+    if not (is_valid_key(key) and is_own and fits_kind):
+        return None
+    return IncomingCall(*key, request.skip.action, kind, operation, timeout_ms=timeout_ms)
+
+
+def _response(page: InspectedPage, skip: SkipResult | None) -> InspectResponse:
     response = InspectResponse(
         now_us=page.now_us,
         cleaned_until_us=page.cleaned_until_us,
@@ -205,6 +232,9 @@ def _response(page: InspectedPage) -> InspectResponse:
         expired_until_us=page.expired_until_us,
     )
     response.rows.extend(map(message_of, page.rows))
+    if skip:
+        response.skip.closed = skip.closed
+        response.skip.previous_status = _status_number(skip.previous_status or "UNSPECIFIED")
     return response
 
 
@@ -215,7 +245,7 @@ def message_of(row: InspectedRow) -> InspectResponse.Row:
         branch_id=row.branch_id,
         action=row.action,
         kind=Kind(row.kind).wire,
-        status=FenceStatus.Value(f"FENCE_STATUS_{row.status}"),
+        status=_status_number(row.status),
         changed_at_us=row.changed_at_us,
     )
 
@@ -223,8 +253,17 @@ def message_of(row: InspectedRow) -> InspectResponse.Row:
 def row_of(row: InspectResponse.Row) -> InspectedRow:
     """Do the reverse of `message_of`."""
     kind = from_wire(Kind, row.kind) or ""
-    status = FenceStatus.Name(row.status).removeprefix("FENCE_STATUS_")
+    status = status_name(row.status)
     return InspectedRow(row.xid, row.branch_id, row.action, kind, status, row.changed_at_us)
+
+
+def status_name(status: FenceStatus.ValueType) -> str:
+    """Return the name of a status, for example "TRIED"."""
+    return FenceStatus.Name(status).removeprefix("FENCE_STATUS_")
+
+
+def _status_number(name: str) -> FenceStatus.ValueType:
+    return FenceStatus.Value(f"FENCE_STATUS_{name}")
 
 
 def _error(

@@ -441,7 +441,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         await self._call_key.authenticate(context)
         if self._inspector is None:
             return await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Inspect is not served")
-        return await self._inspector.answer(request)
+        return await self._inspector.answer(request, _timeout_ms(context))
 
     async def _answer(
         self,
@@ -457,10 +457,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             if not result.done():  # it is cancelled if the caller has disconnected
                 result.set_result(answer)
 
-        # None if the caller waits without a limit.
-        remaining_s = context.time_remaining()
-        timeout_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
-        self.handle_call(call, operation, decision, reply, timeout_ms)
+        self.handle_call(call, operation, decision, reply, _timeout_ms(context))
         return await result
 
     def handle_call(
@@ -525,3 +522,9 @@ def _from_wire(
         shared_results=dict(results) if (results := call.shared_results) else {},
         first_result=call.replay.result if call.replay.HasField("result") else None,
     )
+
+
+def _timeout_ms(context: RpcContext) -> int:
+    """Return how long the caller still waits; 0 for no limit."""
+    remaining_s = context.time_remaining()
+    return 0 if remaining_s is None else max(1, round(remaining_s * 1000))

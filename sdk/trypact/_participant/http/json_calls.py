@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from trypact._call import IncomingCall
 from trypact._enums import Decision, Kind, Operation
-from trypact._participant.calls.inspection import message_of, row_of
+from trypact._participant.calls.inspection import message_of, row_of, status_name
 from trypact._protocol.limits import CALL_BYTES_MAX
 from trypact._protocol.signatures import InvalidSignature, verify
 from trypact.fence._inspection import InspectedRow
@@ -22,7 +22,7 @@ from trypact.v1 import transaction_pb2
 from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
 
 ValueT = TypeVar("ValueT")
-_Json = str | int | Sequence["_Json"] | Mapping[str, "_Json"]
+_Json = str | int | Sequence["_Json"] | Mapping[str, "_Json"] | None
 
 _JSON = "application/json"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -153,6 +153,10 @@ def _inspection(members: Mapping[str, str]) -> Inspection:
     if action := _field(members, "shared_commits_of", dict, {}):
         request.shared_commits_of.name = action["name"]
         request.shared_commits_of.kind = Kind(action["kind"]).wire
+    if skip := _field(members, "skip", dict, {}):
+        request.skip.action = skip["action"]
+        request.skip.kind = Kind(skip["kind"]).wire
+        request.skip.operation = Operation(skip["operation"]).wire
     return Inspection(request, timeout_ms)
 
 
@@ -252,6 +256,12 @@ def response_of_inspection(request: InspectRequest, answer: InspectResponse) -> 
         for name in ("shared_operations", "counter_operations"):
             fields[name] = [each for each in Operation if each.number in getattr(answer, name)]
         fields["is_on_sqlite"] = answer.is_on_sqlite
+    if answer.HasField("skip"):
+        previous = answer.skip.previous_status
+        fields["skip"] = {
+            "closed": answer.skip.closed,
+            "previous_status": status_name(previous) if previous else None,
+        }
     return _response(200, fields)
 
 

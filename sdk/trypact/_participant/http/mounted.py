@@ -144,7 +144,7 @@ class MountedParticipant:
         try:
             # Not all web servers report a disconnect, and repeated requests would queue up.
             async with asyncio.timeout(inspection.timeout_ms / 1000 or None):
-                answer = await self._inspectors[loop].answer(inspection.request)
+                answer = await self._inspectors[loop].answer(*inspection)
         except TimeoutError:
             return Response(500, b'{"error":"database_unavailable"}')
         return response_of_inspection(inspection.request, answer)

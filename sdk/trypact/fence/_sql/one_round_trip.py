@@ -39,6 +39,7 @@ _UPDATE = (
     "UPDATE {table} SET status = '{done}', updated_at = {now} WHERE xid = {xid}"
     f" AND branch_id = {{branch_id}} AND action = {{action}} AND kind = {{kind}}"
     f" AND status = '{Status.TRIED}' AND {{effect}} IN ('', reason) AND {{is_answered}}"
+    f" AND NOT starts_with(reason, '{rules.SKIPPED_PREFIX}')"
 )
 # Returns the number of changed rows. The function in FROM runs first, so its limit applies to both
 # parts. SQL cannot raise an error, but a cast can.
