@@ -11,6 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 from trypact._protocol import health
 from trypact._protocol.channels import Channel, Connector, connect_timeout
 from trypact._protocol.connection_faults import NO_RESPONSE
+from trypact._protocol.limits import SKIP_WAIT_MS
 from trypact._protocol.metadata import Metadata
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
@@ -61,7 +62,7 @@ class AdminClient:
     Args:
         server: HOST:PORT or unix:PATH; several with commas.
         name: the user agent, from which the audit log shows which client was used.
-        timeout_ms: for each call.
+        timeout_ms: for each call, besides the time for which a skip waits for its participant.
         log: receives the faults of the connection.
     """
 
@@ -119,6 +120,8 @@ class AdminClient:
     def _send(self, channel: Channel, request: Any, metadata: Metadata, timeout_s: float) -> Any:
         path, response = _METHODS[type(request)]
         method = channel.unary_unary(path, None, response.FromString)
+        if isinstance(request, admin_pb2.SkipBranchRequest) and not request.journal_only:
+            timeout_s += SKIP_WAIT_MS / 1_000
         try:
             return method(request.SerializeToString(), timeout_s, metadata)
         except grpc.RpcError as cause:

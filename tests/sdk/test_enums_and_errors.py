@@ -62,6 +62,7 @@ def test_errors_cover_every_reason_of_the_coordinator() -> None:
         core_errors.JournalMoved,
         core_errors.BranchSettled,
         core_errors.CauseChanged,
+        core_errors.SkipUnacknowledged,
         core_errors.ParticipantInUse,
         core_errors.UnknownToken,
     }

@@ -70,9 +70,6 @@ class RestorableAccount:
             result = connection.execute(text(sql))
             return list(result) if result.returns_rows else []
 
-    def set_status(self, xid: str, status: str) -> None:
-        self.execute(f"UPDATE trypact_fence SET status = '{status}' WHERE xid = '{xid}'")
-
     @property
     def account(self) -> tuple[int, int]:
         return tuple(self.execute("SELECT free, held FROM account")[0])
@@ -443,13 +440,15 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
     assert await site.stuck() == ["lost"]
     explained = " ".join((await site.cli("trypact tx explain lost")).out.split())
     assert "a is CONFIRMED in the journal and REFUSED at bank" in explained
-    site.bank.set_status("lost", "CONFIRMED")
-    assert (await site.cli("trypact tx skip-branch lost a --reason corrected")).code == 0
-    assert (await site.stuck(), (await site.cli(apply)).code) == ([], 0)
-    # As after a restore of a backup from before the correction.
-    site.bank.set_status("lost", "TRIED")
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    skip = "trypact tx skip-branch lost a --reason corrected"
+    assert "NOT_TRIED" in (await site.cli(skip)).out
+    skipped = await site.cli(apply)
+    assert (await site.stuck(), skipped.code, "SKIPPED_BRANCH" in skipped.out) == ([], 0, True)
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
     again = await site.cli(apply)
-    assert (again.code, "SKIPPED_BRANCH" in again.out) == (6, True)
+    assert (again.code, "LOST_SKIP" in again.out) == (6, True)
+    assert ((await site.cli(skip)).code, (await site.cli(apply)).code) == (0, 0)
     assert site.bank.account == (200, 0)
 
 
@@ -542,9 +541,9 @@ async def complete_by_hand(site: Site) -> None:
     assert "the fences show that transaction half-done was confirmed" in cancelled.error
     assert (await site.cli("trypact tx confirm half-done a b --reason 'by hand'")).code == 0
     assert await site.stuck() == ["half-done"]
+    skipped = await site.cli("trypact tx skip-branch half-done b --reason 'by hand'")
+    assert "NOT_APPLIED" in skipped.out
     site.other.execute("UPDATE account SET free = free + 16")
-    site.other.set_status("half-done", "CONFIRMED")
-    assert (await site.cli("trypact tx skip-branch half-done b --reason 'by hand'")).code == 0
     await site.written()
 
 

@@ -84,6 +84,10 @@ class ScriptedParticipant:
         self._counts: Counter[tuple[str, str]] = Counter()
         # Whether Inspect returns an empty page, instead of UNIMPLEMENTED.
         self.serves_inspect = False
+        # The answer to each skip. With None, the skip is ignored, as release 0.4 does.
+        self.skip: pb.InspectResponse.Skip | None = pb.InspectResponse.Skip(
+            closed=True, previous_status=pb.FENCE_STATUS_TRIED
+        )
         self._called = asyncio.Condition()
         self._server = grpc.aio.server()
         methods: dict[str, grpc.RpcMethodHandler] = {
@@ -143,6 +147,8 @@ class ScriptedParticipant:
         await self._server.stop(None)
 
     async def _inspect(self, request: bytes, context: Any) -> bytes:
+        if pb.InspectRequest.FromString(request).HasField("skip"):
+            return pb.InspectResponse(now_us=1, skip=self.skip).SerializeToString()
         if not self.serves_inspect:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return pb.InspectResponse(now_us=1).SerializeToString()

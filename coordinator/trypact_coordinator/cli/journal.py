@@ -124,9 +124,8 @@ def mark_restored(url: str) -> None:
     )
     click.echo(
         "The journal is marked. It lacks all commands since the backup:\n"
-        "- Before you start a coordinator, set the fence row of each branch that was corrected by "
-        'hand. Otherwise its call may be repeated. The SQL is under "Correct a branch by hand" '
-        "in docs/how-to/stuck-transactions.md.\n"
+        "- Skips are lost, so repeat them. A branch that was skipped with --journal-only may be "
+        "called again: if you have corrected it by hand, keep its participant stopped until then.\n"
         "- Revoked tokens are valid again, and removed participants, URLs and secrets are back. "
         "Start a coordinator, check `trypact token list` and `trypact participant list`, and "
         "repeat these changes.\n"

@@ -110,7 +110,7 @@ def print_json(value: Any) -> None:
 
 
 def print_prose(text: str) -> None:
-    """Print paragraphs, wrapped to the terminal and at most 88 columns. Code is not wrapped."""
+    """Print paragraphs, wrapped to the terminal and at most 88 columns."""
     width = min(shutil.get_terminal_size().columns, PROSE_WIDTH_MAX)
     paragraphs = text.split("\n\n")
     click.echo("\n\n".join(fold(each, width) for each in paragraphs))

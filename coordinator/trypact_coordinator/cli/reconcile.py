@@ -48,6 +48,8 @@ _FENCE_PAGES_MAX = 100_000
 # Stands for the lost transactions whose fences show an end. They need no repair.
 _LOST_AND_COMPLETE = "LOST_AND_COMPLETE"
 _SKIPPED = "SKIPPED_BRANCH"
+_LOST_SKIP = "LOST_SKIP"
+_NO_DIFFERENCES = (_LOST_AND_COMPLETE, _SKIPPED)
 _UNREPAIRED = ("STUCK", "PENDING", "FAILED")
 _REPAIRS = {
     "LOST_OPERATIONS": "replays them with --action",
@@ -55,7 +57,8 @@ _REPAIRS = {
     "CONTRADICTION": "makes the transaction stuck, for an operator",
     "LOST_BRANCH": "adds the branch as stuck, after the decision",
     "LOST_TRANSACTION": "adds the transaction as stuck, for an operator",
-    _SKIPPED: "does nothing; check the data and set the row by hand",
+    _SKIPPED: "does nothing; an operator has skipped it",
+    _LOST_SKIP: "does nothing; repeat the skip and the correction",
     _LOST_AND_COMPLETE: "does nothing; undelivered messages are lost",
 }
 
@@ -122,7 +125,7 @@ def reconcile(
     compares again. The exit code is 6 if a difference remains, if anything was not checked, or if
     --since reaches beyond the journal's retention or begins after a loss of its history.
     LOST_AND_COMPLETE is no difference: the journal lacks the transaction, but its fences show that
-    it has ended.
+    it has ended. Neither is SKIPPED_BRANCH, a branch that an operator has skipped.
     """
     if apply and not reason.strip():
         raise click.UsageError("--apply needs --reason")
@@ -278,7 +281,7 @@ class _Run:
 
     def repairable(self) -> list[dict[str, Any]]:
         """Return the differences that need a repair."""
-        return [row for row in self.differences.values() if row["kind"] != _LOST_AND_COMPLETE]
+        return [row for row in self.differences.values() if row["kind"] not in _NO_DIFFERENCES]
 
     def unanswered(self) -> list[str]:
         """Return the participants that were not checked, although they may have Inspect."""
@@ -362,7 +365,7 @@ class _Run:
         return self._call(request, "repair", lambda response: [response])
 
     def _resolutions(self) -> Iterator[dict[str, Any]]:
-        kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _SKIPPED, _LOST_AND_COMPLETE}
+        kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _LOST_SKIP, *_NO_DIFFERENCES}
         for xid, rows in _by_xid(self.differences.values(), *kinds).items():
             lost = [
                 {"participant": row["participant"], "branch_id": row["branch_id"]}
@@ -433,6 +436,8 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
     if complete := [row for row in rows if row["kind"] == _LOST_AND_COMPLETE]:
         fences = "the fences that were read" if run.participant or run.unchecked else "the fences"
         notes.append(f"Lost by the journal, but complete in {fences}: {_count(complete)}.")
+    if skipped := [row for row in rows if row["kind"] == _SKIPPED]:
+        notes.append(f"Skipped by an operator: {_count(skipped)}.")
     notes += [f"Not checked: {name}: {why.error}" for name, why in sorted(run.unchecked.items())]
     notes += [
         f"Not checked: {name}: {count} of its branches are older than its fence or its cleanup."
@@ -475,14 +480,13 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
         fix = "Correct the causes above, or remove unused participants, and repeat the command."
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     rows = run.repairable()
-    skipped = [row for row in rows if row["kind"] == _SKIPPED]
     if unrepaired:
         cause = f"repairs that have failed, are pending or need an operator: {unrepaired}"
         fix = (
             "Correct the causes above and what `trypact tx stuck` lists, and repeat the command. "
             "If another result is harmless, add `--ignore-result ACTION`."
         )
-    elif len(rows) > len(skipped):
+    elif any(row["kind"] != _LOST_SKIP for row in rows):
         cause = f"differences in {_count(rows)}"
         fix = "Check them with `-o wide`, then add `--apply --reason TEXT`."
         if actions := sorted({row["action"] for row in rows if row["replays"]}):
@@ -498,11 +502,11 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
                 "the xids. Only then add `--apply --reason TEXT`, because these requests are "
                 "rejected afterwards, and you must complete the transactions by hand."
             )
-    elif skipped:
-        cause = f"skipped by an operator, and not complete in the fences: {_count(skipped)}"
+    elif rows:
+        cause = f"the fences have lost the skips of {_count(rows)}"
         fix = (
-            "Check that the participant's data has each correction by hand. `-o wide` lists the "
-            "branches, and `trypact tx explain XID` prints the SQL that sets their fence rows."
+            "Repeat `trypact tx skip-branch` for each LOST_SKIP that `-o wide` lists, and then "
+            "the correction by hand if the data lacks it."
         )
     elif names := ", ".join(sorted({*run.unchecked, *run.cleaned})):
         cause = f"the fence has no Inspect, or has been replaced or cleaned up since: {names}"

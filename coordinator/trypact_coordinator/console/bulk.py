@@ -8,18 +8,19 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from trypact._protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError
 from trypact_coordinator.console.model.commands import command_request
+from trypact_coordinator.message_fields import skip_outcome
 from trypact_coordinator.text import as_example
 
 _GROUPS_SHOWN = 5
 _IN_FLIGHT_MAX = 8
-# The transaction has changed since the preview.
+# The transaction has changed since the preview, or its participant has not acknowledged a skip.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
 _POLL_INTERVAL_S = 0.2
 
@@ -96,6 +97,15 @@ class Plan:
         return shown
 
 
+class Skipped(NamedTuple):
+    """The result of one skip."""
+
+    xid: str
+    branch_id: str
+    result: str
+    advice: str
+
+
 class Run:
     """The progress of a plan.
 
@@ -108,6 +118,7 @@ class Run:
         self.changed = 0
         # The coordinator's message by xid.
         self.rejected: dict[str, str] = {}
+        self.skipped: list[Skipped] = []
         # The error that has stopped the run.
         self.error: AdminApiError | None = None
         self.is_stopped = False
@@ -136,11 +147,20 @@ class Run:
         unknown = self.changed - self.succeeded - self.stuck
         return f"{self.succeeded} succeeded, {self.stuck} still stuck, {unknown} without a result"
 
+    def xids_by_advice(self) -> dict[str, list[str]]:
+        """Group the transactions with skipped branches by what is left to correct."""
+        groups: dict[str, list[str]] = {}
+        for each in self.skipped:
+            groups.setdefault(each.advice, []).append(each.xid)
+        return groups
+
     def stop(self) -> None:
         """Send no further commands. Those in flight complete."""
         self.is_stopped = True
 
-    async def execute(self, send: Send, actor: str, reason: str, rate: int) -> None:
+    async def execute(
+        self, send: Send, actor: str, reason: str, rate: int, *, journal_only: bool = False
+    ) -> None:
         """Send the commands of at most `rate` transactions per second, oldest first.
 
         Args:
@@ -148,6 +168,7 @@ class Run:
             actor: for the timelines.
             reason: for the timelines.
             rate: the limit protects the participants, which get a call for most commands.
+            journal_only: whether a skip leaves out the participant.
         """
         loop, slots = asyncio.get_running_loop(), asyncio.Semaphore(_IN_FLIGHT_MAX)
         next_at = loop.time()
@@ -158,7 +179,7 @@ class Run:
                 if self.is_stopped:
                     break
                 next_at = max(next_at + 1 / rate, loop.time())
-                task = tasks.create_task(self._change(send, xid, actor, reason))
+                task = tasks.create_task(self._change(send, xid, actor, reason, journal_only))
                 task.add_done_callback(lambda _: slots.release())
         if self.is_retry:
             await self._check_all(send)
@@ -188,10 +209,16 @@ class Run:
 
         await asyncio.gather(*(check() for _ in range(_IN_FLIGHT_MAX)))
 
-    async def _change(self, send: Send, xid: str, actor: str, reason: str) -> None:
+    async def _change(
+        self, send: Send, xid: str, actor: str, reason: str, journal_only: bool
+    ) -> None:
         try:
             for command in self.plan.commands[xid]:
-                await self._send_with_retries(send, command_request(xid, command, actor, reason))
+                request = command_request(xid, command, actor, reason, journal_only=journal_only)
+                response = await self._send_with_retries(send, request)
+                if command.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
+                    outcome = skip_outcome(response.transaction, command.branch_id)
+                    self.skipped.append(Skipped(xid, command.branch_id, *outcome))
         except AdminApiError as error:
             if error.status in _REJECTED:
                 self.rejected[xid] = str(error)
@@ -202,15 +229,14 @@ class Run:
             self.changed += 1
             self._unchecked.append(xid)
 
-    async def _send_with_retries(self, send: Send, request: Any) -> None:
-        for attempt in range(1, ATTEMPTS_MAX + 1):
+    async def _send_with_retries(self, send: Send, request: Any) -> Any:
+        for _ in range(ATTEMPTS_MAX - 1):
             try:
-                await send(request)
+                return await send(request)
             except AdminApiError as error:
-                if not error.is_transient or attempt == ATTEMPTS_MAX:
+                if not error.is_transient:
                     raise
                 await asyncio.sleep(RETRY_AFTER_S)
                 if self.is_stopped:
                     raise
-            else:
-                return
+        return await send(request)

@@ -148,10 +148,14 @@ class Draft:
         """Add an entry to the timeline. The next record contains it."""
         self.entries.append(Entry(self.now, kind, branch_id, detail=detail, number=number))
 
-    def log_command(self, kind: EntryKind, command: OperatorCommand, branch_id: str = "") -> None:
+    def log_command(
+        self, kind: EntryKind, command: OperatorCommand, branch_id: str = "", number: int = 0
+    ) -> None:
         """Add an operator's command to the timeline and the audit log, in a forced record."""
         self._audit = command.audit
-        entry = Entry(self.now, kind, branch_id, detail=command.reason, actor=command.actor)
+        entry = Entry(
+            self.now, kind, branch_id, detail=command.reason, actor=command.actor, number=number
+        )
         self.entries.append(entry)
         self.write_forced()
 
@@ -432,7 +436,7 @@ def _predecessors_done(
 
 
 def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Replace the middle of a timeline that exceeds its limit by one entry."""
+    """Replace the middle of a timeline that exceeds its limit by one entry, and its last skips."""
     if len(timeline) <= TIMELINE_ENTRIES_MAX:
         return timeline
     head = TIMELINE_ENTRIES_MAX // 2
@@ -440,5 +444,7 @@ def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
     omitted = sum(
         entry.number if entry.kind is EntryKind.OMITTED else 1 for entry in timeline[head:-tail]
     )
-    gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=omitted)
-    return (*timeline[:head], gap, *timeline[-tail:])
+    # Only these entries have the results of the skips.
+    skips = [entry for entry in timeline[head:-tail] if entry.skip_result][-tail // 2 :]
+    gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=omitted - len(skips))
+    return (*timeline[:head], *skips, gap, *timeline[-tail:])

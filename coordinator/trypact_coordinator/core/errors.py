@@ -22,6 +22,8 @@
     │   ├── TryUnsettled
     │   ├── PivotSent
     │   ├── BranchSettled
+    │   ├── CauseChanged
+    │   ├── SkipUnacknowledged
     │   ├── NothingToChange
     │   └── TransactionFrozen
     ├── Unauthenticated                 the caller needs another token
@@ -223,6 +225,12 @@ class CauseChanged(CallerError):
     """The branch is no longer stuck with the cause for which it was to be skipped."""
 
     reason = "CAUSE_CHANGED"
+
+
+class SkipUnacknowledged(CallerError):
+    """The participant has not acknowledged the skip, so the journal is unchanged."""
+
+    reason = "SKIP_UNACKNOWLEDGED"
 
 
 class NothingToChange(CallerError):

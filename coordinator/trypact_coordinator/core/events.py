@@ -257,14 +257,19 @@ class SkippedRow(msgspec.Struct, frozen=True, gc=False):
     closed: bool
     # The status before the first skip; None for the row of another action or kind.
     previous_status: FenceStatus | None
+    # Cleanup may have deleted an earlier row of the branch, so that MISSING proves nothing.
+    may_be_cleaned: bool = False
 
 
 class SkipCommand(OperatorCommand, frozen=True, gc=False):
-    """Mark a branch as settled without its participant. Allowed after the decision."""
+    """Mark a branch as settled without its last operation. Allowed after the decision."""
 
     branch_id: str
     # If set, the branch must be stuck with the cause that has this id.
     cause: str = ""
+    # Unless this is set, the runtime first has the fence close the row, and sets `row`.
+    journal_only: bool = False
+    row: SkippedRow | None = None
 
 
 Event = (

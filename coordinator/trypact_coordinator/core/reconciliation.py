@@ -41,6 +41,7 @@ from trypact_coordinator.core.transaction import (
     Kind,
     Operation,
     Role,
+    SkipResult,
     Transaction,
 )
 
@@ -65,6 +66,7 @@ class DifferenceKind(IntEnum):
     LOST_BRANCH = 4
     LOST_TRANSACTION = 5
     SKIPPED_BRANCH = 6
+    LOST_SKIP = 7
 
 
 class Replay(msgspec.Struct, frozen=True, gc=False):
@@ -114,11 +116,9 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
     if tx.doubt is Doubt.PAYLOADS_LOST or (not tx.decided and _forces_decision(tx, branch, fence)):
         needs_operator = tx.doubt in (Doubt.PAYLOADS_LOST, Doubt.CONTRADICTION)
         kind = DifferenceKind.CONTRADICTION if needs_operator else DifferenceKind.LOST_DECISION
-    # Only its row can show that the correction by hand of a skipped branch still exists.
     elif branch.state is _B.SKIPPED and not branch.stuck:
-        if _shows_correction(branch.spec.kind, fence, tx.decision):
-            return None
-        kind = DifferenceKind.SKIPPED_BRANCH
+        is_lost = _has_lost_skip(tx, branch, fence)
+        kind = DifferenceKind.LOST_SKIP if is_lost else DifferenceKind.SKIPPED_BRANCH
     # A stuck branch is not replayed, because an operator may be correcting it by hand.
     elif branch.is_contradicted or _contradicts(tx, branch, fence):
         kind = DifferenceKind.CONTRADICTION
@@ -200,9 +200,13 @@ def final_status(kind: Kind, decision: Decision) -> FenceStatus:
     return _F.CONFIRMED if kind is Kind.TCC else _F.TRIED
 
 
-def _shows_correction(kind: Kind, fence: FenceStatus, decision: Decision) -> bool:
-    final = final_status(kind, decision)
-    return fence is final or (final is _F.CANCELLED and fence in (_F.REFUSED, _F.MISSING))
+def _has_lost_skip(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
+    """Whether a row was final after its skip, and now shows that an operation is due again."""
+    if tx.skip_result(branch.spec.id) in (None, SkipResult.JOURNAL_ONLY, SkipResult.CONTRADICTED):
+        return False
+    final = final_status(branch.spec.kind, tx.decision)
+    has_nothing_to_undo = final is _F.CANCELLED and fence in (_F.REFUSED, _F.MISSING)
+    return fence is not final and not has_nothing_to_undo
 
 
 def shows_end(kind: Kind, fence: FenceStatus | None, decision: Decision) -> bool:
@@ -380,7 +384,7 @@ def has_stuck_call(tx: Transaction) -> bool:
 def pause_if_stuck(draft: Draft) -> None:
     """Stop the retries of a stuck branch, because the journal may have lost its skip.
 
-    An operator has then applied the effect by hand, and the next call would apply it again.
+    After a skip in the journal only, the next call would repeat the correction by hand.
     """
     # Even if it is paused already, because this entry changes the advice for a resume.
     if has_stuck_call(draft.tx):

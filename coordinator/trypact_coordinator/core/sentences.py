@@ -8,7 +8,7 @@ from trypact._protocol.limits import REASON_BYTES_MAX
 from trypact._protocol.text import shorten
 
 from trypact_coordinator.core.errors import AlreadyCancelled
-from trypact_coordinator.core.state_machine import operation_of_branch
+from trypact_coordinator.core.state_machine import last_operation, operation_of_branch
 from trypact_coordinator.core.transaction import (
     AnswerKind,
     Branch,
@@ -19,6 +19,7 @@ from trypact_coordinator.core.transaction import (
     EntryKind,
     Failure,
     FenceStatus,
+    SkipResult,
     Transaction,
 )
 
@@ -40,6 +41,36 @@ _DOUBTS = {
     Doubt.NO_EVIDENCE: "the journal may have lost the decision, and no fence shows one",
     Doubt.CONTRADICTION: "the journal has lost the decision, and the fences contradict each other",
     Doubt.PAYLOADS_LOST: "the journal has lost this transaction with its payloads",
+}
+_SKIP_ADVICE = {
+    SkipResult.JOURNAL_ONLY: (
+        "{call} was skipped in the journal only, so it may have taken effect, or may still do so. "
+        "If {participant} returns, repeat `trypact tx skip-branch` before you correct its data."
+    ),
+    SkipResult.NOT_APPLIED: (
+        "{call} had not taken effect, and no longer can. Correct the data of {participant} by "
+        "hand, unless that is done already."
+    ),
+    SkipResult.ALREADY_APPLIED: "{call} had already taken effect. Nothing is to be corrected.",
+    SkipResult.NOTHING_TO_UNDO: (
+        "{call} was not needed, because the branch has had no effect. Nothing is to be corrected."
+    ),
+    SkipResult.PENDING: (
+        "{call} can no longer complete, but the branch was pending, so its effect outside of the "
+        "database is not known. Look that effect up before you correct the data of {participant}."
+    ),
+    SkipResult.NOT_TRIED: (
+        "{call} had not taken effect, and no longer can. The fence also lacks the successful Try, "
+        "so look for the effect of the Try before you correct the data of {participant}."
+    ),
+    SkipResult.CONTRADICTED: (
+        "{call} was skipped, but the fence shows the other decision, another result or another "
+        "action. Compare the data of {participant} with the decision, and correct it by hand."
+    ),
+    SkipResult.NO_RECORD: (
+        "{call} can no longer run, but may have run before the fence was cleaned up or replaced. "
+        "Look for its effect before you correct the data of {participant}."
+    ),
 }
 CONCEALED = "no valid answer; `trypact tx show` names the cause, with the scope viewer"
 
@@ -140,6 +171,15 @@ def operation_name(tx: Transaction, branch: Branch) -> str:
     return operation.name.capitalize() if operation else "Call"
 
 
+def skip_advice(tx: Transaction, branch: Branch) -> str:
+    """Return the result of a branch's skip, and what is left to correct; "" without a skip."""
+    result = tx.skip_result(branch.spec.id)
+    if result is None:
+        return ""
+    call = f"{last_operation(branch.role, tx.decision).name.capitalize()} of {branch.spec.id}"
+    return _SKIP_ADVICE[result].format(call=call, participant=branch.spec.participant)
+
+
 def entry_event(entry: Entry) -> str:
     """Return what a timeline entry records: "begun", "try ok", "decided confirm" ..."""
     if entry.operation and entry.answer:
@@ -179,6 +219,8 @@ def entry_detail(tx: Transaction, entry: Entry) -> str:
             return "because the journal may have lost a skip or a pause"
         case EntryKind.INSPECTED:
             return f"the fence shows {FenceStatus(entry.number).name}"
+        case EntryKind.SKIPPED if result := entry.skip_result:
+            return f"{actor}: {entry.detail}; {result.name.lower().replace('_', ' ')}"
         case EntryKind.OMITTED:
             return f"{entry.number} entries"
     return f"{entry.actor}: {entry.detail}" if entry.actor else entry.detail

@@ -173,6 +173,13 @@ def operation_of_branch(tx: Transaction, branch: Branch) -> Operation | None:
     return next_operation(branch.role, tx.decision, branch.state)
 
 
+def last_operation(role: Role, decision: Decision) -> Operation:
+    """Return the operation after which a branch's fence row shows a decision."""
+    if decision is Decision.CANCEL:
+        return OPERATIONS[role].on_cancel or Operation.CANCEL
+    return OPERATIONS[role].on_confirm or Operation.TRY
+
+
 @cache
 def settles_without_call(
     role: Role, on: DeliverOn, decision: Decision, state: BranchState

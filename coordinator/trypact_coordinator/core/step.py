@@ -12,14 +12,11 @@ from trypact._protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX, RECEIPTS_MA
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core import runs
 from trypact_coordinator.core.answers import answered, reported
-from trypact_coordinator.core.causes import branch_cause_id
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,
-    BranchSettled,
-    CauseChanged,
     InvalidArgument,
     LimitExceeded,
     NotDecided,
@@ -63,6 +60,7 @@ from trypact_coordinator.core.reconciliation import (
     skip_lost_branches,
 )
 from trypact_coordinator.core.sentences import already_cancelled, both_sides, with_state
+from trypact_coordinator.core.skips import skip_command
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.topics import as_submitted, expansion_of, not_yet_admitted
@@ -480,25 +478,6 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
             raise InvalidArgument("branch_ids", f"omits {branch_id!r}", allowed)
 
 
-def _skip_command(draft: Draft, event: SkipCommand) -> None:
-    index, branch = draft.find(event.branch_id)
-    can_be_skipped = branch.is_contradicted or branch.state not in SETTLED
-    if event.cause and can_be_skipped and branch_cause_id(draft.tx, branch) != event.cause:
-        raise CauseChanged
-    if branch.is_contradicted:
-        # The only change of a settled branch: the operator has corrected its effect by hand.
-        draft.update_branch(index, state=BranchState.SKIPPED, stuck=False)
-    elif branch.state is BranchState.SKIPPED:
-        raise NothingToChange
-    elif not draft.tx.decided:
-        raise NotDecided
-    elif branch.state in SETTLED:
-        raise BranchSettled
-    else:
-        draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
-    draft.log_command(EntryKind.SKIPPED, event, event.branch_id)
-
-
 _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Answered: answered,
     Reported: reported,
@@ -516,7 +495,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     PauseCommand: _pause_command,
     ResumeCommand: _resume_command,
     DecideCommand: _decide_command,
-    SkipCommand: _skip_command,
+    SkipCommand: skip_command,
 }
 
 # Events with a caller. The caller gets an error if the state does not allow them.

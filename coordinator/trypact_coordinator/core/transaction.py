@@ -125,6 +125,19 @@ class FenceStatus(IntEnum):
     MISSING = 10
 
 
+class SkipResult(IntEnum):
+    """What a fence showed at a skip. admin.proto has the same numbers, and describes each."""
+
+    JOURNAL_ONLY = 1
+    NOT_APPLIED = 2
+    ALREADY_APPLIED = 3
+    NOTHING_TO_UNDO = 4
+    PENDING = 5
+    NOT_TRIED = 6
+    CONTRADICTED = 7
+    NO_RECORD = 8
+
+
 class Doubt(IntEnum):
     """What the fences show of an undecided transaction whose decision the journal may have lost."""
 
@@ -367,8 +380,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     # The operator of a command, or the joined service that registered a branch.
     actor: str = ""
     # Milliseconds for RETRY and DEADLINE_SHORTENED, the epoch for RECOVERED, entries for OMITTED,
-    # the FenceStatus for INSPECTED.
+    # the FenceStatus for INSPECTED, the SkipResult for SKIPPED.
     number: int = 0
+
+    @property
+    def skip_result(self) -> SkipResult | None:
+        """The result of a skip. Release 0.4 skipped only in the journal, and stored 0."""
+        is_skip = self.kind is EntryKind.SKIPPED
+        return SkipResult(self.number or SkipResult.JOURNAL_ONLY) if is_skip else None
 
 
 class CancelCause(IntEnum):
@@ -542,6 +561,13 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         for branch in self.branches:
             if branch.spec.id == branch_id:
                 return branch
+        return None
+
+    def skip_result(self, branch_id: str) -> SkipResult | None:
+        """Return the result of a branch's last skip; None if the timeline has none."""
+        for entry in reversed(self.timeline):
+            if entry.branch_id == branch_id and entry.skip_result:
+                return entry.skip_result
         return None
 
 

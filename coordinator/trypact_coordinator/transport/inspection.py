@@ -17,7 +17,7 @@ from trypact._protocol.text import is_database_name
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Retry, SkippedRow, Unknown
-from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind, Operation
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
 from trypact_coordinator.transport import http_wire, wire
 
@@ -30,15 +30,6 @@ _STATUSES: dict[str, FenceStatus] = {
     status.name: status for status in FenceStatus if status is not FenceStatus.MISSING
 }
 _DELIVERY_STATUSES = (FenceStatus.DELIVER_PENDING, FenceStatus.DELIVERED)
-# The rows that a skip may leave unchanged. None stands for the row of another action.
-_ENDED = {None, FenceStatus.REFUSED, FenceStatus.CONFIRMED, FenceStatus.CANCELLED}
-_EXCLUDING = {
-    Operation.TRY: _ENDED
-    | {FenceStatus.TRIED, FenceStatus.CONFIRM_PENDING, FenceStatus.CANCEL_PENDING},
-    Operation.CONFIRM: _ENDED | {FenceStatus.CANCEL_PENDING},
-    Operation.CANCEL: _ENDED | {FenceStatus.CONFIRM_PENDING},
-    Operation.DELIVER: _ENDED | {FenceStatus.DELIVERED},
-}
 _NO_CLEANUP = "the answer to an Inspect with `cleanup` lacks `expired_until_us`"
 _NO_SKIP = "its library or its SQL routines are too old to close a fence row"
 
@@ -231,8 +222,6 @@ def _with_skip(
     previous = statuses.get(skip.previous_status)
     if previous is None and (skip.closed or skip.previous_status):
         return wire.invalid_answer("the skip has an invalid previous_status")
-    if not skip.closed and previous not in _EXCLUDING[query.skip.operation]:
-        return wire.invalid_answer("the skip has left a row with which the operation can still run")
     return replace(page, skip=SkippedRow(skip.closed, previous))
 
 

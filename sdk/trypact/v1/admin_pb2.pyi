@@ -72,6 +72,52 @@ TRANSACTION_MARK_SCHEDULED: TransactionMark.ValueType  # 8
 """It is settled, and only waits for the end of the delay of its deliveries."""
 Global___TransactionMark: _TypeAlias = TransactionMark  # noqa: Y015
 
+class _SkipResult:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SkipResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SkipResult.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SKIP_RESULT_UNSPECIFIED: _SkipResult.ValueType  # 0
+    SKIP_RESULT_JOURNAL_ONLY: _SkipResult.ValueType  # 1
+    """The participant was not called, so the operation may have taken effect, or may still do so."""
+    SKIP_RESULT_NOT_APPLIED: _SkipResult.ValueType  # 2
+    """The operation had not taken effect, and no longer can."""
+    SKIP_RESULT_ALREADY_APPLIED: _SkipResult.ValueType  # 3
+    """The operation had taken effect, so nothing is to be corrected."""
+    SKIP_RESULT_NOTHING_TO_UNDO: _SkipResult.ValueType  # 4
+    """The branch has had no effect and needs none, as with the Cancel of a Try that never ran."""
+    SKIP_RESULT_PENDING: _SkipResult.ValueType  # 5
+    """An operation had begun, and its effect outside of the database is not known."""
+    SKIP_RESULT_NOT_TRIED: _SkipResult.ValueType  # 6
+    """As NOT_APPLIED, but the fence also lacks the successful Try."""
+    SKIP_RESULT_CONTRADICTED: _SkipResult.ValueType  # 7
+    """The fence shows the other decision, another result or another action."""
+    SKIP_RESULT_NO_RECORD: _SkipResult.ValueType  # 8
+    """The row was missing, but the fence was cleaned up or replaced since the transaction began."""
+
+class SkipResult(_SkipResult, metaclass=_SkipResultEnumTypeWrapper):
+    """What the fence showed of a branch's last operation when an operator skipped the branch."""
+
+SKIP_RESULT_UNSPECIFIED: SkipResult.ValueType  # 0
+SKIP_RESULT_JOURNAL_ONLY: SkipResult.ValueType  # 1
+"""The participant was not called, so the operation may have taken effect, or may still do so."""
+SKIP_RESULT_NOT_APPLIED: SkipResult.ValueType  # 2
+"""The operation had not taken effect, and no longer can."""
+SKIP_RESULT_ALREADY_APPLIED: SkipResult.ValueType  # 3
+"""The operation had taken effect, so nothing is to be corrected."""
+SKIP_RESULT_NOTHING_TO_UNDO: SkipResult.ValueType  # 4
+"""The branch has had no effect and needs none, as with the Cancel of a Try that never ran."""
+SKIP_RESULT_PENDING: SkipResult.ValueType  # 5
+"""An operation had begun, and its effect outside of the database is not known."""
+SKIP_RESULT_NOT_TRIED: SkipResult.ValueType  # 6
+"""As NOT_APPLIED, but the fence also lacks the successful Try."""
+SKIP_RESULT_CONTRADICTED: SkipResult.ValueType  # 7
+"""The fence shows the other decision, another result or another action."""
+SKIP_RESULT_NO_RECORD: SkipResult.ValueType  # 8
+"""The row was missing, but the fence was cleaned up or replaced since the transaction began."""
+Global___SkipResult: _TypeAlias = SkipResult  # noqa: Y015
+
 class _AnswerKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -265,8 +311,10 @@ class _DifferenceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Differ
     DIFFERENCE_KIND_LOST_TRANSACTION: _DifferenceKind.ValueType  # 5
     """The journal lacks the transaction."""
     DIFFERENCE_KIND_SKIPPED_BRANCH: _DifferenceKind.ValueType  # 6
-    """An operator has skipped the branch, and its row does not show the decision. The correction by
-    hand may be missing. RepairTransaction does not change it.
+    """An operator has skipped the branch. It needs no repair."""
+    DIFFERENCE_KIND_LOST_SKIP: _DifferenceKind.ValueType  # 7
+    """The row was final after a skip, and no longer is, so the correction by hand may be lost too.
+    SkipBranch closes the row again; RepairTransaction does not change it.
     """
 
 class DifferenceKind(_DifferenceKind, metaclass=_DifferenceKindEnumTypeWrapper):
@@ -284,8 +332,10 @@ DIFFERENCE_KIND_LOST_BRANCH: DifferenceKind.ValueType  # 4
 DIFFERENCE_KIND_LOST_TRANSACTION: DifferenceKind.ValueType  # 5
 """The journal lacks the transaction."""
 DIFFERENCE_KIND_SKIPPED_BRANCH: DifferenceKind.ValueType  # 6
-"""An operator has skipped the branch, and its row does not show the decision. The correction by
-hand may be missing. RepairTransaction does not change it.
+"""An operator has skipped the branch. It needs no repair."""
+DIFFERENCE_KIND_LOST_SKIP: DifferenceKind.ValueType  # 7
+"""The row was final after a skip, and no longer is, so the correction by hand may be lost too.
+SkipBranch closes the row again; RepairTransaction does not change it.
 """
 Global___DifferenceKind: _TypeAlias = DifferenceKind  # noqa: Y015
 
@@ -622,6 +672,8 @@ class BranchDetail(_message.Message):
     FENCE_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     SHARE_RESULT_FIELD_NUMBER: _builtins.int
+    SKIP_RESULT_FIELD_NUMBER: _builtins.int
+    SKIP_ADVICE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
     action: _builtins.str
@@ -651,6 +703,12 @@ class BranchDetail(_message.Message):
     """The database that its participant has chosen, if that has several."""
     share_result: _builtins.bool
     """Whether the branches that name this one in `after` receive its result."""
+    skip_result: Global___SkipResult.ValueType
+    """Of an operator's last skip; unspecified without one, and from coordinators before 0.5. The
+    state is not SKIPPED if the operation succeeded during the skip.
+    """
+    skip_advice: _builtins.str
+    """Describes `skip_result`, and what is left to correct by hand."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""
@@ -686,10 +744,12 @@ class BranchDetail(_message.Message):
         fence: _participant_pb2.FenceStatus.ValueType = ...,
         database: _builtins.str = ...,
         share_result: _builtins.bool = ...,
+        skip_result: Global___SkipResult.ValueType = ...,
+        skip_advice: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "skip_advice", b"skip_advice", "skip_result", b"skip_result", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -710,6 +770,7 @@ class TimelineEntry(_message.Message):
     ANSWER_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    SKIP_RESULT_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     """What happened: "begun", "try ok", "decided confirm", "confirm unknown" ..."""
     branch_id: _builtins.str
@@ -721,6 +782,8 @@ class TimelineEntry(_message.Message):
     failure: _transaction_pb2.Failure.ValueType
     actor: _builtins.str
     """The operator of a command, or the token that began, joined or cancelled the transaction."""
+    skip_result: Global___SkipResult.ValueType
+    """For SKIPPED."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -735,10 +798,11 @@ class TimelineEntry(_message.Message):
         answer: Global___AnswerKind.ValueType = ...,
         failure: _transaction_pb2.Failure.ValueType = ...,
         actor: _builtins.str = ...,
+        skip_result: Global___SkipResult.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "answer", b"answer", "at", b"at", "branch_id", b"branch_id", "detail", b"detail", "event", b"event", "failure", b"failure", "kind", b"kind", "operation", b"operation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "answer", b"answer", "at", b"at", "branch_id", b"branch_id", "detail", b"detail", "event", b"event", "failure", b"failure", "kind", b"kind", "operation", b"operation", "skip_result", b"skip_result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1529,12 +1593,17 @@ class SkipBranchRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    JOURNAL_ONLY_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     reason: _builtins.str
     actor: _builtins.str
     cause: _builtins.str
     """If set, the request is rejected with CAUSE_CHANGED unless the branch is stuck with this cause."""
+    journal_only: _builtins.bool
+    """Does not call the participant. Otherwise the request fails with SKIP_UNACKNOWLEDGED if the
+    participant is unreachable or too old.
+    """
     def __init__(
         self,
         *,
@@ -1543,10 +1612,11 @@ class SkipBranchRequest(_message.Message):
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
         cause: _builtins.str = ...,
+        journal_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_id", b"branch_id", "cause", b"cause", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_id", b"branch_id", "cause", b"cause", "journal_only", b"journal_only", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,7 +52,10 @@ class AdminServiceStub:
     DecideTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DecideTransactionRequest, _admin_pb2.DecideTransactionResponse]
     """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]
-    """Marks a branch as SKIPPED. Allowed only after the decision."""
+    """Has the participant close a branch's fence row without running a handler, and then marks the
+    branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s for
+    the participant. `BranchDetail.skip_result` has the result.
+    """
     ListCoordinators: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]
     """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]
@@ -100,7 +103,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     DecideTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.DecideTransactionRequest, _admin_pb2.DecideTransactionResponse]  # type: ignore[assignment]
     """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _aio.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]  # type: ignore[assignment]
-    """Marks a branch as SKIPPED. Allowed only after the decision."""
+    """Has the participant close a branch's fence row without running a handler, and then marks the
+    branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s for
+    the participant. `BranchDetail.skip_result` has the result.
+    """
     ListCoordinators: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]  # type: ignore[assignment]
     """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]  # type: ignore[assignment]
@@ -205,7 +211,10 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SkipBranchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SkipBranchResponse, _abc.Awaitable[_admin_pb2.SkipBranchResponse]]:
-        """Marks a branch as SKIPPED. Allowed only after the decision."""
+        """Has the participant close a branch's fence row without running a handler, and then marks the
+        branch as SKIPPED. Allowed only after the decision. It can be repeated, and waits up to 20 s for
+        the participant. `BranchDetail.skip_result` has the result.
+        """
 
     @_abc_1.abstractmethod
     def ListCoordinators(

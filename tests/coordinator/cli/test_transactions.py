@@ -157,7 +157,8 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     [view] = json.loads(skipped.out)
     assert view["summary"]["state"] == "CONFIRMED"
     [entry] = [entry for entry in view["timeline"] if entry["kind"] == "SKIPPED"]
-    assert (entry["actor"], entry["detail"]) == ("ann", "ann: booked by hand")
+    assert (entry["actor"], entry["detail"]) == ("ann", "ann: booked by hand; not applied")
+    assert entry["skip_result"] == "NOT_APPLIED"
 
     partly = await run(
         "tx", "cancel", "-", "--reason", "abandoned", "-o", "ids",
@@ -265,7 +266,9 @@ async def test_participant_remove_requires_no_live_instance_and_no_open_transact
         registry_pb2.DeregisterRequest(participant="coupon", instance="coupon-1")
     )
     is_open = await run("participant", "remove", "coupon", server=server)
-    skip = admin_pb2.SkipBranchRequest(xid="open", branch_id="stuck", reason="test")
+    skip = admin_pb2.SkipBranchRequest(
+        xid="open", branch_id="stuck", reason="test", journal_only=True
+    )
     await harness.admin.SkipBranch(skip)
     removed = await run("participant", "remove", "coupon", server=server)
     unknown = await run("participant", "remove", "coupon", server=server)

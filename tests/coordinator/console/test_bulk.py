@@ -18,6 +18,7 @@ from trypact_coordinator.console import bulk
 from trypact_coordinator.console.pages import audit
 from trypact_coordinator.console.pages import bulk as bulk_pages
 from trypact_coordinator.core.transaction import BranchState
+from trypact_coordinator.message_fields import skip_outcome
 
 from tests.support.cli import run
 from tests.support.console import Browser, form_token_of, sign_in, text_of
@@ -81,6 +82,7 @@ async def test_bulk_skip_changes_only_previewed_transactions_whose_cause_is_unch
     page = await result_of(browser, await send(browser, preview))
 
     assert "Finished: 2 changed, 1 rejected, 0 remaining." in page
+    assert "2 transactions Confirm of money had not taken effect" in page
     assert "changing The branch is no longer stuck with the cause" in page
     assert await skipped(harness, "a", "b", "changing", "later", "other") == ["a", "b"]
     assert "ada: ticket 7" in await browser.open("/transaction?xid=a")
@@ -169,6 +171,37 @@ async def test_bulk_commands_are_not_offered_to_a_viewer(
     for address in ("/", "/transactions"):
         assert "/bulk" not in (await browser.client.get(address)).text
     assert "lacks the scope operator" in await browser.open("/bulk?command=pause", 403)
+
+
+async def test_skip_needs_journal_only_until_the_participant_is_upgraded(
+    harness: Harness, browser: Browser
+) -> None:
+    await make_stuck(harness, "money", "closed", "a", "b", "c")
+    server, upgraded = harness.server.address, harness.participant.skip
+    harness.participant.skip = None
+    single = ("tx", "skip-branch", "a", "money", "--reason", "r")
+    bulk = ("tx", "bulk", "skip-branch", "b", "--reason", "r", "--yes")
+
+    for xid, command in (("a", single), ("b", bulk)):
+        rejected = await run(*command, server=server)
+        assert (rejected.code > 0, await skipped(harness, xid)) == (True, [])
+        assert "too old to close a fence row" in rejected.err
+        assert "--journal-only" in rejected.err
+        done = await run(*command, "--journal-only", server=server)
+        assert (done.code, "JOURNAL_ONLY" in done.out) == (0, True)
+    preview = (await browser.client.get("/bulk?command=skip-branch&xid=c")).text
+    page = await result_of(browser, await send(browser, preview, journal_only="1"))
+    assert "Confirm of money was skipped in the journal only" in page
+
+    harness.participant.skip = upgraded
+    assert "Confirm of money had not taken effect" in (await run(*single, server=server)).out
+    assert "NOT_APPLIED" in (await run("audit", "list", "-o", "json", server=server)).out
+
+
+def test_skip_has_no_result_when_the_coordinator_reports_none() -> None:
+    old = admin_pb2.TransactionDetail(branches=[{"id": "money", "state": "BRANCH_STATE_SKIPPED"}])
+
+    assert skip_outcome(old, "money")[0] == "NOT_REPORTED"
 
 
 async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: Harness) -> None:

@@ -26,6 +26,19 @@ async def test_skip_branch_settles_a_stuck_transaction(browser: Browser, stuck: 
     assert "is not possible" in await browser.open(SKIP, 409)
 
 
+async def test_skip_form_offers_the_journal_only_when_the_participant_is_too_old(
+    harness: Harness, browser: Browser, stuck: str
+) -> None:
+    harness.participant.skip = None
+
+    rejected = await browser.submit(SKIP, reason="r")
+    done = await browser.submit(SKIP, reason="r", journal_only="1")
+
+    assert "too old to close a fence row" in rejected.text
+    assert 'name="journal_only"' in rejected.text
+    assert "skipped in the journal only" in await browser.open(done.headers["location"])
+
+
 async def test_link_reports_no_command_that_has_not_run(browser: Browser, stuck: str) -> None:
     for name in ("retry", "pause", "resume", "cancel", "skip-branch"):
         page = await browser.client.get(f"/transaction?xid={quote(stuck, safe='')}&done={name}")

@@ -24,6 +24,7 @@ from trypact_coordinator.core.transaction import (
     Failure,
     Kind,
     Operation,
+    SkipResult,
 )
 
 from tests.coordinator.server.scenario import Scenario
@@ -38,6 +39,7 @@ CREDIT = BranchSpec("Sell/credit", Kind.TCC, "balance.credit")
         (AnswerKind, admin_pb2.AnswerKind, "ANSWER_KIND_"),
         (EntryKind, admin_pb2.EntryKind, "ENTRY_KIND_"),
         (CancelCause, admin_pb2.CancelCause, "CANCEL_CAUSE_"),
+        (SkipResult, admin_pb2.SkipResult, "SKIP_RESULT_"),
     ],
 )
 def test_enum_has_the_numbers_of_the_wire(enum: type[IntEnum], wire: Any, prefix: str) -> None:

@@ -392,7 +392,9 @@ async def test_operator_can_decide_and_skip_but_not_reverse(shop: ScriptedCoordi
         await shop.coordinator.operators.run_command(
             "x", DecideCommand("ann", "why", Decision.CONFIRM, ("stock",))
         )
-    await shop.coordinator.operators.run_command("x", SkipCommand("ann", "done by hand", "stock"))
+    await shop.coordinator.operators.run_command(
+        "x", SkipCommand("ann", "done by hand", "stock", journal_only=True)
+    )
     tx = await run
     assert tx.state is State.CANCELLED
     assert tx.branches[0].state is BranchState.SKIPPED

@@ -373,7 +373,7 @@ def test_explain_lists_skipped_branch() -> None:
     text = scenario.explain_after(1)
 
     assert "The outcome is final, but 1 branch was skipped by an operator." in text
-    assert "Skipped by an operator, without the participant's confirmation: stock." in text
+    assert "Confirm of stock was skipped in the journal only" in text
 
 
 def test_explain_reports_journal_that_accepts_no_writes() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
 from trypact.testing._crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
@@ -115,6 +116,7 @@ class Chaos:
                 for branch in tx.branches:
                     if tx.decided and branch.state not in SETTLED:
                         xid, command = tx.xid, SkipCommand(**operator, branch_id=branch.spec.id)
+            command = replace(command, journal_only=self.run.rng.random() < 0.3)
         if isinstance(command, DecideCommand) and decision is Decision.CANCEL:
             self.run.may_cancel(xid)
         await self._send_command(xid, command)

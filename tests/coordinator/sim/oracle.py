@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from trypact_coordinator.core.dependencies import descendants
 from trypact_coordinator.core.policy import MILLISECOND, deadline
 from trypact_coordinator.core.sentences import cancel_reason
+from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
@@ -28,6 +29,7 @@ from trypact_coordinator.core.transaction import (
     Kind,
     Operation,
     Role,
+    SkipResult,
     State,
     Transaction,
 )
@@ -110,6 +112,8 @@ class Oracle:
         branch = tx.branch(branch_id)
         self.check(branch is not None, "records first", f"{key} is not in the journal")
         assert branch is not None
+        is_open = tx.skip_result(branch_id) in (None, SkipResult.JOURNAL_ONLY)
+        self.check(is_open, "skip", f"{operation.name} of {key} after its skip")
         unsettled_call = branch.state in (BranchState.UNDELIVERED, BranchState.SKIPPED)
         late = xid in self.closed and not unsettled_call
         self.check(not late, "closed", f"{operation.name} of {key} after it was reported closed")
@@ -212,6 +216,13 @@ class Oracle:
             for old in before.branches:
                 new = tx.branch(old.spec.id)
                 kept = new is not None and (old.state not in SETTLED or new.state is old.state)
+                # The refusal of a closed row can settle a branch before its skip is recorded.
+                if new and old.state in (
+                    BranchState.REFUSED,
+                    BranchState.UNDELIVERED,
+                    BranchState.NOT_NEEDED,
+                ):
+                    kept = kept or new.state is BranchState.SKIPPED
                 self.check(kept, "I3", f"{tx.xid}/{old.spec.id} left {old.state.name}")
         self._check_budgets(tx)
         self._check_deadline(tx)
@@ -374,8 +385,19 @@ class Oracle:
         for sent, to in reached.items():
             self.check(to == sorted(subscribers), "topic", f"{tx.xid}/{sent} went to {to}")
 
+    def _check_skips(self, tx: Transaction) -> None:
+        """Check that each skip has reported truthfully whether an effect is left to correct."""
+        for branch in tx.branches:
+            key, result = (tx.xid, branch.spec.id), tx.skip_result(branch.spec.id)
+            operation = last_operation(branch.role, tx.decision)
+            due = self.effects[key, Operation.TRY] if operation is Operation.CANCEL else 1
+            is_done = self.effects[key, operation] == due
+            untrue = SkipResult.NOT_APPLIED if is_done else SkipResult.ALREADY_APPLIED
+            self.check(result is not untrue, "skip", f"{key} was reported as {untrue.name}")
+
     def check_at_rest(self, tx: Transaction) -> None:
         """Check I2 and L2 for a closed transaction."""
+        self._check_skips(tx)
         if any(b.state is BranchState.SKIPPED for b in tx.branches):
             return
         for branch in tx.branches:

@@ -8,10 +8,10 @@ import trypact
 from trypact import _call as sdk
 from trypact.fence import _rules as rules
 from trypact.fence._rules import Claim, Key, Outcome, Row, Status
-from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, SkippedRow
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, Operation
-from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
+from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Skip
 
 from tests.coordinator.sim.oracle import Oracle
 
@@ -74,7 +74,8 @@ class Site:
         if outcome is None:
             outcome = rules.outcome_of_handler(claim, self._run_handler(key, call))
         answer = self._commit(key, outcome)
-        if call.operation in (Operation.CONFIRM, Operation.CANCEL) and answer != Ok():
+        is_refused = answer != Ok() and not (row and row.skipped_from)
+        if call.operation in (Operation.CONFIRM, Operation.CANCEL) and is_refused:
             self.oracle.on_refused_decision(key, call.operation, row)
         return answer
 
@@ -97,12 +98,13 @@ class Site:
 
     def inspect(self, query: FenceQuery) -> FencePage:
         """Return the rows of the query's branches, or else all rows."""
+        skip = query.skip and skip_row(self.fence, query.branches[0], query.skip)
         rows = tuple(
             FenceRow(*key, row.action, Kind[row.kind.upper()], FenceStatus[row.status], 0)
             for key, row in self.fence.items()
             if key in query.branches or not query.branches
         )
-        return FencePage(rows, self.oracle.store.now_us())
+        return FencePage(rows, self.oracle.store.now_us(), skip=skip)
 
     def _commit(self, key: Key, outcome: Outcome) -> Answer:
         """Update the fence row, and return the answer as the coordinator receives it."""
@@ -185,6 +187,14 @@ class Site:
             self.oracle.reservation_ends_at[key] = self.oracle.store.now_us() + held_us
         result = self.oracle.first_results[key] = f"{self.name}-{len(self.taken)}".encode()
         return result
+
+
+def skip_row(fence: dict[Key, Row], key: Key, skip: Skip) -> SkippedRow:
+    """Apply the SDK's rule for a skip to a fence."""
+    kind, operation = trypact.Kind[skip.kind.name], trypact.Operation[skip.operation.name]
+    call = sdk.IncomingCall(*key, skip.action, kind, operation)
+    (closed, previous), fence[key] = rules.skip(Claim(call, fence.get(key)))
+    return SkippedRow(closed, FenceStatus[previous] if previous else None)
 
 
 def _plan_of(call: Call) -> tuple[int, str]:

@@ -25,7 +25,8 @@ async def reconcile(run: Simulation) -> Counter[Outcome]:
     found: list[Difference] = [*(await comparer.from_journal(Query(), "", ())).differences]
     for name in run.sites:
         found += (await comparer.from_fence(name, 0, "")).differences
-    found = [each for each in found if each.kind is not DifferenceKind.SKIPPED_BRANCH]
+    skips = (DifferenceKind.SKIPPED_BRANCH, DifferenceKind.LOST_SKIP)
+    found = [each for each in found if each.kind not in skips]
     outcomes: Counter[Outcome] = Counter()
 
     def repairer_of(xid: str) -> Repairer:

@@ -21,7 +21,15 @@ from trypact_coordinator.core.errors import (
     TryUnsettled,
     XidConflict,
 )
-from trypact_coordinator.core.events import CommitRequested, Ok, Refused, ResumeCommand
+from trypact_coordinator.core.events import (
+    CommitRequested,
+    Ok,
+    OperatorCommand,
+    Refused,
+    ResumeCommand,
+    SkipCommand,
+)
+from trypact_coordinator.core.skips import is_skip_unrecorded
 from trypact_coordinator.core.transaction import (
     SETTLED,
     BranchState,
@@ -361,7 +369,7 @@ class Simulation:
         started_at = self.loop.now_us
         while True:
             await asyncio.sleep(0.1)
-            await self._resume_paused()
+            await self._follow_advice()
             waited_us = self.loop.now_us - started_at
             open_xids = [tx.xid for tx in self.rows() if self._is_open(tx)]
             blocked = {xid for xid in open_xids if self._is_stuck_on_poisoned_site(xid)}
@@ -404,12 +412,18 @@ class Simulation:
     def _job_of(self, client: Any, clients: list[Any]) -> Job:
         return self.jobs[clients.index(client)]
 
-    async def _resume_paused(self) -> None:
+    async def _follow_advice(self) -> None:
+        """Resume the paused transactions, and repeat the skips that only a fence has recorded."""
         for tx in self.rows():
+            commands: list[OperatorCommand] = [
+                SkipCommand("ops", "repeated", branch.spec.id)
+                for branch in filter(is_skip_unrecorded, tx.branches)
+            ]
             if tx.paused:
+                commands.append(ResumeCommand(actor="ops", reason="faults ended"))
+            for act in commands:
                 try:
                     process = self.process()
-                    act = ResumeCommand(actor="ops", reason="faults ended")
                     await process.call(process.coordinator.operators.run_command(tx.xid, act))
                 except (CoordinatorCrashed, CoordinatorError) as error:
                     self.note(f"operator: {type(error).__name__}")

@@ -6,11 +6,18 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
+from trypact._protocol.limits import SKIP_WAIT_MS
 from trypact.testing._crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact.testing._environment import SETTINGS
 from trypact.v1 import admin_pb2
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import AlreadyCancelled, AlreadyConfirmed
+from trypact_coordinator.core.errors import (
+    AlreadyCancelled,
+    AlreadyConfirmed,
+    CauseChanged,
+    NotDecided,
+    SkipUnacknowledged,
+)
 from trypact_coordinator.core.events import (
     Answer,
     DecideCommand,
@@ -21,6 +28,7 @@ from trypact_coordinator.core.events import (
     ResumeCommand,
     RetryCommand,
     SkipCommand,
+    SkippedRow,
     Unknown,
 )
 from trypact_coordinator.core.policy import Policy
@@ -35,6 +43,7 @@ from trypact_coordinator.core.transaction import (
     FenceStatus,
     Kind,
     Operation,
+    SkipResult,
     Spec,
     Transaction,
 )
@@ -67,6 +76,10 @@ class Site:
         self.messages: set[str] = set()
         self.errors: dict[str, Unknown] = {}
         self.cleaned_until = 0
+        # With several databases, the last one has all rows.
+        self.databases: tuple[str, ...] = ()
+        # The database of each skip that has closed a row.
+        self.skips: list[str] = []
         self.hung: set[str] = set()
         self.calls: list[str] = []
         # By branch id; the default is OK.
@@ -74,14 +87,14 @@ class Site:
         for name in "ab":
             self.store.put(Instance(name, "1", name, (("do", (Kind.SAGA, Kind.MESSAGE)),), T0))
 
-    async def start(self) -> None:
+    async def start(self, **policy: int) -> None:
         settings = replace(SETTINGS, reconcile_every_ms=RuntimeSettings().reconcile_every_ms)
         self.process = CrashableCoordinator(
             "c",
             self.loop,
             CrashableJournal(self.store),
             dict.fromkeys("ab", self._answer),
-            Policy(),
+            Policy(**policy),
             settings,
             lambda line: None,
             inspectors=dict.fromkeys("ab", self._inspect),
@@ -100,13 +113,27 @@ class Site:
         name = query.participant
         if name in self.hung:
             await asyncio.Event().wait()
+        if self.databases and query.database != self.databases[-1]:
+            return FencePage((), T0, databases=None if query.database else self.databases)
+        skip = None
+        if query.skip:
+            (key,) = query.branches
+            self.skips.append(query.database)
+            self.answers[key[1]] = Refused("BRANCH_SKIPPED: the fence refused it")
+            skip = SkippedRow(True, self.rows.get(key, F.MISSING))
         kinds = dict.fromkeys(self.messages, Kind.MESSAGE)
         rows = tuple(
             FenceRow(*key, f"{name}.do", kinds.get(key[1], Kind.SAGA), status, T0)
             for key, status in self.rows.items()
             if key[1][0] == name and (key in query.branches or not query.branches)
         )
-        return self.errors.get(name) or FencePage(rows, self.store.now_us(), self.cleaned_until)
+        return self.errors.get(name) or FencePage(
+            rows, self.store.now_us(), self.cleaned_until, skip=skip
+        )
+
+    async def skip(self, branch_id: str, cause: str = "") -> SkipResult | None:
+        command = SkipCommand("ada", "test", branch_id, cause)
+        return (await self.coordinator.operators.run_command("x", command)).skip_result(branch_id)
 
     async def execute(self, xid: str) -> None:
         await self.coordinator.initiators.execute(
@@ -238,7 +265,7 @@ async def test_contradiction_stays_stuck_after_the_decision_of_an_operator(site:
     tx = await site.coordinator.operators.run_command("x", confirm)
 
     assert stuck_reason(tx).endswith(": a is CONFIRMED in the journal and CANCELLED at a")
-    skip = SkipCommand("ada", "booked by hand", "a")
+    skip = SkipCommand("ada", "booked by hand", "a", journal_only=True)
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
 
 
@@ -351,10 +378,79 @@ async def stick_message(site: Site) -> None:
 
 
 @on_virtual_time
+async def test_skip_reaches_no_fence_before_the_decision(site: Site) -> None:
+    await site.coordinator.initiators.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+    await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
+
+    with pytest.raises(NotDecided):
+        await site.skip("a")
+
+    assert site.skips == []
+
+
+@on_virtual_time
+async def test_skip_reaches_no_fence_when_its_cause_has_changed(site: Site) -> None:
+    await stick_message(site)
+
+    with pytest.raises(CauseChanged):
+        await site.skip("b", cause="another")
+
+    assert site.skips == []
+
+
+@on_virtual_time
+async def test_advice_is_to_repeat_a_skip_whose_answer_was_lost(site: Site) -> None:
+    await stick_message(site)
+    before = await site.after(0)
+    site.errors["b"] = Unknown("no answer", Failure.TIMED_OUT)
+
+    with pytest.raises(SkipUnacknowledged, match="may have closed the fence row"):
+        await site.skip("b")
+
+    assert await site.after(0) == before
+    assert "skip-branch x b --reason ...` again" in explain(await site.after(100), T0)
+    site.errors.clear()
+    assert await site.skip("b") is SkipResult.NOT_APPLIED
+
+
+@on_virtual_time
+async def test_skip_ends_at_its_limit_when_calls_have_a_longer_timeout(site: Site) -> None:
+    await stick_message(site)
+    site.process.crash("for another policy")
+    await site.start(call_timeout_ms=2 * SKIP_WAIT_MS)
+    site.hung.add("b")
+
+    with pytest.raises(SkipUnacknowledged, match=f"no answer within {SKIP_WAIT_MS} ms"):
+        await site.skip("b")
+
+
+@on_virtual_time
+async def test_skip_finds_the_database_that_the_journal_lacks(site: Site) -> None:
+    await stick_message(site)
+    site.databases = ("acme", "zenith")
+
+    with pytest.raises(SkipUnacknowledged, match="has chosen no database"):
+        await site.skip("b")
+    site.rows["x", "b"] = F.DELIVER_PENDING
+
+    assert (await site.skip("b"), site.skips) == (SkipResult.PENDING, ["zenith"])
+
+
+@on_virtual_time
+async def test_skip_reports_no_record_when_cleanup_may_have_deleted_the_row(site: Site) -> None:
+    await stick_message(site)
+    site.cleaned_until = site.store.now_us()
+
+    assert await site.skip("b") is SkipResult.NO_RECORD
+
+
+@on_virtual_time
 async def test_stuck_call_waits_for_an_operator_when_its_skip_may_be_lost(site: Site) -> None:
     await stick_message(site)
     backup = dict(site.store.transactions)
-    await site.coordinator.operators.run_command("x", SkipCommand("ada", "paid by hand", "b"))
+    await site.coordinator.operators.run_command(
+        "x", SkipCommand("ada", "paid by hand", "b", journal_only=True)
+    )
     site.store.transactions = backup
 
     await site.lose({})
@@ -362,7 +458,7 @@ async def test_stuck_call_waits_for_an_operator_when_its_skip_may_be_lost(site: 
     tx = await site.after(3_600)
 
     assert (tx.paused, tx.stuck, site.calls) == (True, True, [])
-    assert "SET status = 'DELIVERED'" in explain(tx, T0)
+    assert "trypact tx skip-branch x b" in explain(tx, T0)
     await site.coordinator.operators.run_command("x", ResumeCommand("ada", "it was not paid"))
     assert ((await site.after(1)).stuck, site.calls) == (False, ["DELIVER b"])
 
@@ -426,15 +522,15 @@ async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
 @on_virtual_time
 async def test_skipped_branch_is_listed_without_an_alert_or_a_replay(site: Site) -> None:
     await stick_message(site)
-    await site.coordinator.operators.run_command("x", SkipCommand("ada", "paid by hand", "b"))
+    await site.coordinator.operators.run_command(
+        "x", SkipCommand("ada", "paid by hand", "b", journal_only=True)
+    )
     comparer = site.coordinator.comparer
 
     (found,) = (await comparer.from_journal(Query(), "", ())).differences
     await comparer.sample()
 
     assert (found.kind, found.replays, comparer.sampled) == (DifferenceKind.SKIPPED_BRANCH, (), [])
-    site.rows["x", "b"] = F.DELIVERED
-    assert not (await comparer.from_journal(Query(), "", ())).differences
 
 
 @on_virtual_time
@@ -468,7 +564,7 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
     # The operator may have applied it by hand already.
     site.calls.clear()
     assert (await replay(Ok()), site.calls) == (Outcome.STUCK, [])
-    skip = SkipCommand("ada", "booked by hand", "b")
+    skip = SkipCommand("ada", "booked by hand", "b", journal_only=True)
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
 
 

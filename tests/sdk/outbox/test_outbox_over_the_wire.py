@@ -50,7 +50,9 @@ async def test_branch_publisher_returns_sent_while_the_participant_is_away(
             await server.wait_registered()
             assert isinstance((await publisher.publish([before]))[0], Sent)
         (away,) = await publisher.publish([after])
-        skip = SkipCommand(actor="ann", reason="credited by hand", branch_id="message")
+        skip = SkipCommand(
+            actor="ann", reason="credited by hand", branch_id="message", journal_only=True
+        )
         await coordinator.coordinator.operators.run_command(before.id, skip)
         (skipped,) = await publisher.publish([before])
     assert isinstance(away, Sent)

@@ -13,8 +13,15 @@ from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
-from trypact_coordinator.cli.output import Format, output_option, print_rows
-from trypact_coordinator.message_fields import state_name
+from trypact_coordinator.cli.output import Format, output_option, print_prose, print_rows
+from trypact_coordinator.message_fields import SKIP_NOT_REPORTED, skip_outcome, state_name
+
+journal_only_option = click.option(
+    "--journal-only",
+    is_flag=True,
+    help="Skip without calling the participant, if it is gone or too old. Its fence row stays "
+    "open, so the operation may have taken effect, or may still do so.",
+)
 
 
 def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,16 +88,37 @@ def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **op
 @click.command("skip-branch")
 @click.argument("xid")
 @click.argument("branch_id", metavar="BRANCH")
+@journal_only_option
 @_action_options
-def skip_branch(xid: str, branch_id: str, reason: str, actor: str, **options: Any) -> None:
-    """Mark a branch as SKIPPED, so that the transaction can settle without it.
+def skip_branch(
+    xid: str, branch_id: str, journal_only: bool, reason: str, actor: str, **options: Any
+) -> None:
+    """Give up a branch's operation, so that the transaction can settle without it.
 
-    Possible only after the decision. Correct the branch's effect by hand first, together with the
-    SQL that `tx explain` prints for its fence row, so that no call repeats the effect after a
-    restore.
+    Possible only after the decision, and cannot be undone. The participant closes the branch's
+    fence row without running the handler. The command reports whether the operation had already
+    taken effect, so correct the data by hand only afterwards. It can be repeated, for example to
+    close the row after --journal-only.
     """
-    request = admin_pb2.SkipBranchRequest(xid=xid, branch_id=branch_id, reason=reason, actor=actor)
-    _call_each([(xid, request)], _always("branch skipped"), **options)
+    request = admin_pb2.SkipBranchRequest(
+        xid=xid, branch_id=branch_id, reason=reason, actor=actor, journal_only=journal_only
+    )
+    (tx,) = _call_each([(xid, request)], lambda tx: skip_outcome(tx, branch_id)[0], **options)
+    result, advice = skip_outcome(tx, branch_id)
+    if result == SKIP_NOT_REPORTED and not journal_only:
+        raise skip_not_reported()
+    if options["output"] in (Format.TABLE, Format.WIDE):
+        print_prose(advice)
+
+
+def skip_not_reported() -> CommandError:
+    """Return the error for a skip that a coordinator has run without its participant."""
+    return CommandError(
+        "the skip is recorded in the journal only",
+        "the coordinator is too old to have the participant close the fence row",
+        "Repeat `trypact tx skip-branch` after its upgrade, and correct the data only then.",
+        PARTLY_DONE,
+    )
 
 
 def _retried(tx: Any) -> str:
@@ -108,7 +136,7 @@ def _call_each(
     output: Format,
     server: str,
     timeout: int,
-) -> None:
+) -> list[Any]:
     changed, errors = [], []
     with connected(server, timeout) as client:
         for xid, request in requests:
@@ -126,6 +154,7 @@ def _call_each(
     if changed:
         print_rows(output, changed, columns, id_of=lambda tx: str(tx.summary.xid))
     raise_combined(errors, len(requests), "changed")
+    return changed
 
 
 def raise_combined(errors: Sequence[CommandError], total: int, verb: str) -> None:

@@ -12,12 +12,16 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.admin_client import AdminClient
 from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError, from_rpc_error
-from trypact_coordinator.cli.output import print_table
-from trypact_coordinator.cli.tx.actions import reason_options
+from trypact_coordinator.cli.output import print_prose, print_table
+from trypact_coordinator.cli.tx.actions import (
+    journal_only_option,
+    reason_options,
+    skip_not_reported,
+)
 from trypact_coordinator.cli.tx.search import quoted, search
 from trypact_coordinator.console.bulk import Plan, Run, scope_of
 from trypact_coordinator.console.model.commands import find_command_kind
-from trypact_coordinator.message_fields import remaining_text
+from trypact_coordinator.message_fields import SKIP_NOT_REPORTED, remaining_text
 from trypact_coordinator.text import one_line
 
 _NAMES = ("retry", "pause", "resume", "cancel", "skip-branch")
@@ -39,6 +43,7 @@ _PIPE_INTERVAL_S = 5.0
     help=f"Transactions per second, at most. [default {BULK_RATE_DEFAULT}]",
 )
 @click.option("--yes", is_flag=True, help="Continue after the preview without a prompt.")
+@journal_only_option
 @reason_options
 @remote_options
 def bulk(
@@ -53,6 +58,8 @@ def bulk(
     if bool(xids) == bool(terms):
         fix = "Give either xids, or --cause or --filter."
         raise CommandError(_NOTHING_CHANGED, "the selection is missing or ambiguous", fix, USAGE)
+    if options["journal_only"] and name != "skip-branch":
+        raise click.UsageError("--journal-only applies only to skip-branch")
     with connected(options["server"], options["timeout"]) as client:
         plan = _plan(client, name, read_xids(xids), terms)
         _print_preview(name, plan)
@@ -62,12 +69,15 @@ def bulk(
             _confirm()
         run = Run(plan)
         try:
-            asyncio.run(_execute(client, run, options["actor"], options["reason"], options["rate"]))
+            asyncio.run(_execute(client, run, options))
         finally:
+            _print_skips(run)
             for xid, message in run.rejected.items():
                 click.echo(f"rejected {xid}: {one_line(message)}", err=True)
             click.echo(_progress(run))
     _raise_if_incomplete(run, options["server"])
+    if SKIP_NOT_REPORTED in {each.result for each in run.skipped} and not options["journal_only"]:
+        raise skip_not_reported()
 
 
 def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> Plan:
@@ -106,19 +116,34 @@ def _confirm() -> None:
         raise CommandError(_NOTHING_CHANGED, "the preview was not confirmed", fix)
 
 
-async def _execute(client: AdminClient, run: Run, actor: str, reason: str, rate: int) -> None:
+async def _execute(client: AdminClient, run: Run, options: dict[str, Any]) -> None:
     async def send(request: Any) -> Any:
         return await client.call_async(request, token_metadata())
 
     is_terminal = sys.stderr.isatty()
     interval_s = _TERMINAL_INTERVAL_S if is_terminal else _PIPE_INTERVAL_S
-    task = asyncio.create_task(run.execute(send, actor, reason, rate))
+    running = run.execute(
+        send,
+        options["actor"],
+        options["reason"],
+        options["rate"],
+        journal_only=options["journal_only"],
+    )
+    task = asyncio.create_task(running)
     while not (await asyncio.wait([task], timeout=interval_s))[0]:
         # In a terminal, the next line overwrites this one.
         click.echo(_progress(run) + ("\x1b[K\r" if is_terminal else "\n"), err=True, nl=False)
     if is_terminal:
         click.echo("\x1b[K", err=True, nl=False)
     task.result()
+
+
+def _print_skips(run: Run) -> None:
+    if run.skipped:
+        rows = [[each.xid, each.branch_id, each.result] for each in sorted(run.skipped)]
+        print_table(["XID", "BRANCH", "RESULT"], rows)
+    for line in sorted({f"{each.result}: {each.advice}" for each in run.skipped}):
+        print_prose(line)
 
 
 def _progress(run: Run) -> str:
@@ -144,9 +169,12 @@ def _raise_if_incomplete(run: Run, server: str) -> None:
             PARTLY_DONE if run.succeeded else FAILED,
         )
     if run.rejected:
+        fix = "Repeat the command for a new preview."
+        if run.plan.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
+            fix += " If a participant is gone or too old, add --journal-only."
         raise CommandError(
             f"{len(run.rejected)} of {total} transactions could not be changed",
-            "they have changed since the preview; see the errors above",
-            "Repeat the command for a new preview.",
+            "see the errors above",
+            fix,
             PARTLY_DONE if run.changed else FAILED,
         )

@@ -56,11 +56,15 @@ REQUESTS = {
 }
 
 
-def command_request(xid: str, command: admin_pb2.AllowedCommand, actor: str, reason: str) -> Any:
+def command_request(
+    xid: str, command: admin_pb2.AllowedCommand, actor: str, reason: str, *, journal_only: bool
+) -> Any:
     """Return the request that runs a command on a transaction."""
     request: Any = REQUESTS[command.kind](xid=xid, actor=actor, reason=reason)
     if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
         request.decision = transaction_pb2.DECISION_CANCEL
     if command.branch_id:
         request.branch_id, request.cause = command.branch_id, command.cause
+    if command.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
+        request.journal_only = journal_only
     return request

@@ -68,7 +68,9 @@ async def control_bulk(site: Site, request: Request) -> Response:
             return _page(site, request, job, reason, "Enter a reason. The timelines show it.")
         if not (rate.isdecimal() and len(rate) < 10 and 1 <= int(rate) <= BULK_RATE_MAX):
             return _page(site, request, job, reason, f"Enter a rate from 1 to {BULK_RATE_MAX}.")
-        running = job.run.execute(site.api.call, site.user, reason, int(rate))
+        running = job.run.execute(
+            site.api.call, site.user, reason, int(rate), journal_only="journal_only" in form
+        )
         job.task = asyncio.create_task(running, name="bulk command")
     return RedirectResponse(f"/bulk/job?id={job.id}", 303)
 

@@ -39,8 +39,11 @@ async def run_command(site: Site, request: Request) -> Response:
     if command.irreversible and form.get("effect") != command.effect:
         error = "The effect of this command has changed. Read it again before you continue."
         return await _form(site, request, reason, error, 409)
+    journal_only = "journal_only" in form
     try:
-        await site.api.call(command_request(xid, command, site.user, reason))
+        await site.api.call(
+            command_request(xid, command, site.user, reason, journal_only=journal_only)
+        )
     except AdminApiError as error:
         return await _form(site, request, reason, str(error), 409)
     return RedirectResponse(f"/transaction?{urlencode({'xid': xid, 'done': text.name})}", 303)

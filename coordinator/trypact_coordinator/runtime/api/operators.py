@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
 from trypact._protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
@@ -11,7 +12,7 @@ from trypact._protocol.limits import (
 )
 
 from trypact_coordinator.core.errors import InvalidArgument, NothingToChange
-from trypact_coordinator.core.events import DecideCommand, OperatorCommand
+from trypact_coordinator.core.events import DecideCommand, OperatorCommand, SkipCommand
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.core.validation import check_size, check_xid
 from trypact_coordinator.ports import Backlog, CauseCount, Journal, Page, Query
@@ -30,7 +31,7 @@ class Operators:
         driver: runs the transactions.
         dispatcher: has the queues of the participants.
         initiators: reads a transaction that a command has not changed.
-        repairer: inspects a transaction in doubt before an operator decides it.
+        repairer: reads the fences before a decision, and closes a row before a skip.
         audit: records each command.
     """
 
@@ -62,6 +63,8 @@ class Operators:
                 check_size("actor", command.actor, ACTOR_BYTES_MAX)
                 if isinstance(command, DecideCommand):
                     await self._repairer.inspect_if_in_doubt(xid)
+                elif isinstance(command, SkipCommand) and not command.journal_only:
+                    command = replace(command, row=await self._repairer.close_row(xid, command))
                 return await self._driver.request(xid, command)
         return await self._initiators.get(xid)
 

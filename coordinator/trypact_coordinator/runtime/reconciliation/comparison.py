@@ -114,6 +114,7 @@ class Comparer:
             fence_of(branch.spec.participant, branch.database)
             for tx, branch in reading.cleaned
             if (lost := difference_of(tx, branch, FenceStatus.MISSING))
+            and lost.kind is not DifferenceKind.SKIPPED_BRANCH
             and max((each.at for each in lost.replays), default=tx.created_at) > since
         )
         return Comparison(differences, len(transactions), reading.errors, cleaned)
@@ -166,7 +167,6 @@ class Comparer:
             found += compared.differences
             failed.update(compared.errors)
             await asyncio.sleep(0)
-        # Many skips leave such a row, so it is no sign of a loss.
         found = [each for each in found if each.kind is not DifferenceKind.SKIPPED_BRANCH]
         if found and not self.sampled:
             participants = ", ".join(sorted(set(map(_fence, found))))

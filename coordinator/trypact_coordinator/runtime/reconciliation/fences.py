@@ -1,16 +1,17 @@
-"""Reads the fences of participants, and repeats single operations there."""
+"""Reads the fences of participants, and repeats or skips single operations there."""
 
 import asyncio
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from trypact._protocol.limits import INSPECTED_BRANCHES_MAX
+from trypact._protocol.limits import INSPECTED_BRANCHES_MAX, SKIP_WAIT_MS
 
 from trypact_coordinator.core.dependencies import shared_results
-from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.events import Answer, SkippedRow, Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
 from trypact_coordinator.core.reconciliation import row_changed_after
+from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
     Branch,
@@ -22,7 +23,15 @@ from trypact_coordinator.core.transaction import (
     Transaction,
     fence_of,
 )
-from trypact_coordinator.ports import Clock, FencePage, FenceQuery, FenceRow, LateAnswer, Transport
+from trypact_coordinator.ports import (
+    Clock,
+    FencePage,
+    FenceQuery,
+    FenceRow,
+    LateAnswer,
+    Skip,
+    Transport,
+)
 from trypact_coordinator.runtime.dispatch.dispatcher import Routes, without_endpoint
 
 # The clocks of a participant's instances may differ by this much.
@@ -31,6 +40,7 @@ _INSTANCES_TRIED_MAX = 2
 # Each needs a connection of the participant.
 _DATABASES_AT_ONCE = 4
 _NO_INSTANCE = Unknown("no instance is live", Failure.NO_INSTANCE)
+_NO_DATABASE = Unknown("it has chosen no database for the branch, and none of them has its row")
 
 
 class Found(NamedTuple):
@@ -75,20 +85,20 @@ class Reading:
         """Add the answer to a query for these branches, which has arrived at `now`."""
         self.errors |= found.errors
         rows = {(r.xid, r.branch_id, r.action): (name, r.status) for name, r in found.rows()}
-        # Cleanup may have deleted the rows that last changed until then.
-        cutoffs = [
-            page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
-            for page in found.pages.values()
-            if page.cleaned_until
-        ]
         for tx, branch in branches:
             key = (tx.xid, branch.spec.id)
             if row := rows.get((*key, branch.spec.action)):
                 self._databases[key], self.statuses[key] = row
-            elif cutoffs and row_changed_after(tx, branch) <= max(cutoffs):
+            elif any(_may_be_cleaned(tx, branch, page, now) for page in found.pages.values()):
                 self.cleaned.append((tx, branch))
             elif found.is_complete:
                 self._databases[key], self.statuses[key] = branch.database, FenceStatus.MISSING
+
+
+def _may_be_cleaned(tx: Transaction, branch: Branch, page: FencePage, now: int) -> bool:
+    """Whether cleanup may have deleted a branch's row before a page that has arrived at `now`."""
+    cutoff = page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
+    return page.cleaned_until > 0 and row_changed_after(tx, branch) <= cutoff
 
 
 class Fences:
@@ -173,6 +183,31 @@ class Fences:
             if isinstance(page, FencePage):
                 break
         return page
+
+    async def skip(self, tx: Transaction, branch: Branch) -> SkippedRow | Unknown:
+        """Close a branch's row without running its handler. A repetition has the same answer."""
+        try:
+            async with asyncio.timeout(SKIP_WAIT_MS / 1000):
+                return await self._skip(tx, branch, branch.database)
+        except TimeoutError:
+            return Unknown(f"no answer within {SKIP_WAIT_MS} ms", Failure.TIMED_OUT)
+
+    async def _skip(self, tx: Transaction, branch: Branch, database: str) -> SkippedRow | Unknown:
+        spec = branch.spec
+        query = FenceQuery(spec.participant, ((tx.xid, spec.id),), database=database)
+        skip = Skip(spec.action, spec.kind, last_operation(branch.role, tx.decision))
+        page = await self.inspect(replace(query, skip=skip))
+        if isinstance(page, Unknown):
+            return page
+        if page.skip:
+            may_be_cleaned = _may_be_cleaned(tx, branch, page, self._clock.now())
+            return replace(page.skip, may_be_cleaned=may_be_cleaned)
+        # The participant has several databases, and the journal lacks the name.
+        found = await self.find(query)
+        for name, row in found.rows():
+            if name and row.action == spec.action:
+                return await self._skip(tx, branch, name)
+        return next(iter(found.errors.values()), _NO_DATABASE)
 
     async def call(
         self, tx: Transaction, branch: Branch, operation: Operation, result: bytes | None = None

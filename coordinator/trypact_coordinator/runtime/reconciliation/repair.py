@@ -1,6 +1,7 @@
 """Repairs differences: replays lost operations, and passes the state of fences to the core."""
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from trypact._protocol.results import result_difference
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import new_branches
-from trypact_coordinator.core.errors import HeldElsewhere
+from trypact_coordinator.core.errors import HeldElsewhere, NothingToChange, SkipUnacknowledged
 from trypact_coordinator.core.events import (
     DatabaseChosen,
     Idle,
@@ -20,6 +21,8 @@ from trypact_coordinator.core.events import (
     Pending,
     Refused,
     RetryCommand,
+    SkipCommand,
+    SkippedRow,
     Unknown,
 )
 from trypact_coordinator.core.policy import SECOND, Policy
@@ -31,7 +34,7 @@ from trypact_coordinator.core.reconciliation import (
     is_half_done,
     lacks_result,
 )
-from trypact_coordinator.core.step import lost_transaction
+from trypact_coordinator.core.step import lost_transaction, step_together
 from trypact_coordinator.core.transaction import (
     SETTLED,
     Branch,
@@ -201,6 +204,25 @@ class Repairer:
         if tx.is_in_doubt:
             reading = await self._fences.read([tx], timeout_ms=_INSPECT_BEFORE_DECISION_MS)
             await self._apply(tx, reading)
+
+    async def close_row(self, xid: str, command: SkipCommand) -> SkippedRow:
+        """Have a fence close the row of a branch, if the transaction's durable state allows a skip.
+
+        Raises SkipUnacknowledged, and the errors with which the core rejects the command.
+        """
+        tx = await self._driver.wait(xid, exists)
+        # The result is discarded. The row of a branch that is skipped already may still be open.
+        with contextlib.suppress(NothingToChange):
+            step_together(tx, [command], self._clock.now(), self._policy)
+        (branch,) = (each for each in tx.branches if each.spec.id == command.branch_id)
+        row = await self._fences.skip(tx, branch)
+        if isinstance(row, Unknown):
+            raise SkipUnacknowledged(
+                f"{branch.spec.participant} has not acknowledged the skip of {branch.spec.id}: "
+                f"{row.error}. The journal is unchanged, but a request without an answer may have "
+                "closed the fence row"
+            )
+        return row
 
     async def resolve(
         self, xid: str, lost_branches: Sequence[tuple[str, str]], audit: AuditEntry

@@ -35,6 +35,7 @@ from trypact_coordinator.core.sentences import (
     entry_actor,
     entry_detail,
     entry_event,
+    skip_advice,
     stuck_reason,
 )
 from trypact_coordinator.core.transaction import LOST_FINGERPRINT, Branch, Entry, Transaction
@@ -294,10 +295,16 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def SkipBranch(
         self, request: admin_pb2.SkipBranchRequest, context: object
     ) -> admin_pb2.SkipBranchResponse:
-        """Mark a branch of a decided transaction as SKIPPED."""
+        """Close a branch's fence row, and mark the branch as SKIPPED."""
         branch_id = wire.branch_id_of(request.branch_id)
         changed = await self._run_command(
-            request, context, "skip-branch", SkipCommand, branch_id=branch_id, cause=request.cause
+            request,
+            context,
+            "skip-branch",
+            SkipCommand,
+            branch_id=branch_id,
+            cause=request.cause,
+            journal_only=request.journal_only,
         )
         return admin_pb2.SkipBranchResponse(transaction=changed)
 
@@ -447,6 +454,8 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
         attempts_max=branch.spec.attempts_max,
         retry_for_ms=branch.spec.retry_for_ms,
         topic=branch.spec.topic,
+        skip_result=wire.number(tx.skip_result(branch.spec.id)),
+        skip_advice=skip_advice(tx, branch),
         last_answer=wire.number(branch.last_answer),
         failure=wire.number(branch.failure),
         fence=wire.number(branch.fence),
@@ -488,4 +497,5 @@ def _timeline_entry(tx: Transaction, entry: Entry) -> admin_pb2.TimelineEntry:
         answer=wire.number(entry.answer),
         failure=wire.number(entry.failure),
         actor=entry_actor(tx, entry),
+        skip_result=wire.number(entry.skip_result),
     )

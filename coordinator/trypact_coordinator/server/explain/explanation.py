@@ -11,7 +11,8 @@ from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, F
 
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.reconciliation import proven_decision
-from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute
+from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute, skip_advice
+from trypact_coordinator.core.skips import is_skip_unrecorded
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
     CONNECTION_FAULTS,
@@ -361,10 +362,8 @@ def _next(tx: Transaction, now: int) -> Iterator[str]:
 def _incomplete(tx: Transaction) -> Iterator[str]:
     skipped = [b.spec.id for b in tx.branches if b.state is BranchState.SKIPPED]
     if skipped:
-        yield (
-            f"Skipped by an operator, without the participant's confirmation: {abridged(skipped)}. "
-            "The timeline has the operator's name and reason."
-        )
+        yield f"Skipped by an operator: {abridged(skipped)}."
+    yield from (skip_advice(tx, branch) for branch in tx.branches)
     if ids := [branch.spec.id for branch in cancelled_deliveries(tx)]:
         yield f"The initiator cancelled these deliveries before they were due: {abridged(ids)}."
     for branch in tx.branches:
@@ -388,6 +387,11 @@ def _advice(tx: Transaction, repair: str, now: int) -> str:
         )
     if not tx.is_open:
         return _advice_closed(tx)
+    if unrecorded := next(filter(is_skip_unrecorded, tx.branches), None):
+        return (
+            f"What to do: {_skip(tx, unrecorded)} again, because the journal lacks the skip that "
+            "has closed the fence row. No retry can succeed."
+        )
     stuck = next((b for b in tx.branches if b.stuck), None)
     if stuck and is_paused_by_loss(tx):
         return (
@@ -437,7 +441,8 @@ def _advice_closed(tx: Transaction) -> str:
         )
     if failed := tx.branch(tx.failed_branch_id):
         return f"What to do: find the error in the log of {failed.spec.participant}, and repair it."
-    return "No action is needed."
+    has_skip = any(branch.state is BranchState.SKIPPED for branch in tx.branches)
+    return "" if has_skip else "No action is needed."
 
 
 def _find_report(branch: Branch) -> str:

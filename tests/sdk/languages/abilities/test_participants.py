@@ -545,10 +545,6 @@ async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
     causes = await stuck_causes(library, len(faults))
     skip = ("tx", "bulk", "skip-branch", "--filter", "stuck=true", "--reason", "test", "--yes")
     assert (await cli.run(*skip, server=library.fronts.grpc)).code == 0
-    for xid in xids:
-        # Without its row, `trypact reconcile` would report the skipped branch in another scenario.
-        row = f"'{xid}', 'work', '{WORK}', 'message', 'DELIVERED', '', '', 0, 0, 0"
-        library.query(f"INSERT INTO trypact_fence VALUES ({row})")
 
     assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
     assert "the handler raised" in causes[0]["reason"]

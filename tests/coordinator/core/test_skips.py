@@ -1,0 +1,121 @@
+"""The result of a skip, from the answer of a fence to the journal."""
+
+import json
+
+import pytest
+from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
+from trypact_coordinator.core.events import (
+    DecideCommand,
+    Inspected,
+    Ok,
+    PauseCommand,
+    SkipCommand,
+    SkippedRow,
+    Unknown,
+)
+from trypact_coordinator.core.sentences import skip_advice
+from trypact_coordinator.core.transaction import (
+    BranchState,
+    Decision,
+    Failure,
+    FenceStatus,
+    Kind,
+    Operation,
+    SkipResult,
+)
+from trypact_coordinator.ports import FenceQuery, Skip
+from trypact_coordinator.transport.inspection import body_of, page_of_body
+
+from tests.coordinator.server.scenario import MONEY, POINTS, STOCK, Scenario
+
+F, R = FenceStatus, SkipResult
+CANCEL = DecideCommand("ada", "test", Decision.CANCEL)
+
+
+def skip(scenario: Scenario, row: SkippedRow, branch_id: str = "stock") -> SkipResult | None:
+    return scenario.apply(SkipCommand("ada", "test", branch_id, row=row)).tx.skip_result(branch_id)
+
+
+@pytest.mark.parametrize(
+    ("row", "result"),
+    [
+        (SkippedRow(True, F.TRIED), R.NOT_APPLIED),
+        (SkippedRow(True, F.TRIED, may_be_cleaned=True), R.NOT_APPLIED),
+        (SkippedRow(False, F.CONFIRMED), R.ALREADY_APPLIED),
+        (SkippedRow(True, F.CONFIRM_PENDING), R.PENDING),
+        (SkippedRow(True, F.MISSING), R.NOT_TRIED),
+        (SkippedRow(True, F.MISSING, may_be_cleaned=True), R.NO_RECORD),
+        (SkippedRow(False, F.CANCELLED), R.CONTRADICTED),
+        (SkippedRow(False, None), R.CONTRADICTED),
+    ],
+)
+def test_skip_of_a_confirm_reports_its_row(row: SkippedRow, result: SkipResult) -> None:
+    scenario = Scenario(STOCK).confirmed_tries()
+
+    assert skip(scenario, row) is result
+    advice = skip_advice(scenario.tx, scenario.tx.branches[0])
+    assert advice.endswith("Nothing is to be corrected.") is (result is R.ALREADY_APPLIED)
+
+
+def test_skip_of_a_cancel_has_nothing_to_undo_unless_the_try_has_succeeded() -> None:
+    scenario = Scenario(STOCK, MONEY).answers("stock", Operation.TRY, Ok()).apply(CANCEL)
+
+    assert skip(scenario, SkippedRow(True, F.MISSING), "money") is R.NOTHING_TO_UNDO
+    assert skip(scenario, SkippedRow(True, F.MISSING), "stock") is R.NOT_TRIED
+
+
+def test_skip_stays_contradicted_when_a_message_was_delivered_after_a_cancel() -> None:
+    scenario = Scenario(STOCK, POINTS).apply(CANCEL).apply(Inspected((("points", F.DELIVERED),)))
+    assert scenario.tx.stuck
+
+    for _ in range(2):
+        assert skip(scenario, SkippedRow(False, F.DELIVERED), "points") is R.CONTRADICTED
+        assert not scenario.tx.stuck
+
+
+@pytest.mark.parametrize(
+    ("row", "state"),
+    [
+        (SkippedRow(False, F.CONFIRMED), BranchState.CONFIRMED),
+        # An instance of release 0.4 takes a closed row for a success.
+        (SkippedRow(True, F.TRIED), BranchState.SKIPPED),
+    ],
+)
+def test_skip_follows_the_row_when_an_ok_arrives_first(row: SkippedRow, state: BranchState) -> None:
+    scenario = Scenario(STOCK).confirmed_tries().answers("stock", Operation.CONFIRM, Ok())
+
+    assert skip(scenario, row)
+    assert scenario.tx.branches[0].state is state
+
+
+def test_full_timeline_keeps_the_result_of_a_skip() -> None:
+    scenario = Scenario(STOCK, MONEY).confirmed_tries()
+
+    for number in range(2 * TIMELINE_ENTRIES_MAX):
+        scenario.apply(PauseCommand("ada", "test"))
+        if number == TIMELINE_ENTRIES_MAX:
+            skip(scenario, SkippedRow(True, F.TRIED))
+
+    assert scenario.tx.skip_result("stock") is R.NOT_APPLIED
+    assert len(scenario.tx.timeline) <= TIMELINE_ENTRIES_MAX
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        ({"closed": True, "previous_status": "MISSING"}, SkippedRow(True, F.MISSING)),
+        ({"closed": False, "previous_status": None}, SkippedRow(False, None)),
+        ({"closed": True, "previous_status": None}, Failure.INVALID_ANSWER),
+        ({"closed": False, "previous_status": "DONE"}, Failure.INVALID_ANSWER),
+        (None, Failure.NO_HANDLER),
+    ],
+)
+def test_skip_over_http_needs_a_valid_answer(answer: object, expected: object) -> None:
+    query = FenceQuery("a", (("x", "b"),), skip=Skip("a.do", Kind.TCC, Operation.CONFIRM))
+    body = {"rows": [], "now_us": 1, "cleaned_until_us": 0, "next_cursor": "", "skip": answer}
+
+    sent, page = json.loads(body_of(query, 1)), page_of_body(query, json.dumps(body).encode())
+
+    assert sent["operation"] == "inspect"
+    assert sent["skip"] == {"action": "a.do", "kind": "tcc", "operation": "confirm"}
+    assert (page.failure if isinstance(page, Unknown) else page.skip) == expected
