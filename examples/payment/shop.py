@@ -132,7 +132,7 @@ def webhook(key: str = Body(embed=True, pattern=r"^order-\d+/charge$")) -> None:
         payments.completer(client).run(xid, "charge", "try", lambda _: result_of(payment))
     except errors.CompletionTooEarly:
         raise HTTPException(503, "repeat this webhook") from None
-    except errors.AlreadyCompleted:
+    except (errors.AlreadyCompleted, errors.SkippedBeforeCompletion):
         pass
     except errors.CancelledBeforeCompletion:
         refund(key)

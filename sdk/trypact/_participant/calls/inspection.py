@@ -224,7 +224,7 @@ def _skipped_call(request: InspectRequest, timeout_ms: int) -> IncomingCall | No
     return IncomingCall(*key, request.skip.action, kind, operation, timeout_ms=timeout_ms)
 
 
-def _response(page: InspectedPage, skip: SkipResult | None) -> InspectResponse:
+def _response(page: InspectedPage, skip: SkipResult | None = None) -> InspectResponse:
     response = InspectResponse(
         now_us=page.now_us,
         cleaned_until_us=page.cleaned_until_us,
