@@ -349,7 +349,7 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
     """Return the answer that follows from the stored row; None if the handler has to run."""
     if _is_of_other_action(row, call):
         return _refused(call, "KEY_IN_USE", f"the branch exists as {row.kind} {row.action}")
-    if row.skipped_from:
+    if row.skipped_from and not _repeats_try_of_skipped_confirm(call, row):
         return _refused(call, "BRANCH_SKIPPED", "the branch was skipped by an operator")
     match RESOLUTIONS.get((call.operation, row.status)):
         case Resolution.RUN:
@@ -366,6 +366,16 @@ def _stored_answer(call: IncomingCall, row: Row) -> Answer | None:
             return _refused(call, "ALREADY_CONFIRMED", "the branch is already confirmed")
         case _:
             return _refused(call, "NOT_TRIED", f"the branch is {row.status}")
+
+
+def _repeats_try_of_skipped_confirm(call: IncomingCall, row: Row) -> bool:
+    """Whether a call repeats a Try that had succeeded before its Confirm was skipped.
+
+    A coordinator whose journal was restored repeats that Try. A refusal would make it cancel a
+    transaction whose other branches are confirmed.
+    """
+    was_tried = row.skipped_from in (Status.TRIED, Status.CONFIRM_PENDING)
+    return call.operation is Operation.TRY and row.status is Status.CONFIRMED and was_tried
 
 
 def _is_of_other_action(row: Row, call: IncomingCall) -> bool:

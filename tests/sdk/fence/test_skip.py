@@ -60,6 +60,16 @@ def test_skip_closes_a_row_unless_it_excludes_the_operation(
             assert rules.skip(Claim(other, row)) == ((False, None), row)
 
 
+@pytest.mark.parametrize("previous", ["MISSING", "TRY_PENDING", "REFUSED", "TRIED"])
+def test_try_after_a_skipped_confirm_succeeds_only_if_it_had_succeeded(previous: str) -> None:
+    row = rules.decode_row("inventory.reserve", "tcc", "CONFIRMED", b"7", f"skipped: {previous}")
+
+    outcome = rules.resolve(Claim(call("try"), row), 0)
+
+    assert outcome is not None
+    assert isinstance(outcome.result, Ok if previous == "TRIED" else Refused)
+
+
 class Race:
     """A call and its skip on two threads. The call's handler sells one piece."""
 
@@ -165,7 +175,8 @@ def test_skipped_row_rejects_completions_and_lasts_for_a_new_retention(shop: Sho
 
     with pytest.raises(SkippedBeforeCompletion, match="an operator has skipped the branch"):
         shop.fence.run_and_complete("x", "b", "confirm", shop.move_confirm)
-    assert {refused_by(shop.run(each)) for each in ("try", "cancel")} == {"BRANCH_SKIPPED"}
+    assert {refused_by(shop.run(each)) for each in ("confirm", "cancel")} == {"BRANCH_SKIPPED"}
+    assert shop.run("try") == Ok(b"result of run 1")
     assert (shop.status, shop.stock) == ("CONFIRMED", (8, 2, 0))
     assert clean_up(shop.fence.inspect, {"x": CLOSED}).selected == 0
     shop.clock_us += 2 * HOUR_US
@@ -194,7 +205,9 @@ def test_statements_refuse_skipped_rows_alone_and_in_a_group(inventory: Inventor
     skipped = inventory.sql(rows)
 
     for operation in operations:
-        late = [call(operation, xid) for xid in operations]
+        late = [
+            call(operation, xid) for xid in operations if (operation, xid) != ("try", "confirm")
+        ]
         for calls in (late, *zip(late, strict=True)):
             assert set(map(refused_by, inventory.answers(*calls))) == {"BRANCH_SKIPPED"}
 
