@@ -70,6 +70,11 @@ def test_simulator_detects_cancel_without_fence_row(monkeypatch: pytest.MonkeyPa
     assert_detected("I2|L2|I3")
 
 
+def test_simulator_detects_skip_that_overlooks_a_finished_call(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(rules, "_NEEDS_NO_SKIP", ())
+    assert_detected("skip")
+
+
 def test_simulator_detects_fence_row_removed_too_early(monkeypatch: pytest.MonkeyPatch):
     resolve = rules.resolve
 
