@@ -1,6 +1,8 @@
 """Inspect from the coordinator's transports: real participants, and answers that are invalid."""
 
+import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +12,7 @@ import pytest
 import trypact
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.structs import replace
 from sqlalchemy import Engine
 from trypact import _enums as enums
 from trypact._call import IncomingCall
@@ -18,17 +21,20 @@ from trypact._protocol import limits
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_engine, sqlite_engine
 from trypact.testing import Environment
 from trypact.v1.participant_pb2 import InspectResponse
-from trypact_coordinator.core.events import Unknown
-from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
-from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery, FenceRow
+from trypact_coordinator.core.events import SkippedRow, Unknown
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind, Operation
+from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery, FenceRow, Skip
 from trypact_coordinator.transport import wire
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.support.calls import run_call
+from tests.support.waiting import SECONDS_MAX
 
 Inspect = Callable[[FenceQuery, str], Awaitable[FencePage | Unknown]]
 NAMED = FenceQuery("bank", (("x", "b"), ("missing", "b")))
 CHANGED = FenceQuery("bank", changed_since=5, cursor="here")
+# The participant has no handler for this action.
+SKIP = FenceQuery("bank", (("x", "b"),), skip=Skip("bank.pay", Kind.TCC, Operation.CONFIRM))
 ROW = {"xid": "x", "branch_id": "b", "action": "bank.pay", "kind": "tcc", "status": "TRIED"}
 
 
@@ -89,6 +95,59 @@ async def test_participant_answers_inspect_over_grpc(
             connection.exec_driver_sql("DROP TABLE trypact_fence")
         assert failure_of(await inspect(NAMED, server.endpoint)) not in (None, Failure.NO_HANDLER)
     await async_engine.dispose()
+
+
+async def test_participant_closes_only_the_row_of_a_valid_skip_in_its_database(
+    inspect: Inspect, engine: Engine, tmp_path: Path
+) -> None:
+    other_engine = sqlite_engine(tmp_path / "other.db")
+    fences = {"other": SqlAlchemyFence(other_engine), "own": SqlAlchemyFence(engine)}
+    fences["other"].create_tables()
+    participant = trypact.Participant("bank", fence=fences, database=lambda call: None)
+    participant.message("note")(lambda call, connection: None)
+    valid = replace(SKIP, database="own", fence_id=fences["own"].identity())
+    invalid = [
+        replace(valid, database="other"),
+        replace(valid, fence_id="0" * 32),
+        replace(valid, branches=()),
+        replace(valid, branches=NAMED.branches),
+        replace(valid, branches=(("", ""),)),
+        replace(valid, skip=Skip("bank_2.pay", Kind.TCC, Operation.CONFIRM)),
+        replace(valid, skip=Skip("bank.pay", Kind.TCC, Operation.DELIVER)),
+    ]
+
+    async with participant.serve() as server:
+        for query in invalid:
+            assert failure_of(await inspect(query, server.endpoint)) not in (
+                None,
+                Failure.NO_HANDLER,
+            )
+        before: Any = await inspect(replace(valid, skip=None), server.endpoint)
+        after: Any = await inspect(valid, server.endpoint)
+    other_engine.dispose()
+
+    assert [row.status.name for row in (*before.rows, *after.rows)] == ["TRIED", "CONFIRMED"]
+    assert after.skip == SkippedRow(True, FenceStatus.TRIED)
+
+
+async def test_participant_answers_inspect_while_a_skip_waits(
+    inspect: Inspect, engine: Engine
+) -> None:
+    waits, may_continue = threading.Event(), threading.Event()
+
+    def now() -> int:
+        if not waits.is_set():
+            waits.set()
+            assert may_continue.wait(SECONDS_MAX)
+        return 9
+
+    async with bank(SqlAlchemyFence(engine, now=now)).serve() as server:
+        skipping = asyncio.ensure_future(inspect(SKIP, server.endpoint))
+        assert await asyncio.to_thread(waits.wait, SECONDS_MAX)
+        read = await inspect(NAMED, server.endpoint)
+        may_continue.set()
+
+        assert (failure_of(read), failure_of(await skipping)) == (None, None)
 
 
 async def test_environment_answers_inspect(engine: Engine) -> None:

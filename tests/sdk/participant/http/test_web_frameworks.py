@@ -142,6 +142,28 @@ async def test_mounted_participant_answers_inspect_while_its_handler_blocks(fron
     await transport.close()
 
 
+def test_mounted_participant_closes_a_row_only_for_a_signed_skip(front: Front) -> None:
+    xid = new_xid()
+    front.call(xid)
+    tried = json.loads(body_of(xid))
+
+    def skip(action: str, headers: dict[str, str] | None = None) -> tuple[int, Any]:
+        request = {
+            "operation": "inspect",
+            "participant": "fees",
+            "branches": [{"xid": xid, "branch_id": "fee"}],
+            "skip": {"action": action, "kind": "tcc", "operation": "confirm"},
+        }
+        status, body = answer(front.send(json.dumps(request).encode(), headers))
+        return status, body.get("skip")
+
+    assert skip(tried["action"], signed(b"another body")) == (401, None)
+    assert skip("fees.other") == (200, {"closed": False, "previous_status": None})
+    assert skip(tried["action"]) == (200, {"closed": True, "previous_status": "TRIED"})
+    assert front.call(xid, "confirm")[1]["refused"].startswith("BRANCH_SKIPPED")
+    assert front.effects(xid) == ["try"]
+
+
 def test_mounted_participant_gives_each_answer_of_the_protocol(front: Front) -> None:
     notice = {"action": "fees.count", "kind": "notice", "operation": "deliver"}
     invalid = {"refused": "invalid payload: is a string, not an integer", "failed": True}
