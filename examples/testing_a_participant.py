@@ -7,7 +7,7 @@ No coordinator is needed:
     a crash after the decision: confirmed, 8 free, 0 held
     refused elsewhere: cancelled, 8 free, 0 held
     half an hour later: 1 reminder
-    warehouse.reserve: 22 passed, 2 not applicable, 3 not checked (lost-updates)
+    warehouse.reserve: 23 passed, 2 not applicable, 3 not checked (lost-updates)
     Lost updates can be found only on production's kind of database, not on SQLite.
 """
 

@@ -15,7 +15,7 @@ from trypact._enums import Operation
 from trypact.errors import Refuse, TryTooLate
 from trypact.fence import Fence
 from trypact.fence._inspection import InspectedPage, InspectedRow, InspectQuery
-from trypact.fence._rules import CallResult, Claim
+from trypact.fence._rules import CallResult, Claim, SkipResult
 from trypact.fence._store import Work
 
 Handler = Callable[[Any], "bytes | PendingType"]
@@ -37,6 +37,7 @@ class CorrectFence(Fence[Counter[str]]):
         # Key -> (status, result or reason).
         self.rows: dict[Any, tuple[str, bytes]] = {}
         self.calls: dict[tuple[str, str], tuple[IncomingCall, int]] = {}
+        self.skipped: set[Any] = set()
 
     def run(self, calls: Sequence[IncomingCall], work: Work[Counter[str]]) -> list[CallResult]:
         def handler(ledger: Counter[str], try_result: bytes) -> Any:
@@ -45,8 +46,17 @@ class CorrectFence(Fence[Counter[str]]):
                 raise result
             return result
 
+        if self.key(calls[0]) in self.skipped:
+            return [Refused("BRANCH_SKIPPED")]
         self.calls[calls[0].xid, calls[0].branch_id] = calls[0], now_us()
         return [self.answer(calls[0], handler)]
+
+    def skip(self, call: IncomingCall) -> SkipResult:
+        """Skip a branch that is finished or has no row; the suite skips no others."""
+        if status := self.status(self.key(call)):
+            return SkipResult(False, status)
+        self.skipped.add(self.key(call))
+        return SkipResult(True, "MISSING")
 
     def identity(self) -> str:
         return "0" * 32
@@ -440,6 +450,22 @@ class ListsNoChanges(CorrectFence):
     def inspect(self, query: InspectQuery) -> InspectedPage:
         page = super().inspect(query)
         return page if query.branches else page._replace(rows=[])
+
+
+class ForgetsSkip(CorrectFence):
+    failing_case = "skip-branch"
+
+    def skip(self, call: IncomingCall) -> SkipResult:
+        result = super().skip(call)
+        self.skipped.clear()
+        return result
+
+
+class SkipsFinishedOperation(CorrectFence):
+    failing_case = "skip-branch"
+
+    def skip(self, call: IncomingCall) -> SkipResult:
+        return super().skip(call)._replace(closed=True)
 
 
 class _Rendezvous:

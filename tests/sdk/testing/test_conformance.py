@@ -161,7 +161,7 @@ async def test_conformance_report_names_what_unchecked_cases_require(warehouse: 
     assert "supply a way to restart the participant. Cases: crash-between-calls" in text
     assert text.splitlines()[-2:] == [
         (
-            "warehouse.reserve: 10 passed, 2 not applicable, 15 not checked "
+            "warehouse.reserve: 11 passed, 2 not applicable, 15 not checked "
             "(probe, refused-payload, restart)"
         ),
         "Lost updates can be found only on production's kind of database, not on SQLite.",

@@ -74,7 +74,7 @@ async def test_conformance_finds_a_faulty_signature_check(check: Check, failing:
     rows = json.loads(result.out)
     assert [row["case"] for row in rows if row["status"] == "failed"] == failing
     assert result.code == bool(failing)
-    assert {row["status"] for row in rows if row["case"].startswith("inspect")} == {
+    assert {row["status"] for row in rows if row["case"].startswith(("inspect", "skip"))} == {
         "not applicable"
     }
 

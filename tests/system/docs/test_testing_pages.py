@@ -45,7 +45,7 @@ def test_conformance_page_shows_the_output_of_the_command(sandbox: Sandbox) -> N
 
     right = sandbox.run_unchecked(with_actual_port(sandbox, start, command))
     assert right.returncode == 0
-    assert "20 passed, 2 not applicable, 5 not checked (restart, lost-updates)" in right.stdout
+    assert "21 passed, 2 not applicable, 5 not checked (restart, lost-updates)" in right.stdout
 
     wrong = sandbox.run_unchecked(with_actual_port(sandbox, start_wrong, wrong_command))
     assert wrong.returncode == 1

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+from trypact_coordinator.core import transaction as core
 from trypact_coordinator.core.events import (
     Answer,
     DatabaseChosen,
@@ -15,10 +16,11 @@ from trypact_coordinator.core.events import (
     Pending,
     Refused,
     Retry,
+    SkippedRow,
     Unknown,
 )
 from trypact_coordinator.core.transaction import Failure, FenceStatus
-from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.ports import FencePage, FenceQuery, Skip
 
 from trypact import _clock as clock
 from trypact._enums import Kind, Operation
@@ -332,6 +334,29 @@ class CaseRun:
             # No call has chosen a database yet.
             return await self.target.inspect(query(database=page.databases[0]))
         return page
+
+    async def skip(self, operation: Operation, branch: Branch) -> SkippedRow:
+        """Skip an operation, after a call has chosen the database. Raises NotApplicable."""
+        action = self.subject.action
+        query = FenceQuery(
+            action.partition(".")[0],
+            ((branch.xid, branch.branch_id),),
+            database=self.database,
+            skip=Skip(action, core.Kind[self.subject.kind.name], core.Operation[operation.name]),
+        )
+        name = f"Skip of {operation.value.capitalize()} of branch {branch.branch_id}"
+        match await self.target.inspect(query):
+            case FencePage(skip=SkippedRow() as row):
+                previous = "null" if row.previous_status is None else row.previous_status.name
+                self.trace.append(
+                    f"{name} returned closed={row.closed}, previous_status={previous}"
+                )
+                return row
+            case Unknown(failure=Failure.NO_HANDLER):
+                raise NotApplicable("the participant ignores `skip`, which is optional")
+            case Unknown(error):
+                self.trace.append(f"{name} failed: {error}")
+        raise Failed("Inspect must answer the field `skip`, or ignore it.")
 
     # ------------------------------------------------------------ checks
 

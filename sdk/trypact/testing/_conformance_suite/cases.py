@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
-from trypact_coordinator.core.events import Ok, Pending, Refused
+from trypact_coordinator.core.events import Ok, Pending, Refused, SkippedRow
 from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import _clock as clock
@@ -535,6 +535,32 @@ async def inspect_changes(case: CaseRun) -> None:
         )
 
 
+async def skip_branch(case: CaseRun) -> None:
+    """A skip reports whether its operation was done, and otherwise blocks it."""
+    if case.subject.kind in _WITH_TRY:
+        done, operation, status = await _tried(case), CANCEL, FenceStatus.CANCELLED
+        await case.expect_ok(CANCEL, done, CANCEL_MUST)
+    else:
+        done, operation, status = case.branch(), DELIVER, FenceStatus.DELIVERED
+        await case.expect_ok(DELIVER, done, DELIVER_MUST)
+    before = await case.business_state()
+    if await case.skip(operation, done) != SkippedRow(False, status):
+        raise Failed("A skip must report a finished operation, or the operator applies it again.")
+    await case.expect_ok(operation, done, RETRY_MUST)
+    # This branch has no Try, because nothing could undo its effects after the skip.
+    skipped = case.branch("skipped")
+    for late in (TRY, CANCEL) if operation is CANCEL else (DELIVER, DELIVER):
+        if await case.skip(operation, skipped) != SkippedRow(True, FenceStatus.MISSING):
+            raise Failed("A skip and its repetition must close the row, and report it as MISSING.")
+        answer = await case.call_until_final(late, skipped, or_pending=True)
+        if not (isinstance(answer, Refused) and answer.reason.startswith("BRANCH_SKIPPED")):
+            raise Failed(
+                "A call after a skip must be refused with the code BRANCH_SKIPPED: the operator "
+                "corrects the data by hand."
+            )
+    await case.expect_state(before, "A skip, or a call after it, had an effect.")
+
+
 async def _tried(case: CaseRun) -> Branch:
     branch = case.branch()
     await case.expect_ok(TRY, branch, TRY_MUST)
@@ -599,6 +625,7 @@ CASES: tuple[Case, ...] = (
     Case(concurrent_deliveries, _DELIVERIES),
     Case(inspect_branches, frozenset(Kind)),
     Case(inspect_changes, frozenset(Kind)),
+    Case(skip_branch, frozenset(Kind)),
     Case(crash_between_calls, _WITH_TRY, _require_restart),
     Case(crash_after_confirm, _TCC, _require_restart),
     Case(crash_after_delivery, _DELIVERIES, _require_restart, observes=DELIVER),
