@@ -68,6 +68,7 @@ def fence_refusals() -> dict[str, set[str]]:
     """Return the messages with which a fence refuses calls, by error code."""
     messages: dict[str, set[str]] = {}
     rows = [Row("inventory.reserve", "tcc", status) for status in Status]
+    rows.append(Row("inventory.reserve", "tcc", Status.CONFIRMED, skipped_from=Status.TRIED))
     other = Row("inventory.reserve", "tcc", Status.TRIED)
     for operation in Operation:
         call = IncomingCall("order-17", "reserve", "inventory.reserve", Kind.TCC, operation)
