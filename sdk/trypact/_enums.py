@@ -104,7 +104,7 @@ class WaitUntil(WireEnum):
     'confirm'
     """
 
-    # All tcc and saga branches are done.
+    # All tcc and saga branches are done, or such a branch is stuck after the decision.
     SETTLED = "settled", 1
     # The decision is durable.
     DECIDED = "decided", 2

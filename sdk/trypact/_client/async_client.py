@@ -143,9 +143,9 @@ class Client(RedirectableClient):
                 so a retry must write its rows again. With Django, a function that writes your rows.
                 See the guide "Your own rows".
 
-        If a Confirm is decided but not settled within the request timeout, the outcome is returned
-        with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing
-        branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
+        If a Confirm is decided, but is stuck or not settled within the request timeout, the outcome
+        is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
+        refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
         RequestRefused for an invalid request.
         """
 
@@ -268,8 +268,9 @@ class Client(RedirectableClient):
     ) -> Outcome:
         """Wait until a transaction is settled, or "decided", and return its outcome.
 
-        A cancelled transaction is returned, not raised. After `request_timeout` seconds (the
-        client's if not given), a decided transaction is returned with `settled` false, and an
+        A cancelled transaction is returned, not raised. A decided transaction is returned with
+        `settled` false as soon as a tcc or saga branch is stuck, so pause before you call again.
+        The same happens after `request_timeout` seconds (the client's if not given), when an
         undecided transaction raises OutcomeUnknown. Raises UnknownTransaction.
         """
         return await self._run(

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.runtime.dispatch.dispatcher import UNRESPONSIVE_FAILURES
-from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.support.harness import POLICY, Harness, branch, run_harness
 from tests.support.scripted_participant import ScriptedParticipant, aborts, ok
@@ -29,7 +28,7 @@ async def test_stuck_branch_is_retried_when_participant_registers(harness: Harne
 
     async with ScriptedParticipant() as restarted:
         await harness.register(restarted.endpoint, "coupon")
-        settled = await coordinator.initiators.wait("x", WaitUntil.SETTLED)
+        settled = await coordinator._driver.wait("x", lambda tx: tx.settled)
 
     assert settled.state is State.CONFIRMED
     assert ("coordinator", "coupon has reconnected") in [
@@ -50,7 +49,7 @@ async def test_stuck_branch_is_retried_when_participant_restarts_at_its_address(
     async with ScriptedParticipant(port=stopped.port) as restarted:
         await harness.register(restarted.endpoint, "coupon")
         async with asyncio.timeout(SECONDS_MAX):
-            settled = await harness.coordinator.initiators.wait("x", WaitUntil.SETTLED)
+            settled = await harness.coordinator._driver.wait("x", lambda tx: tx.settled)
 
     assert settled.state is State.CONFIRMED
 
@@ -67,7 +66,7 @@ async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
         await commit_until_stuck(harness)
 
         await harness.execute(branch("another", action="coupon.reserve"), xid="y")
-        settled = await harness.coordinator.initiators.wait("x", WaitUntil.SETTLED)
+        settled = await harness.coordinator._driver.wait("x", lambda tx: tx.settled)
 
     assert settled.state is State.CONFIRMED
     assert ("coordinator", "coupon has reconnected") in [

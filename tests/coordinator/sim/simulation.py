@@ -301,7 +301,8 @@ class Simulation:
         self.oracle.on_outcome(tx)
         self.oracle.check(tx.decided, "I3", f"{tx.xid} answered before it was decided")
         if job.until is WaitUntil.SETTLED:
-            self.oracle.check(tx.settled, "I3", f"{tx.xid} answered before it was settled")
+            why = f"{tx.xid} answered before it was settled or stuck"
+            self.oracle.check(tx.settled or tx.stuck, "I3", why)
 
     async def _interact(self, job: Job) -> None:
         process, xid = self.process(), job.spec.xid

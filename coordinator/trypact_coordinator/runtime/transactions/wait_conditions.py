@@ -12,6 +12,7 @@ from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     LOST_FINGERPRINT,
     SETTLED,
+    SETTLING,
     BranchSpec,
     BranchState,
     Decision,
@@ -29,6 +30,7 @@ class WaitUntil(Enum):
     # The transaction is durable.
     BEGUN = 0
     DECIDED = 1
+    # Here and for OUTCOME, the wait also ends when a decided transaction is stuck.
     SETTLED = 2
     # A Confirm is settled, or a Cancel is decided. Cancels can take as long as a participant is
     # unavailable, and do not change the answer to the caller.
@@ -42,11 +44,25 @@ def exists(tx: Transaction) -> bool:
     return True
 
 
+def is_settled_or_stuck(tx: Transaction) -> bool:
+    """Whether a transaction is settled, or is decided and cannot settle soon.
+
+    A stuck call is repeated only once a minute by default, and may need an operator. A stuck
+    delivery does not count, because it does not delay the settlement.
+    """
+    if tx.state not in SETTLING:
+        return tx.settled
+    return bool(tx.frozen) or any(
+        branch.stuck and not (branch.spec.is_delivery or branch.is_contradicted)
+        for branch in tx.branches
+    )
+
+
 CONDITION_FOR: dict[WaitUntil, Condition] = {
     WaitUntil.BEGUN: exists,
     WaitUntil.DECIDED: attrgetter("decided"),
-    WaitUntil.SETTLED: attrgetter("settled"),
-    WaitUntil.OUTCOME: lambda tx: tx.settled or tx.decision is Decision.CANCEL,
+    WaitUntil.SETTLED: is_settled_or_stuck,
+    WaitUntil.OUTCOME: lambda tx: is_settled_or_stuck(tx) or tx.decision is Decision.CANCEL,
     # An operator can still decide a transaction that is in doubt.
     WaitUntil.PIVOT_SENT: lambda tx: tx.decided or (tx.pivot_sent and not tx.is_in_doubt),
 }
