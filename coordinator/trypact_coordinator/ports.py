@@ -260,6 +260,8 @@ class CauseCount(msgspec.Struct, frozen=True, gc=False):
     transactions: int
     # When the oldest of them was created.
     oldest_at: int
+    # The number of these transactions whose first cause is another cause.
+    secondary: int = 0
 
 
 class Credential(msgspec.Struct, frozen=True, gc=False):
@@ -710,7 +712,7 @@ class Journal(Protocol):
         ...
 
     async def causes(self) -> Sequence[CauseCount]:
-        """Count all stuck transactions by their cause, the most frequent one first."""
+        """Count all stuck transactions by each of their causes, the most frequent cause first."""
         ...
 
     async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:

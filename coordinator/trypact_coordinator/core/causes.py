@@ -1,37 +1,56 @@
-"""Identifies the cause of a stuck transaction: the call that fails, and its error.
+"""Identifies the causes of a stuck transaction: a participant's outage, or a call and its error.
 
-The journal stores the id with each record, so that SQL can count and find all transactions of a
-cause. A change of these rules is therefore a change of the stored format.
+The journal stores the ids with each record, so that SQL can count and find all transactions of a
+cause. After a change of these rules, a transaction is found by its old id until its next record.
 """
 
 import hashlib
 import re
 
 from trypact_coordinator.core.sentences import dispute, operation_name
-from trypact_coordinator.core.transaction import Branch, Transaction
+from trypact_coordinator.core.transaction import Branch, Failure, Transaction
 
 # Errors often contain a port, an amount or an id: a UUID, a hash or a number.
 _VARIABLE = re.compile(r"(?i)[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}|\d+")
 # An error that begins like this has only the class of an exception. Its digits, such as those of a
 # SQLSTATE, distinguish causes.
 HANDLER_RAISED = "the handler raised"
+# The calls to a dead service fail in several of these ways, one after another: its connections are
+# refused or time out, its queue fills, its instances lapse, and its host name is deleted.
+_OUTAGES = frozenset(
+    {
+        Failure.UNREACHABLE,
+        Failure.TIMED_OUT,
+        Failure.NO_ANSWER,
+        Failure.QUEUE_FULL,
+        Failure.NO_INSTANCE,
+        Failure.NAME_NOT_RESOLVED,
+    }
+)
+CAUSE_ID = re.compile(r"[0-9a-f]{12}")
 
 
 def cause_id(tx: Transaction) -> str | None:
-    """Return the id of a transaction's cause; None if it is not stuck."""
+    """Return the id of a transaction's first cause; None if it is not stuck."""
+    return next(iter(causes_of(tx)), None)
+
+
+def causes_of(tx: Transaction) -> dict[str, Branch | str]:
+    """Return the causes by id, each as its first failing branch or as a reason without a call."""
     if not tx.stuck:
-        return None
-    reason, branch = origin(tx)
-    return branch_cause_id(tx, branch) if branch else _digest(reason)
+        return {}
+    reason = f"frozen: {tx.frozen}" if tx.frozen else dispute(tx)
+    causes: dict[str, Branch | str] = {_digest(reason): reason} if reason else {}
+    if not (tx.frozen or tx.is_in_doubt):
+        for branch in tx.branches:
+            if cause := branch_cause_id(tx, branch):
+                causes.setdefault(cause, branch)
+    return causes
 
 
-def origin(tx: Transaction) -> tuple[str, Branch | None]:
-    """Return why a transaction is stuck: a reason without a call, or the first failing branch."""
-    if tx.frozen:
-        return f"frozen: {tx.frozen}", None
-    if reason := dispute(tx):
-        return reason, None
-    return "", next((branch for branch in tx.branches if branch.stuck), None)
+def is_outage(branch: Branch) -> bool:
+    """Whether the participant has not answered the branch's last call."""
+    return branch.failure in _OUTAGES
 
 
 def branch_cause_id(tx: Transaction, branch: Branch) -> str | None:
@@ -40,6 +59,8 @@ def branch_cause_id(tx: Transaction, branch: Branch) -> str | None:
         return None
     if branch.is_contradicted:
         return _digest(dispute(tx))
+    if is_outage(branch):
+        return _digest("outage", branch.spec.participant)
     answer = int(branch.last_answer or 0)
     failure = int(branch.failure or 0)
     return _digest(branch.reason, branch.spec.action, operation_name(tx, branch), answer, failure)

@@ -18,11 +18,11 @@ from trypact_coordinator.audit import (
     AuditRow,
     plan_pruning,
 )
-from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import State, Transaction, participants_of
 from trypact_coordinator.journal.outcome import outcome_of, pruned_page
 from trypact_coordinator.journal.row import check_batch, decision_status, row_of
+from trypact_coordinator.journal.stored_causes import count_causes, stored_causes
 from trypact_coordinator.journal.transaction_query import matches, read_cursor, write_cursor
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
@@ -292,12 +292,9 @@ class MemoryJournal:
         )
 
     async def causes(self) -> Sequence[CauseCount]:
-        created_at: dict[str, list[int]] = {}
-        for tx in self.transactions():
-            if cause := cause_id(tx):
-                created_at.setdefault(cause, []).append(tx.created_at)
-        counts = [CauseCount(cause, len(at), min(at)) for cause, at in created_at.items()]
-        return sorted(counts, key=lambda count: (-count.transactions, count.id))
+        return count_causes(
+            (value, 1, tx.created_at) for tx in self.transactions() if (value := stored_causes(tx))
+        )
 
     async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
         self.require_lease()

@@ -16,7 +16,6 @@ import structlog
 from trypact._protocol.limits import XID_BYTES_MAX
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import UnreadableRow, invariant
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import (
@@ -27,6 +26,7 @@ from trypact_coordinator.core.transaction import (
     participants_of,
 )
 from trypact_coordinator.journal.codec import decode, encode_progress, encode_spec
+from trypact_coordinator.journal.stored_causes import stored_causes
 from trypact_coordinator.ports import AppendResult, DecisionStatus, Write, WriteStatus
 
 log = structlog.get_logger(__name__)
@@ -94,7 +94,7 @@ def row_of(write: Write) -> Row:
         state=int(tx.state),
         due_at=tx.due_at,
         settled_at=tx.settled_at if tx.settled else None,
-        cause=cause_id(tx),
+        cause=stored_causes(tx),
         paused=tx.paused,
         scheduled=tx.scheduled,
         progress=encode_progress(tx),

@@ -21,6 +21,7 @@ from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, pruned_page
 from trypact_coordinator.journal.row import decision_status, decode_or_log
 from trypact_coordinator.journal.sql_audit import SqlAudit, log_audit
 from trypact_coordinator.journal.sql_objects import SqlObjects
+from trypact_coordinator.journal.stored_causes import count_causes
 from trypact_coordinator.journal.transaction_query import (
     Dialect,
     IndexHint,
@@ -240,7 +241,7 @@ class SqlJournal(ABC):
         return Backlog(tuple(counts), stuck, sum(count for timed, _, count, _ in rows if timed))
 
     async def causes(self) -> Sequence[CauseCount]:
-        return [CauseCount(*row) for row in await self.fetch("count_causes", {})]
+        return count_causes(await self.fetch("count_causes", {}))
 
     def _xids(self, xids: Sequence[str]) -> dict[str, Any]:
         return {"xids": self._dialect.texts(xids)}

@@ -17,10 +17,11 @@ from typing import Any
 
 import msgspec
 
-from trypact_coordinator.core.causes import cause_id
+from trypact_coordinator.core.causes import CAUSE_ID
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.transaction import State, Transaction, participants_of
 from trypact_coordinator.journal.row import label_of, labels_of, without_nul
+from trypact_coordinator.journal.stored_causes import stored_causes
 from trypact_coordinator.ports import Query
 
 _CURSOR = re.compile(r"(\d{1,18}):([!-~]{1,128})")
@@ -125,7 +126,9 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
         labels = dialect.texts(_text_labels(query))
         add(dialect.has_text, IndexHint.XID, text=without_nul(query.text), text_labels=labels)
     if query.cause:
-        add("cause = {cause}", IndexHint.STUCK, cause=without_nul(query.cause))
+        # A part of an id, or a wildcard, must match nothing.
+        pattern = f"%{query.cause}%" if CAUSE_ID.fullmatch(query.cause) else ""
+        add("cause IS NOT NULL AND cause LIKE {cause}", IndexHint.STUCK, cause=pattern)
     for flag, holds, is_set in (
         (IndexHint.STUCK, "cause IS NOT NULL", query.stuck),
         (IndexHint.PAUSED, "paused", query.paused),
@@ -170,7 +173,7 @@ def matches(tx: Transaction, query: Query) -> bool:
         and (not query.participant or query.participant in participants_of(tx))
         and (not query.initiator or tx.spec.initiator == query.initiator)
         and (query.stuck is None or tx.stuck == query.stuck)
-        and (not query.cause or cause_id(tx) == query.cause)
+        and (not query.cause or query.cause in (stored_causes(tx) or "").split(","))
         and (query.paused is None or tx.paused == query.paused)
         and (query.scheduled is None or tx.scheduled == query.scheduled)
         and (query.open is None or (tx.due_at is not None) == query.open)

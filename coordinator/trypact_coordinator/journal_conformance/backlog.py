@@ -2,11 +2,14 @@
 
 from msgspec.structs import replace as with_fields
 
-from trypact_coordinator.core.causes import cause_id
+from trypact_coordinator.core.causes import cause_id, causes_of
+from trypact_coordinator.core.events import Refused
 from trypact_coordinator.core.step_result import Record
-from trypact_coordinator.core.transaction import State
+from trypact_coordinator.core.transaction import Operation, State
 from trypact_coordinator.journal_conformance.sample_transactions import (
     T0,
+    after_events,
+    answers,
     closed,
     created,
     decided,
@@ -75,3 +78,22 @@ async def test_causes_count_and_find_all_stuck_transactions(journal: Journal) ->
     ]
     for query, count in ((Query(cause=common_id), 230), (Query(cause=rare_id, stuck=True), 1)):
         assert len((await journal.find(query, "", 500)).transactions) == count
+
+
+async def test_transaction_is_counted_and_found_for_each_of_its_causes(journal: Journal) -> None:
+    single, double = created("single", at=T0), created("double", at=T0 + 1)
+    first, second = answers(decided(double), Operation.CONFIRM)
+    refused = after_events(
+        decided(double), with_fields(first, answer=Refused("no such reservation"))
+    )
+    both = after_events(refused, with_fields(second, answer=Refused("closed")))
+    await store(journal, single, decided(single), stuck(decided(single)))
+    await store(journal, double, decided(double), refused, both)
+    common, rare = causes_of(both.transaction)
+
+    assert list(await journal.causes()) == [
+        CauseCount(common, 2, T0),
+        CauseCount(rare, 1, T0 + 1, secondary=1),
+    ]
+    for cause, count in ((common, 2), (rare, 1), (rare[:6], 0), ("%", 0)):
+        assert len((await journal.find(Query(cause=cause), "", 5)).transactions) == count

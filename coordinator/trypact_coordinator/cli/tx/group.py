@@ -258,7 +258,7 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
         ("TRANSACTIONS", lambda row: str(row.transactions)),
         ("SINCE", lambda row: briefly(micros(found, "now") - micros(row, "since"))),
         ("ADVICE", lambda row: "wait" if row.may_end_by_itself else "investigate"),
-        ("CALL", lambda row: f"{row.operation} {row.action}" if row.action else "-"),
+        ("CALL", _failing_call),
         ("ERROR", lambda row: as_example(row.reason, row.transactions) or "-"),
     ]
     wide: list[Column] = [("NEWEST", lambda row: ", ".join(row.xids))]
@@ -267,6 +267,12 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     if found.omitted_causes:
         omitted = f"causes: {found.omitted_causes}, transactions: {found.omitted_transactions}"
         click.echo(f"Rarer causes are not shown ({omitted}).", err=True)
+
+
+def _failing_call(cause: admin_pb2.Cause) -> str:
+    if cause.is_outage:
+        return f"any to {cause.action.partition('.')[0]}"
+    return f"{cause.operation} {cause.action}" if cause.action else "-"
 
 
 # ---------------------------------------------------------------- show, explain, watch

@@ -73,10 +73,11 @@ async def _state(site: Site, request: Request) -> dict[str, Any]:
         site.api.search([DELAYED], _ROWS, count_remaining=True),
         site.api.read(registry_pb2.ListParticipantsRequest()),
     )
+    counted = sum(each.transactions for each in causes.causes) + causes.omitted_transactions
     return {
         "error": None,
         "now": micros(causes, "now"),
-        "stuck": sum(each.transactions for each in causes.causes) + causes.omitted_transactions,
+        "stuck": max(counted - causes.counted_again, 0),
         "causes": causes,
         "more_address": "/transactions?view=stuck" if shows_more else "/?causes=more",
         "activity": activity,

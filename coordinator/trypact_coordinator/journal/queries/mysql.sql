@@ -277,7 +277,7 @@ SELECT count(cause) FROM transactions FORCE INDEX (transactions_operator) WHERE 
 
 -- name: count_causes
 SELECT cause, count(*), min(created_at) FROM transactions FORCE INDEX (transactions_operator)
-WHERE needs_operator = 1 AND cause IS NOT NULL GROUP BY cause ORDER BY 2 DESC, cause;
+WHERE needs_operator = 1 AND cause IS NOT NULL GROUP BY cause;
 
 -- name: read_location
 SELECT address, identity FROM location;

@@ -368,7 +368,7 @@ SELECT count(*) FROM transactions WHERE cause IS NOT NULL;
 
 -- name: count_causes
 SELECT cause, count(*), min(created_at) FROM transactions
-WHERE cause IS NOT NULL GROUP BY cause ORDER BY 2 DESC, cause;
+WHERE cause IS NOT NULL GROUP BY cause;
 
 -- name: read_location
 SELECT address, identity FROM location;

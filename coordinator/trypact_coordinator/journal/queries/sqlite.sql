@@ -165,7 +165,7 @@ SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE cause IS N
 
 -- name: count_causes
 SELECT cause, count(*), min(created_at) FROM transactions INDEXED BY transactions_stuck
-WHERE cause IS NOT NULL GROUP BY cause ORDER BY 2 DESC, cause;
+WHERE cause IS NOT NULL GROUP BY cause;
 
 -- name: read_location
 SELECT address, identity FROM location;

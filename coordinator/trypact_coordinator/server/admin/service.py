@@ -238,6 +238,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             causes=causes,
             omitted_causes=len(counts[limit:]),
             omitted_transactions=sum(count.transactions for count in counts[limit:]),
+            counted_again=sum(count.secondary for count in counts),
             now=wire.timestamp(self._coordinator.clock.now()),
         )
 

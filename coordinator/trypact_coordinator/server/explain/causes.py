@@ -4,39 +4,61 @@ from collections.abc import Sequence
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.causes import origin
+from trypact_coordinator.core.causes import causes_of, is_outage
 from trypact_coordinator.core.sentences import operation_name
-from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.transaction import Branch, Transaction
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server import wire
+from trypact_coordinator.server.explain.headline import headline, outstanding_call
 from trypact_coordinator.server.explain.progress import first_failure_at
-from trypact_coordinator.server.explain.urgency import needs_operator
+from trypact_coordinator.server.explain.urgency import branch_needs_operator, needs_operator
 
 _XIDS_MAX = 3
 
 
 def describe_cause(count: CauseCount, examples: Sequence[Transaction], now: int) -> admin_pb2.Cause:
     """Describe a cause from some of its transactions, which are sorted newest first."""
-    described = [_cause_of(tx) for tx in examples]
+    described = [_cause_of(tx, count.id) for tx in examples]
     cause = described[0][0]
     cause.id, cause.transactions = count.id, count.transactions
     cause.xids[:] = [tx.xid for tx in examples[:_XIDS_MAX]]
-    cause.may_end_by_itself = not any(needs_operator(tx, now) for tx in examples)
+    cause.may_end_by_itself = not any(cause_needs_operator(tx, count.id, now) for tx in examples)
     if since := wire.timestamp(min(failed_at for _, failed_at in described)):
         cause.since.CopyFrom(since)
     return cause
 
 
-def _cause_of(tx: Transaction) -> tuple[admin_pb2.Cause, int]:
+def cause_needs_operator(tx: Transaction, cause: str, now: int) -> bool:
+    """Return whether a transaction needs an operator for the cause with this id."""
+    origin = _origin(tx, cause)
+    if isinstance(origin, str):
+        return needs_operator(tx, now)
+    return branch_needs_operator(tx, origin, now)
+
+
+def cause_headline(tx: Transaction, cause: str) -> str:
+    """Describe the cause with this id in one sentence."""
+    origin = _origin(tx, cause)
+    return headline(tx, ()) if isinstance(origin, str) else outstanding_call(tx, origin)
+
+
+def _origin(tx: Transaction, cause: str) -> Branch | str:
+    causes = causes_of(tx)
+    # Another release may have stored another id, which is then that of the first cause.
+    return causes.get(cause) or next(iter(causes.values()))
+
+
+def _cause_of(tx: Transaction, id_: str) -> tuple[admin_pb2.Cause, int]:
     """Return the call that is stuck, and when it first failed."""
-    reason, branch = origin(tx)
-    if branch is None:
-        return admin_pb2.Cause(reason=reason), tx.created_at
+    branch = _origin(tx, id_)
+    if isinstance(branch, str):
+        return admin_pb2.Cause(reason=branch), tx.created_at
     cause = admin_pb2.Cause(
         action=branch.spec.action,
         operation=operation_name(tx, branch),
         answer=wire.number(branch.last_answer),
         failure=wire.number(branch.failure),
         reason=branch.reason,
+        is_outage=is_outage(branch),
     )
     return cause, first_failure_at(tx, branch) or tx.created_at

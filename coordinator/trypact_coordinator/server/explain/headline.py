@@ -44,7 +44,7 @@ def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if disagreement := dispute(tx):
         return disagreement.capitalize()
     if blocking and blocking[0].stuck:
-        return _outstanding_call(tx, blocking[0])
+        return outstanding_call(tx, blocking[0])
     if tx.state is State.CONFIRMED:
         return _confirmed(tx, blocking)
     if tx.decision is Decision.CANCEL:
@@ -52,13 +52,14 @@ def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if tx.paused:
         return "Paused after lost history" if is_paused_by_loss(tx) else "An operator paused it"
     if blocking:
-        return _outstanding_call(tx, blocking[0])
+        return outstanding_call(tx, blocking[0])
     if tx.state is State.TRYING and all(b.state is BranchState.TRIED for b in tx.branches):
         return "Waits for its initiator to commit or roll back"
     return "In progress"
 
 
-def _outstanding_call(tx: Transaction, branch: Branch) -> str:
+def outstanding_call(tx: Transaction, branch: Branch) -> str:
+    """Describe the call for which a branch waits, with its last error."""
     participant = branch.spec.participant
     operation = operation_name(tx, branch)
     if branch.pending:
@@ -79,7 +80,7 @@ def _confirmed(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if cancelled := cancelled_deliveries(tx):
         parts.append(f"timer {_actions(cancelled)} cancelled")
     if blocking and failed_calls(tx, blocking[0]):
-        return "; ".join([*parts, _outstanding_call(tx, blocking[0])])
+        return "; ".join([*parts, outstanding_call(tx, blocking[0])])
     return "; ".join([*parts, *incomplete_branches(tx)])
 
 

@@ -22,11 +22,12 @@ from trypact_coordinator.message_fields import micros
 from trypact_coordinator.ports import Alert, Clock, ObjectStore
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.jobs import Stage
-from trypact_coordinator.server.explain.causes import describe_cause
+from trypact_coordinator.server.explain.causes import (
+    cause_headline,
+    cause_needs_operator,
+    describe_cause,
+)
 from trypact_coordinator.server.explain.explanation import explain
-from trypact_coordinator.server.explain.headline import headline
-from trypact_coordinator.server.explain.progress import blocking_branches
-from trypact_coordinator.server.explain.urgency import needs_operator
 from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed, WebhookRejected
 from trypact_coordinator.text import as_example, plural
 
@@ -111,7 +112,8 @@ class Alerts:
                 if key not in alerts and cause.may_end_by_itself:
                     continue
                 # The newest transactions of a cause may still end by themselves.
-                example = next((tx for tx in examples if needs_operator(tx, now)), examples[0])
+                urgent = (tx for tx in examples if cause_needs_operator(tx, key, now))
+                example = next(urgent, examples[0])
                 body = self._body_of_cause(event, cause, example, now)
                 body["other_causes"] = others = len(causes) - 1
                 if others:
@@ -182,7 +184,7 @@ class Alerts:
     def _body_of_cause(
         self, event: str, cause: admin_pb2.Cause, tx: Transaction, now: int
     ) -> dict[str, Any]:
-        summary = as_example(headline(tx, blocking_branches(tx)), cause.transactions)
+        summary = as_example(cause_headline(tx, cause.id), cause.transactions)
         count = plural(cause.transactions, "transaction is", "transactions are")
         since = _instant(micros(cause, "since"))
         path = f"/transactions?view=stuck&q=cause%3D{cause.id}"
