@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from trypact._protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
-from trypact.v1 import admin_pb2
+from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError
 from trypact_coordinator.console.model.commands import command_request
@@ -23,14 +23,22 @@ _IN_FLIGHT_MAX = 8
 # The transaction has changed since the preview, or its participant has not acknowledged a skip.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
 _POLL_INTERVAL_S = 0.2
+# The states of a branch whose operation has no result yet.
+_CALLED = (
+    transaction_pb2.BRANCH_STATE_TRYING,
+    transaction_pb2.BRANCH_STATE_CONFIRMING,
+    transaction_pb2.BRANCH_STATE_CANCELLING,
+    transaction_pb2.BRANCH_STATE_DELIVERING,
+)
 
 # Sends a request to the coordinator, and returns its response. Raises AdminApiError.
 Send = Callable[[Any], Awaitable[Any]]
 
 
-def scope_of(kind: admin_pb2.CommandKind.ValueType) -> str:
-    """Return the filter that excludes most transactions to which a command cannot apply."""
-    return "stuck=true" if kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH else "closed=false"
+def filter_for(kind: admin_pb2.CommandKind.ValueType, *terms: str) -> str:
+    """Join terms to a filter without closed transactions, which only a skip can change."""
+    scope = "" if kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH else "closed=false"
+    return " AND ".join(filter(None, [*terms, scope]))
 
 
 @dataclass
@@ -38,7 +46,7 @@ class Plan:
     """The commands of one kind that some transactions allow."""
 
     kind: admin_pb2.CommandKind.ValueType
-    # By xid. Only a skip can have several, for the branches with the transaction's cause.
+    # By xid. Only a skip can have several, one for each selected branch.
     commands: dict[str, list[admin_pb2.AllowedCommand]] = field(default_factory=dict)
     # The number of stuck transactions among them, and the headline of the newest one, by cause.
     _stuck: Counter[str] = field(default_factory=Counter)
@@ -63,7 +71,7 @@ class Plan:
                 # A copy, because a part of a response keeps the whole response in memory.
                 admin_pb2.AllowedCommand.FromString(command.SerializeToString())
                 for command in summary.allowed_commands
-                if command.kind == self.kind and command.cause in ("", summary.cause)
+                if command.kind == self.kind and (command.is_selected or not command.branch_id)
             ]
             if commands:
                 self.commands[summary.xid] = commands
@@ -87,13 +95,14 @@ class Plan:
         return shown
 
     def effects(self) -> list[tuple[str, int]]:
-        """Return the most frequent effects, each with its number of transactions."""
-        counts = Counter(
-            " ".join(command.effect for command in commands) for commands in self.commands.values()
-        )
-        shown = counts.most_common(_GROUPS_SHOWN)
-        if others := len(self.commands) - sum(count for _, count in shown):
-            shown.append(("The same command, for other branches.", others))
+        """Return the most frequent effects with their numbers, and count other skips by action."""
+        commands = [command for each in self.commands.values() for command in each]
+        frequent = dict(Counter(each.effect for each in commands).most_common(_GROUPS_SHOWN))
+        others = Counter(each.action for each in commands if each.effect not in frequent)
+        shown = list(frequent.items())
+        for action, count in others.most_common():
+            branches = f"other branches of {action}" if action else "other branches"
+            shown.append((f"The same command, for {branches}.", count))
         return shown
 
 
@@ -199,15 +208,24 @@ class Run:
                 except AdminApiError:
                     # The commands were applied. Unread transactions remain without a result.
                     return
-                summary = shown.transaction.summary
-                if summary.stuck_reason:
-                    self.stuck += 1
-                elif not summary.HasField("waiting_for"):
-                    self.succeeded += 1
-                elif not (summary.paused or summary.waiting_for.HasField("next_attempt_at")):
-                    self._unchecked.append(xid)
+                self._count_result(shown.transaction)
 
         await asyncio.gather(*(check() for _ in range(_IN_FLIGHT_MAX)))
+
+    def _count_result(self, tx: admin_pb2.TransactionDetail) -> None:
+        summary = tx.summary
+        is_stuck = bool(summary.stuck_reason)
+        waiting = [summary.waiting_for] if summary.HasField("waiting_for") else []
+        if ids := self.plan.commands[summary.xid][0].retried_branch_ids:
+            # Another branch may keep the transaction stuck.
+            waiting = [each for each in tx.branches if each.id in ids and each.state in _CALLED]
+            is_stuck &= any(each.HasField("next_attempt_at") for each in waiting)
+        if is_stuck:
+            self.stuck += 1
+        elif not waiting:
+            self.succeeded += 1
+        elif not (summary.paused or waiting[0].HasField("next_attempt_at")):
+            self._unchecked.append(summary.xid)
 
     async def _change(
         self, send: Send, xid: str, actor: str, reason: str, journal_only: bool

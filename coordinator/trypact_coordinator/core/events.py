@@ -227,6 +227,9 @@ class OperatorCommand(_Audited, frozen=True, gc=False):
 class RetryCommand(OperatorCommand, frozen=True, gc=False):
     """Make every branch in back-off due now."""
 
+    # If set, the other branches keep their back-off.
+    branch_ids: tuple[str, ...] = ()
+
 
 class Reconnected(OperatorCommand, frozen=True, gc=False):
     """End the back-off of a participant's branches, but no delay that it has requested."""

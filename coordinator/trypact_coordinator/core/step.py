@@ -377,7 +377,8 @@ def _begin_doubt(draft: Draft) -> None:
 
 
 def _retry_command(draft: Draft, event: RetryCommand) -> None:
-    for index, branch in enumerate(draft.branches):
+    named = [draft.find(branch_id) for branch_id in event.branch_ids]
+    for index, branch in named or enumerate(draft.branches):
         if branch.state not in SETTLED and not branch.in_flight and branch.attempt:
             # No call follows during a pause, so the branch still needs an operator.
             draft.update_branch(index, due_at=0, stuck=branch.stuck and draft.tx.paused)

@@ -19,7 +19,7 @@ from trypact_coordinator.cli.tx.actions import (
     skip_not_reported,
 )
 from trypact_coordinator.cli.tx.search import quoted, search
-from trypact_coordinator.console.bulk import Plan, Run, scope_of
+from trypact_coordinator.console.bulk import Plan, Run, filter_for
 from trypact_coordinator.console.model.commands import find_command_kind
 from trypact_coordinator.message_fields import SKIP_NOT_REPORTED, remaining_text
 from trypact_coordinator.text import one_line
@@ -52,7 +52,11 @@ def bulk(
     """Run retry, pause, resume, cancel or skip-branch on many transactions.
 
     Shows their number and the effects first, and then changes exactly these transactions.
-    skip-branch skips the branches with a transaction's cause, unless it has changed meanwhile.
+
+    With --cause or the filter participant=NAME, retry and skip-branch change only the branches of
+    that cause or participant. Otherwise skip-branch skips those with a transaction's first cause.
+    It skips only stuck branches, unless the participant was removed. The other commands apply to
+    whole transactions.
     """
     terms = [term for term in (filter_, cause and f"cause={quoted(cause)}") if term]
     if bool(xids) == bool(terms):
@@ -83,7 +87,7 @@ def bulk(
 def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> Plan:
     plan = Plan(find_command_kind(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
     if terms:
-        filter_ = " AND ".join([*terms, scope_of(plan.kind)])
+        filter_ = filter_for(plan.kind, *terms)
         found = search(client, filter_, plan.capacity, command_kind=plan.kind)
         plan.add(found.rows)
         plan.remaining = found.remaining
@@ -97,7 +101,7 @@ def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> 
 def _print_preview(name: str, plan: Plan) -> None:
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
-        click.echo(f"Not included, because their state does not allow it now: {plan.excluded}")
+        click.echo(f"Not included, because the command does not apply to them now: {plan.excluded}")
     if plan.remaining:
         read = len(plan.commands) + plan.excluded
         click.echo(f"Only the newest {read} were read, and {remaining_text(plan.remaining)} match.")

@@ -63,6 +63,8 @@ def command_request(
     request: Any = REQUESTS[command.kind](xid=xid, actor=actor, reason=reason)
     if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
         request.decision = transaction_pb2.DECISION_CANCEL
+    if command.retried_branch_ids:
+        request.branch_ids.extend(command.retried_branch_ids)
     if command.branch_id:
         request.branch_id, request.cause = command.branch_id, command.cause
     if command.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:

@@ -9,7 +9,7 @@ from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.admin_api import AdminApi
-from trypact_coordinator.console.bulk import Plan, Run, scope_of
+from trypact_coordinator.console.bulk import Plan, Run, filter_for
 from trypact_coordinator.console.bulk_jobs import Job
 from trypact_coordinator.console.forms import read_form
 from trypact_coordinator.console.model.commands import COMMANDS, find_command_kind
@@ -25,12 +25,13 @@ async def preview_bulk(site: Site, request: Request) -> Response:
     if kind is None:
         raise AdminApiError("NOT_FOUND", "The console has no such command.")
     plan, filter_ = Plan(kind), ""
+    search = parameters.get("filter", "")
     if xids := parameters.getlist("xid"):
         for xid in dict.fromkeys(xids):
-            shown = await site.api.call(admin_pb2.ShowTransactionRequest(xid=xid))
+            shown = await site.api.call(admin_pb2.ShowTransactionRequest(xid=xid, filter=search))
             plan.add([shown.transaction.summary])
     else:
-        filter_ = " AND ".join(filter(None, [parameters.get("filter"), scope_of(kind)]))
+        filter_ = filter_for(kind, search) or "stuck=true"
         await _add_matching(site.api, plan, filter_)
     job = site.bulk_jobs.add(request.state.session.name, filter_, Run(plan))
     return _page(site, request, job)

@@ -51,7 +51,7 @@ from trypact_coordinator.server.admin.redaction import redact
 from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
-from trypact_coordinator.server.explain.causes import describe_cause
+from trypact_coordinator.server.explain.causes import cause_headline, describe_cause
 from trypact_coordinator.server.explain.explanation import explain, ping_remedy
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
@@ -61,6 +61,7 @@ from trypact_coordinator.server.explain.progress import (
     mark_of,
     next_attempt_at,
 )
+from trypact_coordinator.server.explain.selection import Selection
 from trypact_coordinator.server.explain.urgency import needs_operator
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.monitoring.alerts import send_test
@@ -124,6 +125,8 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             request.page_token, request.filter, self._coordinator.clock.now()
         )
         query = parse_filter(request.filter, now)
+        if request.command_kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
+            query = self._skippable(query)
         if query.text:
             query = replace(query, text_labels=await self._label_keys.latest())
         if query.due_before is not None:
@@ -151,7 +154,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 if query.due_before is None or not is_waiting(tx, blocking_branches(tx)):
                     found.append(summary(tx, self._coordinator.clock.now()))
                     if command_kind:
-                        self._add_commands(found[-1], tx, command_kind)
+                        self._add_commands(found[-1], tx, query, command_kind)
                 if number % ROWS_IN_TURN == 0:
                     await asyncio.sleep(0)
             cursor = page.next_cursor
@@ -159,11 +162,28 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 break
         return found, cursor
 
+    def _selection(self, query: Query) -> Selection:
+        name = query.participant
+        is_removed = bool(name) and name not in self._coordinator.registry.participants()
+        return Selection(name, query.cause, skips_waiting=is_removed and not query.stuck)
+
+    def _skippable(self, query: Query) -> Query:
+        """Narrow a search to the transactions in which a bulk command may skip branches."""
+        if not query.cause and self._selection(query).skips_waiting:
+            return replace(query, open=True) if query.open is None else query
+        return replace(query, stuck=True) if query.stuck is None else query
+
     def _add_commands(
-        self, shown: admin_pb2.TransactionSummary, tx: Transaction, kind: int = 0
+        self, shown: admin_pb2.TransactionSummary, tx: Transaction, query: Query, kind: int = 0
     ) -> None:
+        """Add the allowed commands, and show the cause of the branches that a search names."""
         now, policy = self._coordinator.clock.now(), self._coordinator.policy
-        shown.allowed_commands.extend(allowed_commands(tx, now, policy, kind))
+        selection = self._selection(query)
+        shown.allowed_commands.extend(allowed_commands(tx, now, policy, kind, selection))
+        if selection.names_branches:
+            shown.cause = selection.cause_in(tx)
+        if shown.cause and (kind or selection.names_branches):
+            shown.headline = cause_headline(tx, shown.cause)
 
     @contextlib.asynccontextmanager
     async def _searching(self) -> AsyncIterator[None]:
@@ -198,7 +218,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
         transaction = detail(tx, now)
-        self._add_commands(transaction.summary, tx)
+        self._add_commands(transaction.summary, tx, parse_filter(request.filter, now))
         if request.include_payloads:
             for shown, branch in zip(transaction.branches, tx.branches, strict=True):
                 shown.payload = redact(branch.spec.payload, self._secret_keys)
@@ -263,8 +283,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def RetryTransaction(
         self, request: admin_pb2.RetryTransactionRequest, context: object
     ) -> admin_pb2.RetryTransactionResponse:
-        """Retry all failing calls of a transaction immediately."""
-        changed = await self._run_command(request, context, "retry", RetryCommand)
+        """Retry the failing calls of a transaction immediately."""
+        ids = tuple(map(wire.branch_id_of, request.branch_ids))
+        changed = await self._run_command(request, context, "retry", RetryCommand, branch_ids=ids)
         return admin_pb2.RetryTransactionResponse(transaction=changed)
 
     async def PauseTransaction(

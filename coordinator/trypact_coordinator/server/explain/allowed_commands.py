@@ -31,10 +31,11 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.server.explain.progress import (
-    calls_in_backoff,
+    can_be_retried,
     deadline_note,
     is_paused_by_loss,
 )
+from trypact_coordinator.server.explain.selection import WHOLE_TRANSACTIONS, Selection
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}
@@ -42,15 +43,19 @@ _HOLDS_RESERVATION = frozenset({BranchState.TRYING, BranchState.TRIED})
 
 
 def allowed_commands(
-    tx: Transaction, now: int, policy: Policy, kind: int = 0
+    tx: Transaction,
+    now: int,
+    policy: Policy,
+    kind: int = 0,
+    selection: Selection = WHOLE_TRANSACTIONS,
 ) -> list[admin_pb2.AllowedCommand]:
     """Return the commands that would change the transaction, the most useful one first.
 
-    With `kind`, only that CommandKind is tried.
+    With `kind`, only that CommandKind is tried. A retry and a skip are limited to `selection`.
     """
     return [
         description
-        for command, description in _candidates(tx)
+        for command, description in _candidates(tx, selection)
         if kind in (0, description.kind) and _is_accepted(tx, command, now, policy)
     ]
 
@@ -66,22 +71,20 @@ def _is_accepted(tx: Transaction, command: OperatorCommand, now: int, policy: Po
 _Candidate = tuple[OperatorCommand, admin_pb2.AllowedCommand]
 
 
-def _candidates(tx: Transaction) -> Iterator[_Candidate]:
+def _candidates(tx: Transaction, selection: Selection) -> Iterator[_Candidate]:
     """Yield the commands that have an effect if the core accepts them."""
+    branches = selection.branches(tx)
     if tx.paused:
         yield _resume(tx)
-    elif (calls := calls_in_backoff(tx)) and not tx.is_in_doubt:
-        yield (
-            RetryCommand(**_UNRECORDED),
-            admin_pb2.AllowedCommand(
-                kind=admin_pb2.COMMAND_KIND_RETRY,
-                effect=f"Retries immediately: {', '.join(calls)}.",
-            ),
-        )
+    elif (failing := [b for b in branches if can_be_retried(tx, b)]) and not tx.is_in_doubt:
+        yield _retry(tx, failing, selection)
     if not (tx.decided or tx.is_in_doubt):
         yield _cancel(tx)
-    yield from (_skip(tx, branch) for branch in tx.branches if branch.stuck)
-    if not tx.paused:
+    skipped = selection.skipped(tx)
+    for branch in branches:
+        if branch.stuck or branch in skipped:
+            yield _skip(tx, branch, is_selected=branch in skipped)
+    if not tx.paused and selection.is_unfinished(tx):
         yield (
             PauseCommand(**_UNRECORDED),
             admin_pb2.AllowedCommand(
@@ -89,6 +92,17 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
                 effect=f"No calls are made until the transaction is resumed.{deadline_note(tx)}",
             ),
         )
+
+
+def _retry(tx: Transaction, branches: list[Branch], selection: Selection) -> _Candidate:
+    calls = ", ".join(f"{operation_name(tx, each)} of {each.spec.id}" for each in branches)
+    ids = tuple(each.spec.id for each in branches) if selection.names_branches else ()
+    description = admin_pb2.AllowedCommand(
+        kind=admin_pb2.COMMAND_KIND_RETRY,
+        effect=f"Retries immediately: {calls}.",
+        retried_branch_ids=ids,
+    )
+    return RetryCommand(**_UNRECORDED, branch_ids=ids), description
 
 
 def _resume(tx: Transaction) -> _Candidate:
@@ -117,7 +131,7 @@ def _cancel(tx: Transaction) -> _Candidate:
     return DecideCommand(**_UNRECORDED, decision=Decision.CANCEL), description
 
 
-def _skip(tx: Transaction, branch: Branch) -> _Candidate:
+def _skip(tx: Transaction, branch: Branch, *, is_selected: bool) -> _Candidate:
     branch_id, participant = branch.spec.id, branch.spec.participant
     effect = (
         f"Records that the contradiction of {branch_id} at {participant} is resolved."
@@ -127,6 +141,8 @@ def _skip(tx: Transaction, branch: Branch) -> _Candidate:
     )
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_SKIP_BRANCH,
+        action=branch.spec.action,
+        is_selected=is_selected,
         branch_id=branch_id,
         cause=branch_cause_id(tx, branch) or "",
         effect=f"{effect} Afterwards, the result shows what is left to correct by hand.",

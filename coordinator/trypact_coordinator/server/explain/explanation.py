@@ -33,7 +33,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
-    calls_in_backoff,
+    can_be_retried,
     cancelled_deliveries,
     deadline_note,
     failed_calls,
@@ -405,7 +405,7 @@ def _advice(tx: Transaction, repair: str, now: int) -> str:
         return f"What to do: {_advice_undecided(tx, repair)}"
     if stuck:
         return f"What to do: {_advice_stuck(tx, stuck, repair, now)}"
-    if not calls_in_backoff(tx):
+    if not any(can_be_retried(tx, branch) for branch in tx.branches):
         return "What to do: nothing; it continues automatically."
     return f"What to do: {repair} {_command(tx, 'retry')} retries immediately."
 

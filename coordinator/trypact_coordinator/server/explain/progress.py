@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.state_machine import (
     OUTSTANDING_OPERATION,
     operation_of_branch,
@@ -116,13 +115,9 @@ def _is_failing(tx: Transaction, branch: Branch) -> bool:
     return not branch.pending and failed_calls(tx, branch) > 0
 
 
-def calls_in_backoff(tx: Transaction) -> list[str]:
-    """Return the calls that an operator can retry now, as "Confirm of money"."""
-    return [
-        f"{operation_name(tx, branch)} of {branch.spec.id}"
-        for branch in tx.branches
-        if branch.attempt and not branch.in_flight and operation_of_branch(tx, branch)
-    ]
+def can_be_retried(tx: Transaction, branch: Branch) -> bool:
+    """Return whether a branch has a call that an operator can retry now."""
+    return bool(branch.attempt and not branch.in_flight and operation_of_branch(tx, branch))
 
 
 def incomplete_branches(tx: Transaction) -> list[str]:
