@@ -22,6 +22,12 @@ from trypact_coordinator.message_fields import kind_name, micros
 from trypact_coordinator.settings import http_instance
 from trypact_coordinator.text import one_line
 
+_AFTER_FORCED_REMOVAL = """\
+To end its transactions, cancel those that are undecided, and skip its branches:
+  trypact tx bulk cancel --filter participant={name} --reason TEXT
+  trypact tx bulk skip-branch --filter participant={name} --journal-only --reason TEXT
+Then check `trypact tx list --participant {name} --open`. If a pivot was sent to {name}, decide
+with `trypact tx cancel --for-pivot` or `trypact tx confirm --for-pivot`, and skip again."""
 _secret_file = click.option(
     "--secret-file",
     type=click.Path(path_type=Path),
@@ -272,22 +278,29 @@ def orphans(name: str, server: str, timeout: int) -> None:
 @participant.command()
 @click.argument("name")
 @click.option("--instance", default="", metavar="ID", help="Remove only this instance.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Remove a participant that is gone for good, even if transactions still call it.",
+)
 @remote_options
-def remove(name: str, instance: str, server: str, timeout: int) -> None:
+def remove(name: str, instance: str, force: bool, server: str, timeout: int) -> None:
     """Remove a participant that is no longer used, or one of its instances.
 
-    Only a participant without live instances and without open or scheduled transactions can be
-    removed; a URL does not count as a live instance. Its subscriptions to topics end. If it
-    registers again, it is a participant as before.
+    The participant must have no live instances; a URL does not count as one. It must have no open
+    or scheduled transactions either, unless you give --force, which prints how to end them. Its
+    subscriptions to topics end. If it registers again, it is a participant as before.
 
     An instance can be removed at any time, and the last instance removes its participant. If it
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`
     shows the instances.
     """
     removed = f"{name}, instance {instance}" if instance else name
-    request = admin_pb2.RemoveParticipantRequest(participant=name, instance=instance)
+    request = admin_pb2.RemoveParticipantRequest(participant=name, instance=instance, force=force)
     call_once(server, timeout, request, f"participant {removed} was not removed")
     click.echo(f"{removed}: removed")
+    if force and not instance:
+        click.echo(_AFTER_FORCED_REMOVAL.format(name=name), err=True)
 
 
 @participant.command("accept-fence")

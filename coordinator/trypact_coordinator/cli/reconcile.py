@@ -183,6 +183,7 @@ class _Run:
         self.transactions = 0
         self.unchecked: dict[str, Any] = {}
         self.cleaned: Counter[str] = Counter()
+        self.removed: set[str] = set()
         self.loss = ""
         self.retention_ms = 0
         self._covers_loss = False
@@ -265,6 +266,7 @@ class _Run:
             page = self._call(request, "comparison", lambda page: page.unchecked)
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
+            self.removed.update(page.removed)
             self.loss, self.retention_ms = page.loss, page.retention_ms
             self._covers_loss |= page.covers_loss
             yield page
@@ -443,6 +445,8 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
         f"Not checked: {name}: {count} of its branches are older than its fence or its cleanup."
         for name, count in sorted(run.cleaned.items())
     ]
+    if run.removed:
+        notes.append(f"Removed participants are left out: {', '.join(sorted(run.removed))}.")
     if run.loss:
         notes.append(f"Alert: {run.loss}")
     click.echo("\n".join(notes), err=True)
@@ -477,7 +481,10 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
     """Raise CommandError if a difference may remain."""
     if unanswered := run.unanswered():
         cause = f"these participants were not checked: {', '.join(unanswered)}"
-        fix = "Correct the causes above, or remove unused participants, and repeat the command."
+        fix = (
+            "Correct the causes above, and repeat the command. If a participant is gone for good, "
+            "run `trypact participant remove NAME`."
+        )
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     rows = run.repairable()
     if unrepaired:

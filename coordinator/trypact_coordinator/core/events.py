@@ -251,6 +251,8 @@ class DecideCommand(OperatorCommand, frozen=True, gc=False):
     decision: Decision
     # For CONFIRM: the tcc and saga branches that the operator expects the transaction to have.
     branch_ids: tuple[str, ...] = ()
+    # The decision replaces the answer of a pivot that was sent to a retired participant.
+    for_pivot: bool = False
 
 
 class SkippedRow(msgspec.Struct, frozen=True, gc=False):

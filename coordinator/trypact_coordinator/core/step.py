@@ -428,11 +428,12 @@ def _decide_command(draft: Draft, event: DecideCommand) -> None:
     doubt = draft.tx.doubt
     if doubt in (Doubt.PAYLOADS_LOST, Doubt.NOT_INSPECTED):
         _require_agreeing_fences(draft.tx, event.decision)
-    if event.decision is Decision.CONFIRM and draft.tx.is_in_doubt:
+    for_pivot = event.for_pivot and draft.tx.pivot_sent
+    if event.decision is Decision.CONFIRM and (draft.tx.is_in_doubt or for_pivot):
         assume_tried(draft, {})
     elif event.decision is Decision.CONFIRM and not draft.all_tried():
         raise TryUnsettled
-    elif draft.tx.is_in_doubt and any(map(may_be_refused, draft.branches)):
+    elif for_pivot or (draft.tx.is_in_doubt and any(map(may_be_refused, draft.branches))):
         assume_pivot_refused(draft)
     else:
         _require_cancellable(draft.tx)

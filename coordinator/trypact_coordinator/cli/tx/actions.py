@@ -6,6 +6,7 @@ to the transaction's timeline. No command can reverse a decision.
 
 import getpass
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import click
@@ -50,28 +51,52 @@ def user_name() -> str:
         return "unknown"
 
 
-def _simple(
-    name: str, request: type, result: Callable[[Any], str], help_: str, **fields: Any
-) -> click.Command:
-    """Create a command whose only arguments are xids. Each request also has `fields`."""
+def _simple(name: str, request: type, result: Callable[[Any], str], help_: str) -> click.Command:
+    """Create a command whose only arguments are xids."""
 
     @click.command(name, help=help_)
     @click.argument("xids", metavar="XID...", nargs=-1, required=True)
     @_action_options
     def command(xids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
-        requests = [
-            (xid, request(xid=xid, reason=reason, actor=actor, **fields)) for xid in read_xids(xids)
-        ]
+        requests = [(xid, request(xid=xid, reason=reason, actor=actor)) for xid in read_xids(xids)]
         _call_each(requests, result, **options)
 
     return command
 
 
+_for_pivot = click.option(
+    "--for-pivot",
+    is_flag=True,
+    help="Decide in place of a sent pivot whose participant was removed. Confirm if the pivot has "
+    "taken effect, and cancel otherwise.",
+)
+
+
+@click.command("cancel")
+@click.argument("xids", metavar="XID...", nargs=-1, required=True)
+@_for_pivot
+@_action_options
+def cancel(xids: tuple[str, ...], for_pivot: bool, reason: str, actor: str, **options: Any) -> None:
+    """Cancel undecided transactions."""
+    request = partial(
+        admin_pb2.DecideTransactionRequest,
+        decision=transaction_pb2.DECISION_CANCEL,
+        for_pivot=for_pivot,
+        reason=reason,
+        actor=actor,
+    )
+    requests = [(xid, request(xid=xid)) for xid in read_xids(xids)]
+    _call_each(requests, _always("decided cancel"), **options)
+
+
 @click.command("confirm")
 @click.argument("xid")
 @click.argument("branch_ids", metavar="BRANCH...", nargs=-1, required=True)
+@_for_pivot
 @_action_options
-def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
+def confirm(
+    xid: str, branch_ids: tuple[str, ...], for_pivot: bool, reason: str, actor: str, **options: Any
+) -> None:
     """Confirm an undecided transaction that has exactly the named branches.
 
     Name all tcc and saga branches that the initiator's code runs. Do not copy them from `tx show`,
@@ -80,7 +105,12 @@ def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **op
     """
     decision = transaction_pb2.DECISION_CONFIRM
     request = admin_pb2.DecideTransactionRequest(
-        xid=xid, decision=decision, branch_ids=branch_ids, reason=reason, actor=actor
+        xid=xid,
+        decision=decision,
+        branch_ids=branch_ids,
+        for_pivot=for_pivot,
+        reason=reason,
+        actor=actor,
     )
     _call_each([(xid, request)], _always("decided confirm"), **options)
 
@@ -195,12 +225,6 @@ COMMANDS: tuple[click.Command, ...] = (
         "Resume the calls of paused transactions.",
     ),
     confirm,
-    _simple(
-        "cancel",
-        admin_pb2.DecideTransactionRequest,
-        _always("decided cancel"),
-        "Cancel undecided transactions.",
-        decision="DECISION_CANCEL",
-    ),
+    cancel,
     skip_branch,
 )

@@ -129,19 +129,27 @@ class Registration:
             f"{failed.error}. Transactions that call it will fail; {remedy}"
         )
 
-    async def remove_participant(self, name: str, audit: AuditEntry | None = None) -> None:
-        """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse."""
+    async def remove_participant(
+        self, name: str, audit: AuditEntry | None = None, *, force: bool = False
+    ) -> None:
+        """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse.
 
-        async def has_open_transactions() -> bool:
+        With `force`, open transactions do not prevent it. A dead subscriber could otherwise never
+        be removed, because each message to its topics opens another transaction.
+        """
+
+        async def is_needed() -> bool:
+            if force:
+                return False
             await self._writer.flush()
             page = await self._journal.find(Query(participant=name, open=True), "", 1)
             return bool(page.transactions)
 
         async with self._audit.command(audit):
-            removed = await self._registry.remove(name, has_open_transactions, audit)
+            removed = await self._registry.remove(name, is_needed, audit)
             # Other coordinators start transactions with it until they have loaded the removal.
             await self.wait_for_other_coordinators()
-            if await has_open_transactions():
+            if await is_needed():
                 await self._registry.restore(removed)
                 raise ParticipantInUse(
                     f"open transactions call {name!r}, which another coordinator has started "

@@ -22,6 +22,7 @@ from trypact_coordinator.core.transaction import (
     FenceStatus,
     Transaction,
     fence_of,
+    participants_of,
 )
 from trypact_coordinator.ports import Clock, FenceQuery, FenceRow, Journal, Query
 from trypact_coordinator.runtime.participants.fence_scan import scan
@@ -52,6 +53,8 @@ class Comparison(msgspec.Struct, frozen=True):
     oldest_at: int = 0
     # The earliest epoch in which a transaction of the page was last written.
     first_epoch: int | None = None
+    # The participants that were left out, because they are no longer registered.
+    removed: Sequence[str] = ()
 
 
 class Comparer:
@@ -98,7 +101,9 @@ class Comparer:
         skipped: Collection[str] = (),
         since: int = 0,
     ) -> Comparison:
-        reading = await self._fences.read(transactions, only, skipped)
+        names = {only} if only else {name for tx in transactions for name in participants_of(tx)}
+        removed = [name for name in sorted(names) if not self._fences.is_registered(name)]
+        reading = await self._fences.read(transactions, only, {*skipped, *removed})
         differences = [
             difference
             for tx in transactions
@@ -117,7 +122,7 @@ class Comparer:
             and lost.kind is not DifferenceKind.SKIPPED_BRANCH
             and max((each.at for each in lost.replays), default=tx.created_at) > since
         )
-        return Comparison(differences, len(transactions), reading.errors, cleaned)
+        return Comparison(differences, len(transactions), reading.errors, cleaned, removed=removed)
 
     async def from_fence(self, participant: str, since: int, cursor: str) -> Comparison:
         """Find what `from_journal` cannot, in a page of the rows that have changed since a time.

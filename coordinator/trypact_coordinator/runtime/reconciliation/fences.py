@@ -117,6 +117,10 @@ class Fences:
         self._clock = clock
         self._policy = policy
 
+    def is_registered(self, participant: str) -> bool:
+        """Return whether the registry has a participant, even without a live instance."""
+        return self._routes.route(participant) is not None
+
     async def read(
         self,
         transactions: Iterable[Transaction],

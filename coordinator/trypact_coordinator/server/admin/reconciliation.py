@@ -62,6 +62,7 @@ class ReconciliationMethods:
                 for participant, why in found.errors.items()
             ],
             cleaned=found.cleaned,
+            removed=found.removed,
             next_cursor=found.next_cursor,
             oldest_at=wire.timestamp(found.oldest_at),
             loss=self._coordinator.history.loss,

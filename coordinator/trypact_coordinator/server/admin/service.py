@@ -18,6 +18,7 @@ from trypact_coordinator.core.errors import (
     CallerError,
     InvalidArgument,
     Overloaded,
+    PivotSent,
     UnknownTransaction,
 )
 from trypact_coordinator.core.events import (
@@ -309,10 +310,27 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         decision = wire.decision_of(request.decision)
         name = decision.name.lower()
         branch_ids = tuple(map(wire.branch_id_of, request.branch_ids))
+        if request.for_pivot:
+            await self._require_removed_pivot(wire.xid_of(request.xid))
         changed = await self._run_command(
-            request, context, name, DecideCommand, decision=decision, branch_ids=branch_ids
+            request,
+            context,
+            name,
+            DecideCommand,
+            decision=decision,
+            branch_ids=branch_ids,
+            for_pivot=request.for_pivot,
         )
         return admin_pb2.DecideTransactionResponse(transaction=changed)
+
+    async def _require_removed_pivot(self, xid: str) -> None:
+        """Raise unless a transaction has a pivot that can no longer be called."""
+        tx = await self._coordinator.initiators.get(xid)
+        name = next((each.spec.participant for each in tx.branches if each.spec.pivot), None)
+        if name is None:
+            raise InvalidArgument("for_pivot", f"is set, but transaction {xid} has no pivot")
+        if name in self._coordinator.registry.participants():
+            raise PivotSent(f"{name!r} is still registered, so its pivot may yet answer")
 
     async def SkipBranch(
         self, request: admin_pb2.SkipBranchRequest, context: object
@@ -384,7 +402,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def RemoveParticipant(
         self, request: admin_pb2.RemoveParticipantRequest, context: object
     ) -> admin_pb2.RemoveParticipantResponse:
-        """Remove one instance, or a participant without live instances and open transactions."""
+        """Remove one instance, or a participant without live instances."""
         coordinator, name = self._coordinator, request.participant
         if request.instance:
             entry = audit_entry(
@@ -392,8 +410,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             )
             await coordinator.registration.remove_instance(name, request.instance, entry)
         else:
-            entry = audit_entry(coordinator, context, "remove participant", name)
-            await coordinator.registration.remove_participant(name, entry)
+            how = "forced" if request.force else ""
+            entry = audit_entry(coordinator, context, "remove participant", name, detail=how)
+            await coordinator.registration.remove_participant(name, entry, force=request.force)
         return admin_pb2.RemoveParticipantResponse()
 
 

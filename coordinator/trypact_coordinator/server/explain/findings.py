@@ -53,7 +53,7 @@ def findings(facts: Facts) -> list[Finding]:
         *_coordinators(facts.coordinators),
         *_participants(facts),
         *_rejections(recent),
-        *_failures(recent),
+        *_failures(recent, {each.name for each in facts.participants}),
         *_journal(facts),
         *_cleaners(facts),
     ]
@@ -182,7 +182,7 @@ def _rejections(recent: TrafficCounts) -> Iterator[Finding]:
         )
 
 
-def _failures(recent: TrafficCounts) -> Iterator[Finding]:
+def _failures(recent: TrafficCounts, registered: set[str]) -> Iterator[Finding]:
     names = recent.by_name
     if failed := {name: each[SERIES_ERRORS] for name, each in names.items() if each[SERIES_ERRORS]}:
         yield Finding(
@@ -206,6 +206,7 @@ def _failures(recent: TrafficCounts) -> Iterator[Finding]:
         action: each[SERIES_ERRORS]
         for action, each in recent.by_action.items()
         if each[SERIES_ERRORS] >= max(_SAMPLE_MIN, _FAILED_CALLS_SHARE * count_of(each))
+        and participant_of(action) in registered
     }:
         participants = abridged(sorted(set(map(participant_of, actions))))
         yield Finding(
