@@ -668,3 +668,27 @@ async def test_coordinator_recovers_from_a_restore_that_was_not_marked(site: Sit
 
 async def differs(read: Callable[[], Awaitable[object]], before: object) -> bool:
     return await read() != before
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+async def test_copy_of_a_database_runs_calls_unless_its_fence_id_is_cleared(
+    site: Site, tmp_path: Path, is_cleared: bool
+) -> None:
+    checklist = (ROOT / "docs/how-to/production.md").read_text()
+    (clear,) = re.findall(r"(?s)```sql\n(.*?)```", checklist)
+    await site.transfer("first")
+    (tmp_path / "staging").mkdir()
+    staging = RestorableAccount("bank", tmp_path / "staging")
+    await asyncio.to_thread(copy, site.bank.file, staging.file)
+    if is_cleared:
+        staging.execute(clear)
+    participant = trypact.Participant("bank", fence=SqlAlchemyFence(staging.engine))
+    participant.tcc("move")(staging)
+
+    async with participant.serve(coordinator=site.address) as serving:
+        await serving.wait_registered()
+        for number in range(6):
+            await site.transfer(f"x{number}")
+
+    assert (staging.account == (990, 0)) == is_cleared
+    assert (site.bank.account == (930, 0)) == is_cleared
