@@ -82,11 +82,10 @@ async def test_causes_count_and_find_all_stuck_transactions(journal: Journal) ->
 
 async def test_transaction_is_counted_and_found_for_each_of_its_causes(journal: Journal) -> None:
     single, double = created("single", at=T0), created("double", at=T0 + 1)
-    first, second = answers(decided(double), Operation.CONFIRM)
-    refused = after_events(
-        decided(double), with_fields(first, answer=Refused("no such reservation"))
-    )
-    both = after_events(refused, with_fields(second, answer=Refused("closed")))
+    first, _ = answers(decided(double), Operation.CONFIRM, Refused("no such reservation"))
+    _, second = answers(decided(double), Operation.CONFIRM, Refused("closed"))
+    refused = after_events(decided(double), first)
+    both = after_events(refused, second)
     await store(journal, single, decided(single), stuck(decided(single)))
     await store(journal, double, decided(double), refused, both)
     common, rare = causes_of(both.transaction)

@@ -368,3 +368,63 @@ def test_bulk_command_keeps_its_rate_even_after_a_stall() -> None:
 
     # The coordinator stalls for 5 s with eight commands in flight. Only one command catches up.
     assert sent_at == pytest.approx([n / 10 for n in (*range(8), 50, *range(50, 81))], abs=0.001)
+
+
+async def stick_twice(harness: Harness) -> dict[str, str]:
+    """Make "both" stuck at two participants, and "one" at one; return the causes by action."""
+    await harness.register(harness.participant.endpoint, "coupon")
+    harness.participant.on("stock", "Confirm", refuses("no such reservation"))
+    harness.participant.on("used", "Confirm", refuses("expired"))
+    timer = branch("timer", MESSAGE, action="coupon.tell", delay_ms=3_600_000)
+    await harness.execute(
+        branch("stock"), branch("used", action="coupon.reserve"), timer, xid="both"
+    )
+    await harness.execute(branch("stock"), branch("done", action="coupon.reserve"), xid="one")
+    for xid in ("both", "one"):
+        await harness.coordinator._driver.wait(
+            xid, lambda tx: not any(b.in_flight for b in tx.branches)
+        )
+    await harness.coordinator.writer.flush()
+    listed = await harness.admin.ListCauses(admin_pb2.ListCausesRequest())
+    return {cause.action: cause.id for cause in listed.causes}
+
+
+@pytest.mark.parametrize("front", ["command line", "console", "selected rows"])
+@pytest.mark.parametrize("key", ["participant", "cause"])
+async def test_bulk_skip_changes_only_the_branches_that_the_filter_names(
+    harness: Harness, browser: Browser, front: str, key: str
+) -> None:
+    causes = await stick_twice(harness)
+    filter_ = f"cause={causes['coupon.reserve']}" if key == "cause" else "participant=coupon"
+    assert "2 transactions are stuck" in await browser.open("/")
+
+    if front == "command line":
+        words = f"tx bulk skip-branch --filter {filter_} --reason r --yes".split()
+        preview = (await run(*words, server=harness.server.address)).out
+    else:
+        rows = "&xid=both&xid=one" if front == "selected rows" else ""
+        page = (await browser.client.get(f"/bulk?command=skip-branch&filter={filter_}{rows}")).text
+        await result_of(browser, await send(browser, page))
+        preview = text_of(page)
+
+    assert "coupon refused Confirm: expired" in preview
+    assert "inventory" not in preview
+    found = [await harness.coordinator.initiators.get(xid) for xid in ("both", "one")]
+    branches = [each for tx in found for each in tx.branches]
+    assert [each.spec.id for each in branches if each.state is BranchState.SKIPPED] == ["used"]
+
+
+async def test_bulk_retry_and_pause_leave_other_participants_alone(harness: Harness) -> None:
+    await stick_twice(harness)
+    options = ("--filter", "participant=coupon", "--reason", "r", "--yes")
+
+    failed = await run("tx", "bulk", "retry", *options, server=harness.server.address)
+    harness.participant.on("used", "Confirm", ok())
+    repaired = await run("tx", "bulk", "retry", *options, server=harness.server.address)
+    await run("tx", "bulk", "pause", *options, server=harness.server.address)
+
+    assert "0 succeeded, 1 still stuck" in failed.out
+    assert "1 succeeded, 0 still stuck" in repaired.out
+    assert harness.participant.count("stock", "Confirm") == 2
+    found = [await harness.coordinator.initiators.get(xid) for xid in ("both", "one")]
+    assert [tx.paused for tx in found] == [True, False]

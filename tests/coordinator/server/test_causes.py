@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 from trypact.v1 import admin_pb2
 from trypact_coordinator.core.causes import cause_id
-from trypact_coordinator.core.events import Refused
-from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.core.events import Ok, Refused
+from trypact_coordinator.core.transaction import BranchSpec, Failure, Operation
 from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server.explain.causes import describe_cause
 
@@ -37,3 +37,25 @@ def test_causes_group_stuck_transactions_by_call_and_error() -> None:
     assert list(first.xids) == ["x0", "x1", "x2"]
     assert first.since.ToMicroseconds() == same[0].now
     assert (second.action, second.answer) == ("balance.freeze", admin_pb2.ANSWER_KIND_UNKNOWN)
+
+
+def test_dead_participant_is_one_cause_for_all_its_failures_actions_and_operations() -> None:
+    def cause(spec: BranchSpec, failure: Failure) -> str | None:
+        scenario = Scenario(spec).confirmed_tries()
+        return cause_id(scenario.fails_until_stuck(spec.id, Operation.CONFIRM, failure).tx)
+
+    cancelled = Scenario(STOCK, MONEY).answers("stock", Operation.TRY, Ok())
+    cancelled.answers("money", Operation.TRY, Refused("no money"))
+    dead = cause_id(cancelled.fails_until_stuck("stock", Operation.CANCEL).tx)
+
+    assert dead
+    for failure in (
+        Failure.UNREACHABLE,
+        Failure.TIMED_OUT,
+        Failure.NO_INSTANCE,
+        Failure.NAME_NOT_RESOLVED,
+    ):
+        assert cause(STOCK, failure) == dead
+        assert cause(replace(STOCK, action="inventory.move"), failure) == dead
+        assert cause(MONEY, failure) != dead
+    assert cause(STOCK, Failure.HANDLER_FAILED) != dead

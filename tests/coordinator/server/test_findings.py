@@ -34,7 +34,9 @@ def anonymous(rejected: int) -> Facts:
 
 
 def calls(ok: int, failed: int) -> Facts:
-    return Facts(recent=TrafficCounts(by_action={"stock.reserve": [ok, 0, failed]}))
+    return Facts(
+        participants=[STOCK], recent=TrafficCounts(by_action={"stock.reserve": [ok, 0, failed]})
+    )
 
 
 # The start of the only finding -> its facts.
@@ -123,3 +125,7 @@ def test_finding_of_failed_calls_does_not_claim_open_transactions() -> None:
     (finding,) = findings(calls(10, 10))
 
     assert finding.advice.endswith("transactions that are still affected, if any.")
+
+
+def test_failed_calls_are_no_finding_when_their_participant_was_removed() -> None:
+    assert findings(replace(calls(0, 10), participants=[])) == []

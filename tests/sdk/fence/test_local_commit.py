@@ -323,6 +323,21 @@ async def test_slow_commit_survives_the_deadline_an_operator_and_a_restart(
     assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
+@on(["sqlite"])
+async def test_local_commit_returns_when_a_confirm_is_stuck(orders: Orders, world: World) -> None:
+    with world.bank.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE TRIGGER bug BEFORE UPDATE ON account WHEN new.frozen = 0 "
+            "BEGIN SELECT RAISE(ABORT, 'a bug'); END"
+        )
+
+    # The request timeout would end the wait with the same outcome.
+    async with asyncio.timeout(orders.client._rpc_client.request_timeout * 0.9):
+        outcome = await orders.place("x", PAY)
+
+    assert (outcome.confirmed, outcome.settled, orders.xids) == (True, False, ["x"])
+
+
 @on(ASYNC)
 async def test_cancelled_task_leaves_no_order_and_no_payment(orders: Orders, world: World) -> None:
     placing = asyncio.create_task(orders.place("x", HELD))
