@@ -127,6 +127,8 @@ async def _order(client: trypact.Client, stock: Bank, verb: str, items: list[int
             raise
         return
     assert items[0] not in SOLD_OUT, f"{outcome.xid} has bought a sold-out item"
-    if not outcome.settled:
-        await client.wait(outcome.xid)
+    while not outcome.settled:
+        # A wait ends at once while a Confirm is stuck.
+        await asyncio.sleep(0.1)
+        outcome = await client.wait(outcome.xid)
     stock.moved.subtract(items)

@@ -141,13 +141,13 @@ async def test_journal_test_reports_failed_and_skipped_cases(
     result = await run_process("journal", "test", url, "-o", "json", cwd=tmp_path)
 
     cases = json.loads(result.out)
-    assert [case["status"] for case in cases[:5]] == ["passed"] * 4 + ["failed"]
-    assert [case["status"] for case in cases[6:]] == ["skipped"] * 2
+    assert [case["status"] for case in cases[:6]] == ["passed"] * 4 + ["failed"] * 2
+    assert [case["status"] for case in cases[7:]] == ["skipped"] * 2
     assert cases[4]["message"].startswith("AssertionError: assert [] == [CauseCount(")
     assert "await journal.causes()" in cases[4]["trace"][-1]
     assert cases[0]["server"].startswith("PostgreSQL 1")
-    assert "backlog ....F\n" in result.err
-    assert (result.code, "1 of 8 cases fail" in result.error) == (1, True)
+    assert "backlog ....FF\n" in result.err
+    assert (result.code, "2 of 9 cases fail" in result.error) == (1, True)
     assert objects(postgres_url) == []
 
 

@@ -463,7 +463,9 @@ async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
     async with asyncio.timeout(SECONDS_MAX):
         await sent
     await shop.answer(Ok())
-    assert (await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
+    assert (
+        await shop.coordinator._driver.wait("x", lambda tx: tx.settled)
+    ).state is State.CONFIRMED
     await shop.coordinator.stop(grace_ms=0)
 
 

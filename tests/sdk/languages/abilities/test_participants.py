@@ -351,7 +351,7 @@ async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zer
                     )
                 library.deploy(release=2)
                 raise InterruptedError
-        await client.wait("added")
+        await closed(client, "added")
         without_tip = await run(client, saga("library.added", work()))
         await until(lambda: has_failed("renamed"))
         await until(lambda: has_failed("result"))
@@ -361,7 +361,7 @@ async def test_new_release_uses_defaults_and_never_reads_a_missing_number_as_zer
     assert library.effects("added") == ["try 5", "cancel 8"]
     assert library.effects(without_tip) == ["try 6"]
     for verb in ("renamed", "result"):
-        await client.wait(verb)
+        await closed(client, verb)
         assert library.effects(verb) == CANCELLED
 
 
