@@ -487,7 +487,10 @@ class ListTransactionsRequest(_message.Message):
     `open=true` nor `open=false`. `closed=false` finds open and scheduled ones.
     """
     command_kind: Global___CommandKind.ValueType
-    """Include the `allowed_commands` of this kind, for the preview of a bulk command."""
+    """Include the `allowed_commands` of this kind, for the preview of a bulk command. The terms
+    `participant` and `cause` limit a retry and a skip to their branches. A skip lists only stuck
+    transactions, unless the participant is no longer registered.
+    """
     count_remaining: _builtins.bool
     """Count the matches after this page, which costs about as much as finding them."""
     def __init__(
@@ -889,20 +892,26 @@ class ShowTransactionRequest(_message.Message):
 
     XID_FIELD_NUMBER: _builtins.int
     INCLUDE_PAYLOADS_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     include_payloads: _builtins.bool
     """Include the payloads and results of branches, with secret JSON fields masked. Needs the scope
     `payloads`, and is written to the audit log.
+    """
+    filter: _builtins.str
+    """For the preview of a bulk command: the filter of the list in which the transaction was
+    selected. It limits `allowed_commands`; see `ListTransactionsRequest.command_kind`.
     """
     def __init__(
         self,
         *,
         xid: _builtins.str = ...,
         include_payloads: _builtins.bool = ...,
+        filter: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_payloads", b"include_payloads", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "include_payloads", b"include_payloads", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -949,6 +958,9 @@ class AllowedCommand(_message.Message):
     EFFECT_FIELD_NUMBER: _builtins.int
     IRREVERSIBLE_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    IS_SELECTED_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    RETRIED_BRANCH_IDS_FIELD_NUMBER: _builtins.int
     kind: Global___CommandKind.ValueType
     branch_id: _builtins.str
     """The branch to skip; empty for other commands."""
@@ -958,6 +970,16 @@ class AllowedCommand(_message.Message):
     """No later command can undo the effect."""
     cause: _builtins.str
     """For a skip: the id of the branch's cause, for `SkipBranchRequest.cause`."""
+    is_selected: _builtins.bool
+    """For a skip: a bulk command includes it, because the filter names the branch's participant or
+    cause. If the filter has neither, the branches with the transaction's first cause are selected.
+    """
+    action: _builtins.str
+    """For a skip: the action of the branch."""
+    @_builtins.property
+    def retried_branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For `RetryTransactionRequest.branch_ids`."""
+
     def __init__(
         self,
         *,
@@ -966,10 +988,13 @@ class AllowedCommand(_message.Message):
         effect: _builtins.str = ...,
         irreversible: _builtins.bool = ...,
         cause: _builtins.str = ...,
+        is_selected: _builtins.bool = ...,
+        action: _builtins.str = ...,
+        retried_branch_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "cause", b"cause", "effect", b"effect", "irreversible", b"irreversible", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "cause", b"cause", "effect", b"effect", "irreversible", b"irreversible", "is_selected", b"is_selected", "kind", b"kind", "retried_branch_ids", b"retried_branch_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1013,6 +1038,7 @@ class Cause(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     MAY_END_BY_ITSELF_FIELD_NUMBER: _builtins.int
+    IS_OUTAGE_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """The action that fails; empty if the transactions are frozen, or disputed by a fence."""
     operation: _builtins.str
@@ -1027,6 +1053,10 @@ class Cause(_message.Message):
     """For the filter `cause=ID`. It is the same whenever the cause occurs."""
     may_end_by_itself: _builtins.bool
     """Neither the oldest of these transactions nor any of `xids` needs an operator yet."""
+    is_outage: _builtins.bool
+    """The participant of `action` does not answer. The cause covers all its actions and operations,
+    so the other fields show only the newest transaction.
+    """
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the call first failed, in the oldest of these transactions or in one of `xids`."""
@@ -1048,10 +1078,11 @@ class Cause(_message.Message):
         failure: _transaction_pb2.Failure.ValueType = ...,
         id: _builtins.str = ...,
         may_end_by_itself: _builtins.bool = ...,
+        is_outage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "id", b"id", "may_end_by_itself", b"may_end_by_itself", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "id", b"id", "is_outage", b"is_outage", "may_end_by_itself", b"may_end_by_itself", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1065,9 +1096,14 @@ class ListCausesResponse(_message.Message):
     NOW_FIELD_NUMBER: _builtins.int
     OMITTED_CAUSES_FIELD_NUMBER: _builtins.int
     OMITTED_TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    COUNTED_AGAIN_FIELD_NUMBER: _builtins.int
     omitted_causes: _builtins.int
     """The causes beyond `page_size`, and their transactions."""
     omitted_transactions: _builtins.int
+    counted_again: _builtins.int
+    """A transaction is counted for each of its causes. The sum of all counts exceeds the number of
+    stuck transactions by this number.
+    """
     @_builtins.property
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cause]:
         """The most frequent cause first. All stuck transactions are counted."""
@@ -1083,10 +1119,11 @@ class ListCausesResponse(_message.Message):
         now: _timestamp_pb2.Timestamp | None = ...,
         omitted_causes: _builtins.int = ...,
         omitted_transactions: _builtins.int = ...,
+        counted_again: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "now", b"now", "omitted_causes", b"omitted_causes", "omitted_transactions", b"omitted_transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "counted_again", b"counted_again", "now", b"now", "omitted_causes", b"omitted_causes", "omitted_transactions", b"omitted_transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1398,19 +1435,25 @@ class RetryTransactionRequest(_message.Message):
     XID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    BRANCH_IDS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     reason: _builtins.str
     actor: _builtins.str
+    @_builtins.property
+    def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Retry only these branches; empty for all."""
+
     def __init__(
         self,
         *,
         xid: _builtins.str = ...,
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
+        branch_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_ids", b"branch_ids", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1535,11 +1578,14 @@ class DecideTransactionRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     BRANCH_IDS_FIELD_NUMBER: _builtins.int
+    FOR_PIVOT_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     decision: _transaction_pb2.Decision.ValueType
     """CONFIRM or CANCEL."""
     reason: _builtins.str
     actor: _builtins.str
+    for_pivot: _builtins.bool
+    """Decides in place of a pivot that was sent. Its participant must have been removed."""
     @_builtins.property
     def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For CONFIRM: the ids of all tcc and saga branches of the complete transaction. The request is
@@ -1555,10 +1601,11 @@ class DecideTransactionRequest(_message.Message):
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
         branch_ids: _abc.Iterable[_builtins.str] | None = ...,
+        for_pivot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_ids", b"branch_ids", "decision", b"decision", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_ids", b"branch_ids", "decision", b"decision", "for_pivot", b"for_pivot", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1723,6 +1770,7 @@ class CompareFencesResponse(_message.Message):
     LOSS_FIELD_NUMBER: _builtins.int
     COVERS_LOSS_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     compared: _builtins.int
     """The number of transactions or rows in this page."""
     next_cursor: _builtins.str
@@ -1749,6 +1797,10 @@ class CompareFencesResponse(_message.Message):
     def oldest_at(self) -> _timestamp_pb2.Timestamp:
         """When the oldest transaction of this page began."""
 
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants of this page that were not compared, because they are no longer registered."""
+
     def __init__(
         self,
         *,
@@ -1761,10 +1813,11 @@ class CompareFencesResponse(_message.Message):
         loss: _builtins.str = ...,
         covers_loss: _builtins.bool = ...,
         retention_ms: _builtins.int = ...,
+        removed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_at", b"oldest_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "covers_loss", b"covers_loss", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "retention_ms", b"retention_ms", "unchecked", b"unchecked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "covers_loss", b"covers_loss", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "removed", b"removed", "retention_ms", b"retention_ms", "unchecked", b"unchecked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2370,18 +2423,22 @@ class RemoveParticipantRequest(_message.Message):
 
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     instance: _builtins.str
     """Removes only this instance, even if it is live or transactions are open."""
+    force: _builtins.bool
+    """Removes the participant even if transactions are open or scheduled."""
     def __init__(
         self,
         *,
         participant: _builtins.str = ...,
         instance: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "instance", b"instance", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

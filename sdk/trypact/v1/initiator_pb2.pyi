@@ -40,7 +40,9 @@ class _WaitUntilEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitUntil.V
     """
 
 class WaitUntil(_WaitUntil, metaclass=_WaitUntilEnumTypeWrapper):
-    """When the coordinator answers a caller."""
+    """When the coordinator answers a caller. A wait for settlement also ends when the transaction is
+    decided and a tcc or saga branch is stuck; its state is then CONFIRMING or CANCELLING.
+    """
 
 WAIT_UNTIL_UNSPECIFIED: WaitUntil.ValueType  # 0
 """A Confirm is settled, or a Cancel is durable."""
