@@ -474,7 +474,8 @@ components:
     until:
       name: until
       in: query
-      description: By default, the request waits until a Confirm is settled or stuck, or a Cancel is decided.
+      description: >-
+        By default, the request waits until a Confirm is settled or stuck, or a Cancel is decided.
       schema: {type: string, enum: [begun, decided, settled]}
     prefer:
       name: Prefer
