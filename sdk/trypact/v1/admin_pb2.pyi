@@ -675,6 +675,8 @@ class BranchDetail(_message.Message):
     FENCE_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     SHARE_RESULT_FIELD_NUMBER: _builtins.int
+    EXCEPTION_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
     SKIP_RESULT_FIELD_NUMBER: _builtins.int
     SKIP_ADVICE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -706,6 +708,8 @@ class BranchDetail(_message.Message):
     """The database that its participant has chosen, if that has several."""
     share_result: _builtins.bool
     """Whether the branches that name this one in `after` receive its result."""
+    instance: _builtins.str
+    """The name of the instance that has reported `exception`."""
     skip_result: Global___SkipResult.ValueType
     """Of an operator's last skip; unspecified without one, and from coordinators before 0.5. The
     state is not SKIPPED if the operation succeeded during the skip.
@@ -721,6 +725,12 @@ class BranchDetail(_message.Message):
     @_builtins.property
     def first_failure_at(self) -> _timestamp_pb2.Timestamp:
         """When the first call of the current operation failed; unset if none has."""
+
+    @_builtins.property
+    def exception(self) -> _transaction_pb2.HandlerException:
+        """The exception that `reason` describes, if the participant has reported one. Its `message` is
+        set only with `ShowTransactionRequest.include_payloads`.
+        """
 
     def __init__(
         self,
@@ -747,12 +757,14 @@ class BranchDetail(_message.Message):
         fence: _participant_pb2.FenceStatus.ValueType = ...,
         database: _builtins.str = ...,
         share_result: _builtins.bool = ...,
+        exception: _transaction_pb2.HandlerException | None = ...,
+        instance: _builtins.str = ...,
         skip_result: Global___SkipResult.ValueType = ...,
         skip_advice: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exception", b"exception", "first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "skip_advice", b"skip_advice", "skip_result", b"skip_result", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "database", b"database", "exception", b"exception", "failure", b"failure", "fence", b"fence", "first_failure_at", b"first_failure_at", "id", b"id", "instance", b"instance", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "share_result", b"share_result", "skip_advice", b"skip_advice", "skip_result", b"skip_result", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -895,8 +907,8 @@ class ShowTransactionRequest(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     include_payloads: _builtins.bool
-    """Include the payloads and results of branches, with secret JSON fields masked. Needs the scope
-    `payloads`, and is written to the audit log.
+    """Include the payloads and results of branches, with secret JSON fields masked, and the messages
+    of exceptions. Needs the scope `payloads`, and is written to the audit log.
     """
     filter: _builtins.str
     """For the preview of a bulk command: the filter of the list in which the transaction was

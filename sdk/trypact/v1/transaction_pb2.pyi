@@ -570,6 +570,7 @@ class Answer(_message.Message):
         FAILURE_FIELD_NUMBER: _builtins.int
         MESSAGE_FIELD_NUMBER: _builtins.int
         FENCE_ID_FIELD_NUMBER: _builtins.int
+        EXCEPTION_FIELD_NUMBER: _builtins.int
         failure: Global___Failure.ValueType
         """Unspecified and unknown values count as FAILURE_PARTICIPANT_ERROR. So do the causes of RETRY:
         FAILURE_OVERLOADED, FAILURE_NO_INSTANCE and FAILURE_QUEUE_FULL.
@@ -578,16 +579,21 @@ class Answer(_message.Message):
         """For operators, in any wording and language. Initiators receive it too."""
         fence_id: _builtins.str
         """The id of the fence, if the call has not run because it names another one: 32 hex digits."""
+        @_builtins.property
+        def exception(self) -> Global___HandlerException:
+            """Set if a handler has raised an exception. Initiators never receive it."""
+
         def __init__(
             self,
             *,
             failure: Global___Failure.ValueType = ...,
             message: _builtins.str = ...,
             fence_id: _builtins.str = ...,
+            exception: Global___HandlerException | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["exception", b"exception"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "fence_id", b"fence_id", "message", b"message"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["exception", b"exception", "failure", b"failure", "fence_id", b"fence_id", "message", b"message"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -630,3 +636,45 @@ class Answer(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Answer: _TypeAlias = Answer  # noqa: Y015
+
+@_typing.final
+class HandlerException(_message.Message):
+    """An exception of a handler, for operators. A field is empty if the participant cannot determine
+    it. The coordinator cuts `message` to 1024 bytes, and the other texts to 256 bytes.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TYPE_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
+    LINE_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    type: _builtins.str
+    """For example "KeyError"."""
+    file: _builtins.str
+    """The innermost frame of the application's code, even if a library has raised the exception."""
+    line: _builtins.int
+    function: _builtins.str
+    message: _builtins.str
+    """It may have personal data, so the coordinator treats it as a payload."""
+    host: _builtins.str
+    """The name of the machine or container, which identifies an instance behind a load balancer."""
+    def __init__(
+        self,
+        *,
+        type: _builtins.str = ...,
+        file: _builtins.str = ...,
+        line: _builtins.int = ...,
+        function: _builtins.str = ...,
+        message: _builtins.str = ...,
+        host: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "function", b"function", "host", b"host", "line", b"line", "message", b"message", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandlerException: _TypeAlias = HandlerException  # noqa: Y015
