@@ -121,7 +121,9 @@ LIMIT_DESCRIPTIONS = {
     "SIGNING_KEY_BYTES_MIN": "The shortest key in the signing secret of a participant",
     "SIGNING_KEY_BYTES_MAX": "The longest key in the signing secret of a participant",
     "SECRET_HEADERS_BYTES_MAX": "All secret headers of a participant, as lines",
-    "EXCEPTION_BYTES_MAX": "The `exception` in an answer over HTTP; a longer one is cut",
+    "EXCEPTION_BYTES_MAX": "The type, the file, the function or the host of a handler's exception; "
+    "a longer one is cut",
+    "EXCEPTION_MESSAGE_BYTES_MAX": "The message of a handler's exception; a longer one is cut",
     "LATE_HTTP_CALLS_MAX": "Calls to one URL whose answers are still accepted after their timeout",
     "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token, and the longest overlap",
 }

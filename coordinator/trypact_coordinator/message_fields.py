@@ -84,6 +84,19 @@ def skip_outcome(tx: Any, branch_id: str) -> tuple[str, str]:
     )
 
 
+def exception_fields(branch: Any) -> dict[str, str]:
+    """Return the known facts of a branch's exception by their labels."""
+    exception = branch.exception
+    line = f"{exception.file}:{exception.line}" if exception.line else exception.file
+    fields = {
+        "Exception": exception.type,
+        "Place": " in ".join(filter(None, (line, exception.function))),
+        "Instance": " on ".join(filter(None, (branch.instance, exception.host))),
+        "Message": exception.message,
+    }
+    return {label: value for label, value in fields.items() if value}
+
+
 def audit_row_name(row: Any) -> str:
     """Return the position of a row or a problem of the audit log, such as `3.17`."""
     return f"{row.chain}.{row.number}"

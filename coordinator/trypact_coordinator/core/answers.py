@@ -207,6 +207,8 @@ def _unknown(
     draft: Draft, index: int, branch: Branch, operation: Operation, answer: Unknown
 ) -> None:
     branch = _record(draft, index, operation, AnswerKind.UNKNOWN, answer.error, answer.failure)
+    if answer.exception:
+        branch = replace(branch, last_exception=replace(answer.exception, at=draft.now))
     # The participant may run the call until its timeout, even if the connection broke earlier.
     running_until = branch.due_at if operation is Operation.TRY else 0
     _schedule_retry(draft, index, branch, operation, try_may_run_until=running_until)

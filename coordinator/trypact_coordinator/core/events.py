@@ -13,6 +13,7 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Failure,
     FenceStatus,
+    HandlerException,
     Operation,
 )
 
@@ -79,6 +80,7 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
     is_undecodable: bool = False
     # The id of the participant's fence, if the call has not run because it names another one.
     fence_id: str = ""
+    exception: HandlerException | None = None
 
     @property
     def responded(self) -> bool:

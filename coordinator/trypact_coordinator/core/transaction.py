@@ -259,6 +259,27 @@ def participant_of(action: str) -> str:
     return action.partition(".")[0]
 
 
+class HandlerException(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """An exception of a handler, for operators only. The journal stores the names of the fields."""
+
+    type: str = ""
+    # The innermost frame of the application's code.
+    file: str = ""
+    line: int = 0
+    function: str = ""
+    # It may have personal data, so it is as confidential as a payload.
+    message: str = ""
+    host: str = ""
+    # The address to which the call was sent.
+    instance: str = ""
+    # The instant of its answer's entry in the timeline.
+    at: int = 0
+
+    def __repr__(self) -> str:
+        """Omit the details, so that they reach no log or error."""
+        return f"HandlerException({self.type!r})"
+
+
 class Branch(msgspec.Struct, frozen=True, gc=False):
     """A branch and its progress."""
 
@@ -294,6 +315,8 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     fence: FenceStatus | None = None
     # The participant's choice among its databases; "" before that, and if it has only one.
     database: str = ""
+    # Later answers do not remove it; see `current_exception`.
+    last_exception: HandlerException | None = None
 
     @property
     def pending(self) -> bool:
@@ -569,6 +592,23 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
             if entry.branch_id == branch_id and entry.skip_result:
                 return entry.skip_result
         return None
+
+
+def current_exception(tx: Transaction, branch: Branch) -> HandlerException | None:
+    """Return the exception of a branch's last call; after a successful Cancel, of its last Try.
+
+    The timeline shows whether the stored exception still applies, because a coordinator of release
+    0.4 records later answers without removing it.
+    """
+    exception = branch.last_exception
+    if exception is None:
+        return None
+    answers = [each for each in tx.timeline if each.answer and each.branch_id == branch.spec.id]
+    if branch.state is BranchState.CANCELLED:
+        answers = [each for each in answers if each.operation is Operation.TRY]
+    if answers and answers[-1].answer is AnswerKind.UNKNOWN and answers[-1].at == exception.at:
+        return exception
+    return None
 
 
 def participants_of(tx: Transaction) -> tuple[str, ...]:

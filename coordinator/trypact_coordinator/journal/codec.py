@@ -27,6 +27,7 @@ from trypact_coordinator.core.transaction import (
     Entry,
     Failure,
     FenceStatus,
+    HandlerException,
     Receipt,
     Spec,
     State,
@@ -42,7 +43,7 @@ class _SpecBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The fields of `Branch` after its role, in the same order."""
+    """The fields of `Branch` from its state to its database, in the same order."""
 
     state: BranchState
     attempt: int
@@ -76,7 +77,7 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     decided_at: int
     settled_at: int
     cancellation: Cancellation | None
-    # With the receipts; see `_stored_calls`.
+    # With the exceptions and the receipts; see `_stored_calls`.
     ended_calls: tuple[str, ...]
     timeline: tuple[Entry, ...]
     deadline_at: int
@@ -85,6 +86,8 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 _FORMAT = b"\x01"
 _encode = msgspec.msgpack.Encoder().encode
+_EXCEPTIONS_PREFIX = "! "
+_decode_exceptions = msgspec.json.Decoder(dict[str, HandlerException]).decode
 _decode_spec = msgspec.msgpack.Decoder(_SpecBlob).decode
 _decode_progress = msgspec.msgpack.Decoder(_ProgressBlob).decode
 
@@ -118,6 +121,7 @@ def encode_progress(tx: Transaction) -> bytes:
         + ((b.database,) if b.database else ())
         for b in tx.branches
     ]
+    exceptions = {b.spec.id: b.last_exception for b in tx.branches if b.last_exception}
     return _FORMAT + _encode(
         (
             branches,
@@ -132,7 +136,7 @@ def encode_progress(tx: Transaction) -> bytes:
             tx.decided_at,
             tx.settled_at,
             tx.cancellation,
-            _stored_calls(tx) if tx.receipts else tx.ended_calls,
+            _stored_calls(tx, exceptions) if exceptions or tx.receipts else tx.ended_calls,
             tx.timeline,
             tx.deadline_at,
             tx.doubt,
@@ -140,12 +144,17 @@ def encode_progress(tx: Transaction) -> bytes:
     )
 
 
-def _stored_calls(tx: Transaction) -> tuple[str, ...]:
-    """Return the ids of the ended calls, followed by each receipt as "CALL RUN".
+def _stored_calls(tx: Transaction, exceptions: dict[str, HandlerException]) -> list[str]:
+    """Return the ids of the ended calls, the exceptions as "! JSON", and receipts as "CALL RUN".
 
-    The stored format has no field for receipts. The space marks them, because an id has none.
+    The stored format has no field for exceptions or receipts. The space and the "!" mark them,
+    because an id has neither. A coordinator of release 0.4 reads the exceptions as a receipt that
+    matches no call, so it keeps them, never shows them, and deletes them with the payloads.
     """
-    return (*tx.ended_calls, *(f"{each.call_id} {each.run_id}" for each in tx.receipts))
+    stored = list(tx.ended_calls)
+    if exceptions:
+        stored.append(_EXCEPTIONS_PREFIX + msgspec.json.encode(exceptions).decode())
+    return stored + [f"{each.call_id} {each.run_id}" for each in tx.receipts]
 
 
 def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
@@ -163,13 +172,22 @@ def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
 
 def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
     fields = asdict(request) | asdict(progress)
+    exceptions: dict[str, HandlerException] = {}
+    calls: list[str] = []
+    receipts: list[Receipt] = []
+    for each in progress.ended_calls:
+        if each.startswith(_EXCEPTIONS_PREFIX):
+            exceptions = _decode_exceptions(each.removeprefix(_EXCEPTIONS_PREFIX))
+        elif " " in each:
+            receipts.append(Receipt(*each.split(" ", 1)))
+        else:
+            calls.append(each)
+    fields["ended_calls"] = tuple(calls)
+    fields["receipts"] = tuple(receipts)
     fields["branches"] = tuple(
-        Branch(spec, role, *astuple(branch))
+        Branch(spec, role, *(*astuple(branch), exceptions.get(spec.id)))
         for spec, role, branch in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True
         )
     )
-    if stored := progress.ended_calls:
-        fields["ended_calls"] = tuple(each for each in stored if " " not in each)
-        fields["receipts"] = tuple(Receipt(*each.split(" ", 1)) for each in stored if " " in each)
     return Transaction(**fields)

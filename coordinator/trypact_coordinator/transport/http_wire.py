@@ -16,14 +16,26 @@ import msgspec
 from trypact._protocol import limits
 from trypact._protocol.signatures import signed_headers
 from trypact._protocol.text import shorten
+from trypact.v1 import transaction_pb2
 
 from trypact_coordinator.core.causes import HANDLER_RAISED
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
-from trypact_coordinator.transport.wire import database_chosen, invalid_answer, other_fence
+from trypact_coordinator.core.transaction import (
+    Decision,
+    Failure,
+    HandlerException,
+    Kind,
+    Operation,
+)
+from trypact_coordinator.transport.wire import (
+    database_chosen,
+    exception_of,
+    invalid_answer,
+    other_fence,
+)
 
 JSON = "application/json"
 # The largest result, and room for the rest of its answer.
@@ -100,6 +112,8 @@ class _Body(msgspec.Struct, gc=False):
     not_after: str | None
     decision: str | None
     initiator: str
+    # Release 0.4 rejects an answer with `exception_details`.
+    accepts_exception_details: bool
     tried: bool | msgspec.UnsetType
     no_cancel: bool | msgspec.UnsetType
     database: str | msgspec.UnsetType
@@ -118,10 +132,20 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     pending: bool = False
     error: str | None = None
     exception: str | None = None
+    # Decoded separately, so that invalid details do not hide the code of the failure.
+    exception_details: msgspec.Raw = _ABSENT
     database: str | None = None
     fence_id: str = ""
     retry: str | None = None
     after_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.RETRY_AFTER_MS_MAX)] | None = None
+
+
+class _ExceptionDetails(msgspec.Struct, gc=False):
+    file: str | None = None
+    line: int | None = None
+    function: str | None = None
+    message: str | None = None
+    host: str | None = None
 
 
 _encode = msgspec.json.Encoder().encode
@@ -148,6 +172,7 @@ def body_of(call: Call) -> bytes:
             _instant(call.not_after) if call.not_after else None,
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
+            True,
             call.tried or msgspec.UNSET,
             call.no_cancel or msgspec.UNSET,
             call.database or msgspec.UNSET,
@@ -234,9 +259,19 @@ def _failed(answer: _Answer) -> Unknown:
     failure = _ERRORS.get(answer.error or "", Failure.PARTICIPANT_ERROR)
     if answer.exception and _EXCEPTION.fullmatch(answer.exception):
         name = shorten(answer.exception, limits.EXCEPTION_BYTES_MAX)
-        return Unknown(f"{HANDLER_RAISED} {name}; see the participant's log", failure)
+        return Unknown(f"{HANDLER_RAISED} {name}", failure, exception=_exception(name, answer))
     why = answer.error if answer.error in _ERRORS else "see the participant's log"
-    return Unknown(f"HTTP 500: {why}", failure)
+    return Unknown(f"HTTP 500: {why}", failure, exception=_exception("", answer))
+
+
+def _exception(name: str, answer: _Answer) -> HandlerException | None:
+    """Return the exception of a failure, without the details if they are missing or invalid."""
+    try:
+        details = msgspec.json.decode(answer.exception_details, type=_ExceptionDetails)
+        sent = transaction_pb2.HandlerException(type=name, **msgspec.structs.asdict(details))
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return HandlerException(name) if name else None
+    return exception_of(sent)
 
 
 def reject_false(call: Call, answer: Answer) -> Answer:
@@ -275,7 +310,11 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
 
 def _convert(status: int, answer: _Answer) -> Answer:
     result = bytes(answer.ok)
-    other = answer.exception or (answer.retry if answer.error is None else answer.error)
+    other = (
+        answer.exception
+        or answer.exception_details
+        or (answer.retry if answer.error is None else answer.error)
+    )
     match status, bool(result), answer.refused, answer.pending, other:
         case 200, True, None, False, None if not answer.failed:
             if len(result) > limits.RESULT_BYTES_MAX:

@@ -3,6 +3,7 @@
 from typing import Any
 
 import grpc
+from msgspec.structs import replace
 from trypact._protocol import limits
 from trypact._protocol.channels import ConnectionFailed
 from trypact._protocol.connection_faults import Fault
@@ -20,8 +21,14 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, Operation
+from trypact_coordinator.core.transaction import (
+    CONNECTION_FAULTS,
+    Failure,
+    HandlerException,
+    Operation,
+)
 from trypact_coordinator.ports import FENCE_ID, Endpoint
+from trypact_coordinator.text import one_line
 from trypact_coordinator.transport.resolver import NoTarget
 
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
@@ -133,7 +140,27 @@ def from_error(error: transaction_pb2.Answer.Error) -> Unknown:
     if error.fence_id:
         return other_fence(error.fence_id)
     failure = _FAILURES.get(error.failure, Failure.PARTICIPANT_ERROR)
-    return _unknown(failure.name, error.message, failure)
+    answer = _unknown(failure.name, error.message, failure)
+    if error.HasField("exception"):
+        return replace(answer, exception=exception_of(error.exception))
+    return answer
+
+
+def exception_of(sent: transaction_pb2.HandlerException) -> HandlerException:
+    """Convert an exception. Each text becomes one printable line within its limit."""
+
+    def line_of(text: str, bytes_max: int = limits.EXCEPTION_BYTES_MAX) -> str:
+        # The first cut limits the work, and the second one the size of replaced characters.
+        return shorten(one_line(shorten(text, bytes_max)), bytes_max)
+
+    return HandlerException(
+        type=line_of(sent.type),
+        file=line_of(sent.file),
+        line=max(sent.line, 0),
+        function=line_of(sent.function),
+        message=line_of(sent.message, limits.EXCEPTION_MESSAGE_BYTES_MAX),
+        host=line_of(sent.host),
+    )
 
 
 def database_chosen(name: str) -> DatabaseChosen | Unknown:

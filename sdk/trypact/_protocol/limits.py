@@ -36,8 +36,9 @@ CALL_BODY_MS_MAX = 30 * 1000
 REASON_BYTES_MAX = 1024
 # The code of a refusal, which is a part of its reason.
 REFUSAL_CODE_CHARACTERS_MAX = 64
-# The classes of a handler's exception, in an answer over HTTP.
+# Each of the type, the file, the function and the host of a handler's exception.
 EXCEPTION_BYTES_MAX = 256
+EXCEPTION_MESSAGE_BYTES_MAX = 1024
 ACTOR_BYTES_MAX = 128
 # These three limit the rows of the audit log that a coordinator writes in a minute.
 AUDITED_CALLS_MAX = 300

@@ -709,7 +709,7 @@ class BranchDetail(_message.Message):
     share_result: _builtins.bool
     """Whether the branches that name this one in `after` receive its result."""
     instance: _builtins.str
-    """The name of the instance that has reported `exception`."""
+    """The address or URL of the instance that has reported `exception`."""
     skip_result: Global___SkipResult.ValueType
     """Of an operator's last skip; unspecified without one, and from coordinators before 0.5. The
     state is not SKIPPED if the operation succeeded during the skip.
@@ -728,8 +728,8 @@ class BranchDetail(_message.Message):
 
     @_builtins.property
     def exception(self) -> _transaction_pb2.HandlerException:
-        """The exception that `reason` describes, if the participant has reported one. Its `message` is
-        set only with `ShowTransactionRequest.include_payloads`.
+        """The exception of the last call, if the participant has reported one. After a successful Cancel,
+        the exception of the last Try. Its `message` needs `ShowTransactionRequest.include_payloads`.
         """
 
     def __init__(

@@ -283,7 +283,7 @@ def _failing_call(cause: admin_pb2.Cause) -> str:
 @click.option(
     "--payloads",
     is_flag=True,
-    help="Include the payloads and results of branches. The audit log records it.",
+    help="Include payloads, results and the messages of exceptions. The audit log records it.",
 )
 @output_option
 @remote_options

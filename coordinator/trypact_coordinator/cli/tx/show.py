@@ -14,6 +14,7 @@ from trypact_coordinator.message_fields import (
     branch_state_name,
     entry_kind_name,
     event_text,
+    exception_fields,
     fence_name,
     kind_name,
     mark_name,
@@ -43,6 +44,10 @@ def print_transaction(response: Any, *, wide: bool) -> None:
     _print_headline(tx, now)
     click.echo()
     _print_branches(tx, now, wide=wide)
+    for branch in tx.branches:
+        if branch.HasField("exception"):
+            click.echo()
+            _print_exception(branch)
     data = [
         [branch.id, part, value.decode(errors="backslashreplace")]
         for branch in tx.branches
@@ -116,6 +121,12 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
             cells[3:3] = [", ".join(branch.after) or "-", f"{branch.payload_bytes} B"]
         rows.append(cells)
     print_table(titles, rows)
+
+
+def _print_exception(branch: Any) -> None:
+    tables.print_line(Text(f"Failure of {branch.id}", "bold"))
+    for label, value in exception_fields(branch).items():
+        tables.print_line(Text.assemble((f"  {label:<11}", "dim"), one_line(value)))
 
 
 def _action(branch: Any) -> str:

@@ -556,6 +556,9 @@ class Dispatcher:
             participant.attempts[call.operation, FAILED if has_failed else kind] += 1
             result = SERIES_OK if kind is Ok else _series_position(call, answer)
             self._stats.on_call(call.transaction_name, call.branch.action, result, now - sent_at)
+        if type(answer) is Unknown and answer.exception:
+            exception = replace(answer.exception, instance=instance.endpoint.address)
+            answer = replace(answer, exception=exception)
         answered = Answered(call.branch.id, call.operation, call.attempt, answer, call.not_after)
         self._on_answer(call.xid, answered)
         if pause_us > 0:

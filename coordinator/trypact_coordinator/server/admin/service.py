@@ -39,7 +39,13 @@ from trypact_coordinator.core.sentences import (
     skip_advice,
     stuck_reason,
 )
-from trypact_coordinator.core.transaction import LOST_FINGERPRINT, Branch, Entry, Transaction
+from trypact_coordinator.core.transaction import (
+    LOST_FINGERPRINT,
+    Branch,
+    Entry,
+    Transaction,
+    current_exception,
+)
 from trypact_coordinator.ports import ROWS_IN_TURN, Query
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
@@ -48,7 +54,7 @@ from trypact_coordinator.server.admin.coordinator_status import CoordinatorStatu
 from trypact_coordinator.server.admin.filter import parse_filter
 from trypact_coordinator.server.admin.label_keys import LabelKeys
 from trypact_coordinator.server.admin.reconciliation import ReconciliationMethods
-from trypact_coordinator.server.admin.redaction import redact
+from trypact_coordinator.server.admin.redaction import redact, redact_message
 from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -224,6 +230,11 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             for shown, branch in zip(transaction.branches, tx.branches, strict=True):
                 shown.payload = redact(branch.spec.payload, self._secret_keys)
                 shown.result = redact(branch.result, self._secret_keys)
+                if exception := current_exception(tx, branch):
+                    data = branch.spec.payload, branch.result
+                    shown.exception.message = redact_message(
+                        exception.message, data, self._secret_keys
+                    )
                 # Other requests are processed between large payloads.
                 await asyncio.sleep(0)
         participants = self._coordinator.registry.participants()
@@ -477,8 +488,8 @@ def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
 
 
 def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
-    """Convert a branch without its payload and its result, which need the scope `payloads`."""
-    return admin_pb2.BranchDetail(
+    """Convert a branch without the parts that need the scope `payloads`."""
+    shown = admin_pb2.BranchDetail(
         id=branch.spec.id,
         kind=wire.number(branch.spec.kind),
         action=branch.spec.action,
@@ -502,6 +513,14 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
         fence=wire.number(branch.fence),
         database=branch.database,
     )
+    if exception := current_exception(tx, branch):
+        shown.instance = exception.instance
+        shown.exception.type = exception.type
+        shown.exception.file = exception.file
+        shown.exception.line = exception.line
+        shown.exception.function = exception.function
+        shown.exception.host = exception.host
+    return shown
 
 
 def detail(tx: Transaction, now: int = 0) -> admin_pb2.TransactionDetail:
