@@ -59,6 +59,7 @@ from trypact._participant.handlers.classes import (
     find_handlers,
 )
 from trypact._participant.handlers.marks import is_counter, is_statement
+from trypact._participant.handlers.places import calling_place
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import (
     handler_name,
@@ -341,9 +342,9 @@ class Participant(Generic[HandleT]):
                 sql = target.action(
                     name, kind, request_type(name, request, ()), compensation=compensation
                 )
-                bound = dict.fromkeys(
-                    sql.operations, BoundHandler(request, None, strict=strict, sql=sql)
-                )
+                place = calling_place()
+                shared = BoundHandler(request, None, strict=strict, sql=sql, declared_at=place)
+                bound = dict.fromkeys(sql.operations, shared)
             else:
                 handlers = find_handlers(name, kind, target, compensation=compensation)
                 bound = self._bind(name, target, handlers, request, strict)
@@ -409,6 +410,7 @@ class Participant(Generic[HandleT]):
                 sql=sql,
                 no_cancel=Operation.CANCEL not in handlers and operation not in statements,
                 declared_by=(handler, target),
+                declared_at=handler.declared_at if is_statement(handler) else calling_place(),
             )
             for operation, handler in handlers.items()
         }

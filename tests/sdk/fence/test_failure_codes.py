@@ -13,6 +13,7 @@ from trypact._database.outage_log import OutageLog
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.answers import to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
+from trypact._participant.handlers.actions import Actions
 from trypact.v1.transaction_pb2 import FAILURE_HANDLER_FAILED
 
 from tests.sdk.fence.stock import LOCKING, MYSQL_FAMILY, Shop, open_store
@@ -37,7 +38,9 @@ def counts(shop: Shop, handler: Callable[[Any], object]) -> bool:
         answer = shop.run("try", handler)
     except Exception as error:
         call = IncomingCall("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
-        sent = to_wire(error, call, CoordinatorClock(), OutageLog(logging.getLogger()))
+        sent = to_wire(
+            error, call, Actions("inventory"), CoordinatorClock(), OutageLog(logging.getLogger())
+        )
         return sent.error.failure == FAILURE_HANDLER_FAILED
     pytest.fail(f"the answer is {answer}")
 

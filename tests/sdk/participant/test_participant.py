@@ -181,7 +181,7 @@ async def test_invalid_payload_is_refused_permanently(
     assert scripted.seen == []
 
 
-async def test_handler_exception_message_is_not_sent_to_coordinator(
+async def test_handler_exception_message_is_not_in_the_text_for_initiators(
     call_participant: Call, scripted: Scripted, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> Any:
@@ -194,6 +194,7 @@ async def test_handler_exception_message_is_not_sent_to_coordinator(
     assert error.failure == Failure.HANDLER_FAILED
     assert "the handler raised LookupError" in error.message
     assert "4711" not in error.message
+    assert error.exception.message == "card 4711"
     assert "inventory.reserve try of x failed" in caplog.text
 
 

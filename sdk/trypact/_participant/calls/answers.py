@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-import traceback
+import socket
 
 from trypact._call import Answer, IncomingCall, Ok, Refused, decode_result
 from trypact._database.outage_log import OutageLog
@@ -11,7 +11,9 @@ from trypact._participant.calls.databases import DatabaseChosen, OtherFence
 from trypact._participant.calls.forms import Rehearsed
 from trypact._participant.calls.scheduler import Overloaded
 from trypact._participant.calls.transient import is_transient
-from trypact._participant.handlers.actions import HandlerNotFound
+from trypact._participant.handlers.actions import Actions, HandlerNotFound
+from trypact._participant.handlers.places import UNKNOWN_PLACE
+from trypact._protocol.limits import EXCEPTION_BYTES_MAX, EXCEPTION_MESSAGE_BYTES_MAX
 from trypact._protocol.text import shorten
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.v1 import transaction_pb2
@@ -37,6 +39,7 @@ def other_fence_answer(error: OtherFence) -> transaction_pb2.Answer:
 def to_wire(
     result: Answer | BaseException,
     call: IncomingCall,
+    actions: Actions,
     clock: CoordinatorClock,
     outage_log: OutageLog,
 ) -> transaction_pb2.Answer:
@@ -65,7 +68,7 @@ def to_wire(
                 outage_log.warn(_describe(call), why)
             return other_fence_answer(result)
         case BaseException():
-            return _error(result, call)
+            return _error(result, call, actions)
     return transaction_pb2.Answer(pending=transaction_pb2.Answer.Pending())
 
 
@@ -82,7 +85,7 @@ def _describe(call: IncomingCall) -> str:
     return f"{call.action} {call.operation} of {call.xid}"
 
 
-def _error(error: BaseException, call: IncomingCall) -> transaction_pb2.Answer:
+def _error(error: BaseException, call: IncomingCall, actions: Actions) -> transaction_pb2.Answer:
     """Log the error of a call, and return the answer with its cause."""
     subject = f"{call.action} {call.operation}"
     match error:
@@ -98,21 +101,53 @@ def _error(error: BaseException, call: IncomingCall) -> transaction_pb2.Answer:
         case asyncio.CancelledError():
             stopped = f"{subject}: the participant has stopped"
             return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
-        case ParticipantError():
-            logger.error("%s: %s", _describe(call), error)
-            return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, str(error))
-    # The exception's message may contain business data, so only its type is sent.
-    name = type(error).__name__
-    if call.attempt <= 1:
+    exception = _exception(error, call, actions)
+    _log_exception(error, call, exception)
+    if isinstance(error, ParticipantError):
+        answer = error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, str(error))
+    else:
+        # Initiators receive this text, so it has neither the exception's message nor its place.
+        raised = f"{subject}: the handler raised {exception.type}"
+        answer = error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, raised)
+        if is_transient(error):
+            # The coordinator gives a Try up after a few failures of its handler.
+            answer.error.failure = transaction_pb2.FAILURE_PARTICIPANT_ERROR
+    answer.error.exception.CopyFrom(exception)
+    return answer
+
+
+def _exception(
+    error: BaseException, call: IncomingCall, actions: Actions
+) -> transaction_pb2.HandlerException:
+    handler = actions.handlers_of(call).get(call.operation)
+    place = handler.place_of(error) if handler else UNKNOWN_PLACE
+    return transaction_pb2.HandlerException(
+        type=shorten(type(error).__name__, EXCEPTION_BYTES_MAX),
+        file=shorten(place.file, EXCEPTION_BYTES_MAX),
+        line=place.line,
+        function=shorten(place.function, EXCEPTION_BYTES_MAX),
+        message=shorten(_message_of(error), EXCEPTION_MESSAGE_BYTES_MAX),
+        host=shorten(socket.gethostname(), EXCEPTION_BYTES_MAX),
+    )
+
+
+def _message_of(error: BaseException) -> str:
+    try:
+        # SQLAlchemy would add the statement and all its parameters to the driver's message.
+        return str(getattr(error, "orig", None) or error)
+    except Exception:  # the call needs an answer even if the application's `__str__` fails
+        return ""
+
+
+def _log_exception(
+    error: BaseException, call: IncomingCall, sent: transaction_pb2.HandlerException
+) -> None:
+    if isinstance(error, ParticipantError):
+        logger.error("%s: %s", _describe(call), error)
+    elif call.attempt <= 1:
         logger.error("%s failed", _describe(call), exc_info=error)
     else:
         # The log has the traceback of the first attempt.
-        where = traceback.extract_tb(error.__traceback__)[-1:]
-        place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in where)
+        place = sent.file and f" at {sent.file}:{sent.line}"
         again = "%s failed again in attempt %d: %s%s: %s"
-        logger.error(again, _describe(call), call.attempt, name, place, error)
-    message = f"{subject}: the handler raised {name}; see the participant's log"
-    if is_transient(error):
-        # The coordinator gives a Try up after a few failures of its handler.
-        return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, message)
-    return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, message)
+        logger.error(again, _describe(call), call.attempt, sent.type, place, error)

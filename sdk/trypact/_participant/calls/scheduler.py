@@ -179,6 +179,7 @@ class Scheduler:
         context: ContextFactory = nullcontext,
     ) -> None:
         self._context = context
+        self.actions = runner.actions
         self._runner = runner
         self._loop = loop
         self._has_long_waits = not runner.databases.first.has_short_lock_waits

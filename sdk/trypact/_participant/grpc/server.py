@@ -477,10 +477,11 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             missing = "xid, branch_id, kind or action is missing"
             reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
         else:
+            actions = self._scheduler.actions
             clock = self._clock
             log = self._outage_log
             self._scheduler.submit(
-                incoming, lambda done: reply(to_wire(done, incoming, clock, log))
+                incoming, lambda done: reply(to_wire(done, incoming, actions, clock, log))
             )
 
 

@@ -13,6 +13,7 @@ from trypact._call import (
 )
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
+from trypact._participant.handlers.places import UNKNOWN_PLACE, Place, raising_place
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact._protocol.results import result_difference
@@ -57,6 +58,7 @@ class BoundHandler:
         sql: the statements or the counter of its action.
         no_cancel: whether the function belongs to an action without a compensation.
         declared_by: the user's handler and its action's class, which may have marks.
+        declared_at: the line that declares the statement, or else the action.
     """
 
     def __init__(
@@ -68,13 +70,20 @@ class BoundHandler:
         sql: "SqlAction | None" = None,
         no_cancel: bool = False,
         declared_by: Sequence[object] = (),
+        declared_at: Place = UNKNOWN_PLACE,
     ) -> None:
         self.function = function
         self.sql = sql
         self.declared_by = declared_by
+        self._declared_at = declared_at
         self._request = request
         self._strict = strict
         self._no_cancel = no_cancel
+
+    def place_of(self, error: BaseException) -> Place:
+        """Return where a call has failed; the declaration if the error has no frame of the user."""
+        modules = [getattr(each, "__module__", "") for each in self.declared_by]
+        return raising_place(error, [self._declared_at.module, *modules]) or self._declared_at
 
     def amend(self, call: IncomingCall) -> IncomingCall:
         """Add the facts that the fence stores when it claims a call."""

@@ -185,6 +185,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         metadata=field("metadata", dict, {}),
         initiator=field("initiator", str, ""),
         needs_json=True,
+        accepts_exception_details=field("accepts_exception_details", bool, default=False),
         database=field("database", str, ""),
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
@@ -210,7 +211,9 @@ def _microseconds(instant: str) -> int:
     return max(1, (parsed - _EPOCH) // _MICROSECOND)
 
 
-def response_of(answer: transaction_pb2.Answer, result: object = None) -> Response:
+def response_of(
+    answer: transaction_pb2.Answer, result: object = None, *, with_details: bool = False
+) -> Response:
     """Return the response for an answer in JSON, which was converted from a call's `result`."""
     match answer.WhichOneof("kind"):
         case "ok":
@@ -233,11 +236,14 @@ def response_of(answer: transaction_pb2.Answer, result: object = None) -> Respon
                 {"retry-after": str(math.ceil(retry.after_ms / 1000))},
             )
     code = _ERROR_CODES.get(answer.error.failure, "participant_error")
-    fields = {"error": code}
+    fields: dict[str, _Json] = {"error": code}
     if answer.error.fence_id:
         fields["fence_id"] = answer.error.fence_id
     elif isinstance(result, Exception) and code in ("handler_failed", "participant_error"):
         fields["exception"] = type(result).__name__
+    if with_details and answer.error.HasField("exception"):
+        names = ("file", "line", "function", "message", "host")
+        fields["exception_details"] = {key: getattr(answer.error.exception, key) for key in names}
     return _response(500, fields)
 
 

@@ -178,7 +178,8 @@ class MountedParticipant:
                 require_json(decode_result(result.result).result, f"{subject} in the fence")
             except ParticipantError as error:
                 result = error
-        return response_of(to_wire(result, call, self._clock, self._outage_log), result)
+        answer = to_wire(result, call, self.runner.actions, self._clock, self._outage_log)
+        return response_of(answer, result, with_details=call.accepts_exception_details)
 
 
 def _keys(secret: str | Sequence[str] | None) -> list[bytes]:

@@ -16,6 +16,7 @@ from trypact._database.adapters.join import transaction_of
 from trypact._database.compiled import Schemas
 from trypact._database.dialects import Backend, backend_of
 from trypact._enums import Operation
+from trypact._participant.handlers.places import calling_place
 from trypact._participant.sql.checks import column_problem, table_problem
 from trypact._participant.sql.columns import Catalog, Planner, Read, read_on
 from trypact._participant.sql.execution import AFTER_TRY, Execution
@@ -49,6 +50,7 @@ class Statement:
 
     def __init__(self, declared: StatementDeclaration) -> None:
         self.declared = declared
+        self.declared_at = calling_place()
         # For each plain handler that has called it: an action with only this statement.
         self._callers: dict[tuple[str, Operation, type, Backend], StatementAction] = {}
 
