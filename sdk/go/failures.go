@@ -3,6 +3,7 @@ package trypact
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -24,8 +25,8 @@ var transientNumbers = strings.Fields("1020 1040 1047 1053 1205 1213 1290 1317 1
 // gRPC's DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
 var transientStatuses = []uint64{4, 8, 14}
 
-// failureOf returns the answer to a failed call. It omits the text, which may have business data.
-func failureOf(err error) string {
+// failureOf returns the answer to a failed call.
+func failureOf(err error, withDetails bool) string {
 	code := "handler_failed"
 	switch {
 	case errors.Is(err, errNoHandler):
@@ -37,7 +38,12 @@ func failureOf(err error) string {
 	case isTransient(err):
 		code = "participant_error"
 	}
-	return fmt.Sprintf(`{"error": %q, "exception": %q}`, code, strings.Join(classes(err), ":"))
+	fields := fmt.Sprintf(`"error": %q, "exception": %q`, code, strings.Join(classes(err), ":"))
+	if withDetails {
+		details, _ := json.Marshal(detailsOf(err))
+		fields += `, "exception_details": ` + string(details)
+	}
+	return "{" + fields + "}"
 }
 
 // classes returns the types of an error and of those that it wraps, with a database's code. The

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"strings"
 	"sync/atomic"
 )
@@ -176,14 +175,4 @@ func (f *fence[Tx]) checkCommit(
 func recovering[Tx any](work Work[Tx], tx Tx, conn Conn) (err error) {
 	defer recoverInto(&err)
 	return work(tx, conn)
-}
-
-// panicked is a type, so that the coordinator shows panics as a cause of their own.
-type panicked struct{ error }
-
-// recoverInto, if deferred, turns a panic into an error.
-func recoverInto(err *error) {
-	if value := recover(); value != nil {
-		*err = panicked{fmt.Errorf("panic: %v\n%s", value, debug.Stack())}
-	}
 }

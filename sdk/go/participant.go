@@ -116,7 +116,7 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		call.TraceParent = r.Header.Get(traceParentHeader)
 		answer, err := p.answer(r.Context(), call)
-		p.respond(w, call.Envelope, answer, err)
+		p.respond(w, call, answer, err)
 	}
 }
 
@@ -236,7 +236,7 @@ func (p *Participant[Tx]) logFailure(call Envelope, err error) {
 		"action", call.Action, "operation", call.Operation, "database", call.Database, "error", err)
 }
 
-func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer string, err error) {
+func (p *Participant[Tx]) respond(w http.ResponseWriter, call incomingCall, answer string, err error) {
 	var later RetryLater
 	switch {
 	case errors.As(err, &later):
@@ -251,8 +251,8 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 		w.Header().Set("Retry-After", fmt.Sprint(waiterDelaySeconds(call.Attempt)))
 		answer = fmt.Sprintf(`{"retry": %q}`, errLocked)
 	case err != nil:
-		p.logFailure(call, err)
-		answer = failureOf(err)
+		p.logFailure(call.Envelope, err)
+		answer = failureOf(err, call.acceptsDetails)
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(statusOf(answer))

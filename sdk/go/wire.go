@@ -181,6 +181,8 @@ type incomingCall struct {
 	isTried     bool // of a Cancel
 	hasNoCancel bool // of the Try of a pivot, or of a step after it
 	timeout     time.Duration
+	// Whether the answer may have exception_details.
+	acceptsDetails bool
 	// The fields that the routines may read, including those of later releases. Each value keeps
 	// its JSON, so that numbers stay exact.
 	fields map[string]json.RawMessage
@@ -211,6 +213,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		Participant string   `json:"participant"`
 		Tried       bool     `json:"tried"`
 		NoCancel    bool     `json:"no_cancel"`
+		Details     bool     `json:"accepts_exception_details"`
 		TimeoutMs   int64    `json:"timeout_ms"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
@@ -226,6 +229,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Initiator = head.Initiator
 	call.isTried = head.Tried
 	call.hasNoCancel = head.NoCancel
+	call.acceptsDetails = head.Details
 	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
 	call.participant, _, _ = strings.Cut(head.Action, ".")
 	if head.Operation == OperationInspect {

@@ -81,6 +81,7 @@ interface WireFields {
   participant?: string;
   tried?: boolean;
   no_cancel?: boolean;
+  accepts_exception_details?: boolean;
 }
 
 interface WireCall extends WireFields {
@@ -98,6 +99,7 @@ export class CallRequest {
   readonly wasTried: boolean;
   /** Whether this is the Try of a pivot, or of a step after it. */
   readonly hasNoCancel: boolean;
+  readonly acceptsExceptionDetails: boolean;
   readonly #fields: WireFields;
 
   /** Throws if the body is not a JSON object. */
@@ -108,6 +110,7 @@ export class CallRequest {
     this.participant = this.isInspection ? `${fields.participant}` : participantOf(fields.action);
     this.wasTried = fields.tried === true;
     this.hasNoCancel = fields.no_cancel === true;
+    this.acceptsExceptionDetails = fields.accepts_exception_details === true;
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
     this.call = {
       xid: fields.xid,

@@ -82,7 +82,7 @@ interface Failure extends NodeJS.ErrnoException {
   meta?: { driverAdapterError?: unknown };
 }
 
-/** Returns the answer to a failed call. It omits the message, which may have business data. */
+/** Returns the answer to a failed call, without the details that only operators may see. */
 export function failureOf(error: unknown): { error: string; exception?: string } {
   if (error instanceof DatabaseUnavailable) return { error: "database_unavailable" };
   if (error instanceof OutdatedRoutines) return { error: "outdated_routines" };
@@ -135,7 +135,8 @@ function hasCode(error: unknown, wanted: string[]): boolean {
   return codes.some((code) => wanted.includes(String(code)));
 }
 
-function causes(error: unknown, depth = 0): Failure[] {
+/** Returns an error and the errors that it wraps. */
+export function causes(error: unknown, depth = 0): Failure[] {
   if (!(error instanceof Object) || depth === 32) return [];
   const { cause, original, meta } = error as Failure;
   return [error as Failure, ...causes(cause ?? original ?? meta?.driverAdapterError, depth + 1)];

@@ -7,6 +7,7 @@ import { type ArrivedCall, CallRequest, type Key } from "./call.js";
 import { Client, coordinatorOf } from "./client.js";
 import type { Coordinator, Path } from "./coordinator.js";
 import { type Database, Databases } from "./databases.js";
+import { detailsOf } from "./exception-details.js";
 import { complete, Execution } from "./execution.js";
 import { failureOf } from "./fence.js";
 import { checkInstance, Instance, Registration } from "./instance.js";
@@ -218,7 +219,10 @@ export class Participant<C> {
         return retryAfter(1000 * error.delaySeconds(call.attempt), error.message);
       }
       this.#log(`trypact: ${failureMessage(request)}`, error);
-      return replyWith(stringify(route ? failureOf(error) : { error: "no_handler" }));
+      const failure = route ? failureOf(error) : { error: "no_handler" };
+      const hasDetails = request.acceptsExceptionDetails && "exception" in failure;
+      const details = hasDetails ? detailsOf(error) : undefined;
+      return replyWith(JSON.stringify({ ...failure, exception_details: details }));
     }
   }
 

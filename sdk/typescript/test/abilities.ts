@@ -61,6 +61,7 @@ async function work(db: any, call: Call<ReturnType<typeof order>>) {
   if (sql) await db.query(sql);
   if (then === "refuse") throw new Refuse("DECLINED");
   if (then === "raise") throw new RangeError("a private text");
+  if (then === "misuse") Buffer.from("", "a private text\n    at private.js:1:1" as "hex");
   if (then === "later") throw new RetryLater({ delayMs: 1000 });
   if (then === "sleep") await setTimeout(600);
   if (then === "expire") return new Expiring(result, new Date(Date.now() + 1000));

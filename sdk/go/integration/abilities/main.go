@@ -14,6 +14,7 @@ import (
 	"net/url"
 	"os"
 	"os/signal"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -70,6 +71,8 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 		return nil, trypact.Refuse("DECLINED")
 	case "raise":
 		return nil, errors.New("a private text")
+	case "misuse":
+		regexp.MustCompile("(a private text")
 	case "later":
 		return nil, trypact.RetryLater(time.Second)
 	case "sleep":

@@ -258,7 +258,7 @@ public final class Participant {
       String code = run.hasEntered ? Failures.code(error) : "database_unavailable";
       return code.equals("database_unavailable")
           ? error(500, code)
-          : error(500, code, Failures.classes(error));
+          : failure(code, error, call, route);
     }
   }
 
@@ -382,9 +382,13 @@ public final class Participant {
     return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
   }
 
-  private static Response error(int status, String code, String exception) {
-    var body = Json.MAPPER.createObjectNode().put("error", code).put("exception", exception);
-    return new Response(status, Map.of("content-type", JSON), body.toString());
+  private static Response failure(String code, Throwable error, CallRequest call, Route<?> route) {
+    ObjectNode body = Json.MAPPER.createObjectNode();
+    body.put("error", code).put("exception", Failures.classes(error));
+    if (route != null && call.field("accepts_exception_details").asBoolean()) {
+      body.set("exception_details", ExceptionDetails.of(error, route.handler()));
+    }
+    return new Response(500, Map.of("content-type", JSON), body.toString());
   }
 
   private <P> P decode(String body, Class<P> type) throws IOException {

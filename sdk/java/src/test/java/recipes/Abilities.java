@@ -124,6 +124,7 @@ public final class Abilities {
     switch (order.then) {
       case "refuse" -> throw new Refusal("DECLINED");
       case "raise" -> throw new ArithmeticException("a private text");
+      case "misuse" -> Integer.parseInt("a private text");
       case "later" -> throw new RetryLater(Duration.ofSeconds(1));
       case "sleep" -> Thread.sleep(600);
       case "false" -> call.result(false);

@@ -108,7 +108,7 @@ public final class Failures {
                     || hasNumber(cause, Set.of(1020, 1213)));
   }
 
-  private static Stream<Throwable> causes(Throwable error) {
+  public static Stream<Throwable> causes(Throwable error) {
     return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(32);
   }
 
