@@ -5,9 +5,10 @@ from typing import Any
 
 import grpc
 import pytest
+from structlog.testing import capture_logs
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact.v1.transaction_pb2 import Answer
-from trypact_coordinator.core.transaction import Failure
+from trypact.v1.transaction_pb2 import Answer, HandlerException
+from trypact_coordinator.core.transaction import Failure, Operation
 
 from tests.support.harness import MESSAGE, NOTICE, Harness, branch
 from tests.support.scripted_participant import (
@@ -21,6 +22,7 @@ from tests.support.scripted_participant import (
     retries,
     says,
 )
+from tests.support.waiting import until
 
 CONFIRMED, CANCELLED = 4, 5
 
@@ -88,6 +90,34 @@ async def test_advice_follows_the_code_of_a_failure_whatever_its_wording(
     assert (failing.last_answer, failing.failure) == (admin_pb2.ANSWER_KIND_UNKNOWN, failure)
     entry = shown.transaction.timeline[-1]
     assert (entry.kind, entry.failure) == (admin_pb2.ENTRY_KIND_ANSWERED, failure)
+
+
+def raises(text: str) -> Script:
+    exception = HandlerException(type="E", file=f"{text}.py", line=7, message=f"private {text}")
+    error = Answer.Error(failure="FAILURE_HANDLER_FAILED", message="raised E", exception=exception)
+    return says(Answer(error=error))
+
+
+@pytest.mark.parametrize(
+    ("later", "file"),
+    [(raises("second"), "second.py"), (errs(Failure.HANDLER_FAILED, "raised E"), ""), (ok(), "")],
+)
+async def test_exception_is_shown_only_until_the_next_answer(
+    harness: Harness, later: Script, file: str
+) -> None:
+    harness.participant.on("b", "Confirm", raises("first"), later, hangs())
+
+    async def has_both_answers() -> bool:
+        timeline = (await show(harness)).transaction.timeline
+        return sum(entry.operation == Operation.CONFIRM for entry in timeline) >= 2
+
+    with capture_logs() as logs:
+        await harness.execute(branch(), wait_until=initiator_pb2.WAIT_UNTIL_BEGUN)
+        await until(has_both_answers)
+    shown = await show(harness)
+
+    assert shown.transaction.branches[0].exception.file == file
+    assert "private" not in f"{shown} {logs}"
 
 
 @pytest.mark.real_time

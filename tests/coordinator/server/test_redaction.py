@@ -1,7 +1,7 @@
 """Secrets in the results of branches."""
 
 import pytest
-from trypact_coordinator.server.admin.redaction import redact
+from trypact_coordinator.server.admin.redaction import redact, redact_message
 
 
 @pytest.mark.parametrize(
@@ -21,3 +21,17 @@ def test_secret_fields_are_masked(result: bytes, shown: bytes) -> None:
 @pytest.mark.parametrize("result", [b"", b'{"id":1}', b'"card"', b"card 4711", b"\xff\x00"])
 def test_result_without_secret_fields_is_unchanged(result: bytes) -> None:
     assert redact(result, ("card",)) == result
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("4111 of ann has expired on 1.50", "*** of ann has expired on ***"),
+        ("no row for {'Card_no': '4-1-1-1', 'user': 'ann'}", "no row for {'Card_no': '***"),
+        ("'card_no'", "'card_no'"),
+    ],
+)
+def test_message_lacks_the_values_of_secret_fields(message: str, shown: str) -> None:
+    data = [b'{"user": "ann", "cards": [{"no": 4111, "until": 1.50, "note": ""}]}', b"\xff", b""]
+
+    assert redact_message(message, data, ["card"]) == shown

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -11,7 +12,14 @@ from trypact._participant.http.json_calls import call_of
 from trypact._protocol import limits
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Decision,
+    Failure,
+    HandlerException,
+    Kind,
+    Operation,
+)
 from trypact_coordinator.transport.http_wire import JSON, NotJson, answer_of, body_of, headers_of
 
 NEW_YEAR_S = 1_767_225_600
@@ -93,9 +101,34 @@ def test_specified_response_is_an_answer(status: int, body: bytes, expected: Ans
 )
 def test_exception_is_shown_only_if_it_is_a_name(exception: str, shown: str) -> None:
     body = json.dumps({"error": "handler_failed", "exception": exception}).encode()
-    raised = f"the handler raised {shown}; see the participant's log"
+    raised = f"the handler raised {shown}"
     expected = Unknown(raised if shown else "HTTP 500: handler_failed", Failure.HANDLER_FAILED)
+    expected = replace(expected, exception=HandlerException(shown) if shown else None)
     assert answer_of(500, JSON, "", body, 0) == expected
+
+
+@pytest.mark.parametrize(
+    ("details", "kept"),
+    [
+        ({"file": "a.go", "line": 7, "host": None, "newer": 1}, {"file": "a.go", "line": 7}),
+        ({"message": "a\n\x1b[2J\0\u202e\ud83d"}, {"message": "a \ufffd[2J?\ufffd\ufffd"}),
+        ({"message": "m" * 1024, "file": "f" * 256}, {"message": "m" * 1024, "file": "f" * 256}),
+        ({"message": "m" * 1025}, {"message": "m" * 1021 + "…"}),
+        ({"function": "\x1b" * 256}, {"function": "\ufffd" * 84 + "…"}),
+        *(
+            (invalid, {})
+            for invalid in ("text", None, {"line": 2**31}, {"line": 2**64}, {"line": -1})
+        ),
+    ],
+)
+def test_details_of_an_exception_are_limited_and_do_not_change_its_error(
+    details: object, kept: dict[str, Any]
+) -> None:
+    body = json.dumps({"error": "handler_failed", "exception": "E", "exception_details": details})
+
+    assert answer_of(500, JSON, "", body.encode(), 0) == Unknown(
+        "the handler raised E", Failure.HANDLER_FAILED, exception=HandlerException("E", **kept)
+    )
 
 
 @pytest.mark.parametrize(
@@ -106,6 +139,7 @@ def test_exception_is_shown_only_if_it_is_a_name(exception: str, shown: str) -> 
         (200, JSON, b""),
         (200, JSON, b"{}"),
         (200, JSON, b'{"ok": false, "error": "secret"}'),
+        (200, JSON, b'{"ok": null, "exception_details": {"message": "secret"}}'),
         (200, JSON, b'{"ok": true, "secret": 1}'),
         (200, JSON, b'{"ok": null, "refused": "secret"}'),
         (200, JSON, b'{"ok": null, "retry": "secret"}'),

@@ -22,12 +22,13 @@ from trypact_coordinator.core.errors import UnreadableRow
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal import codec, sql_objects
+from trypact_coordinator.journal.outcome import outcome_rows
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
-from tests.system.upgrade.last_release import plain_transaction
+from tests.system.upgrade.last_release import plain_transaction, transaction_with_exception
 
 FORMATS = Path(__file__).with_name("formats")
 SAMPLES = pytest.mark.parametrize(
@@ -36,8 +37,9 @@ SAMPLES = pytest.mark.parametrize(
         (1, plain_transaction()),
         (2, msgspec.structs.replace(full_transaction(), receipts=())),
         (3, full_transaction()),
+        (4, transaction_with_exception()),
     ],
-    ids=["plain", "without receipts", "full"],
+    ids=["plain", "without receipts", "full", "with an exception"],
 )
 
 
@@ -55,6 +57,14 @@ def test_codec_reads_a_recorded_transaction(number: int, tx: Transaction) -> Non
 @SAMPLES
 def test_codec_writes_the_recorded_bytes(number: int, tx: Transaction) -> None:
     assert [codec.encode_spec(tx), codec.encode_progress(tx)] == recorded_blobs(number)
+
+
+def test_outcome_lacks_the_exceptions_of_its_transaction() -> None:
+    spec, progress = recorded_blobs(4)
+    [outcome] = outcome_rows([("everything", spec, progress)])
+
+    assert b"KeyError" in progress
+    assert b"KeyError" not in outcome.spec + outcome.progress
 
 
 def test_traffic_has_the_recorded_fields_and_positions() -> None:

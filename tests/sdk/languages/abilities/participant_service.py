@@ -1,6 +1,7 @@
 """The service of participants.py in Python. The arguments begin with "grpc" or "http"."""
 
 import asyncio
+import ipaddress
 import json
 import logging
 import os
@@ -74,6 +75,8 @@ def work(call: Call[Work], connection: sa.Connection) -> object:
             raise trypact.Refuse("DECLINED")
         case "raise":
             raise ArithmeticError("a private text")
+        case "misuse":
+            ipaddress.ip_address("a private text")
         case "later":
             raise trypact.RetryLater(1)
         case "sleep":

@@ -5,7 +5,8 @@ Each service has the same handlers for all kinds of these actions:
 * `library.work` inserts its xid, operation, database and `cents` into `effects`. Its Try returns
   `cents`, and as `context` the metadata `note` and the traceparent. In the operation `on`, by
   default Try, it also runs `sql`, and ends as `then` states: refuse, raise, later (1 s), sleep
-  (0.6 s), false, pend or expire (1 s). With `times`, only that many attempts do so.
+  (0.6 s), false, pend, expire (1 s), or misuse, which makes the standard library raise or panic.
+  With `times`, only that many attempts do so.
 * `library.hurried` and `library.locking` do the same, with a call timeout of 0.3 s and 1 s.
 * `library.added`, `library.renamed` and `library.result` do the same in release 1. In release 2,
   the first adds `tip` (default 0) and `fee` (default 1) to `cents`. The others read `amount`

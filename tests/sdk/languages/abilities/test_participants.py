@@ -5,8 +5,10 @@ participants.py describes the services. Each starts once, so a scenario leaves n
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import aiohttp
@@ -30,6 +32,7 @@ from tests.support.language_services import (
     execute,
     install_fence,
 )
+from tests.support.repository import ROOT
 from tests.support.servers.process import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -549,6 +552,37 @@ async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
     assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
     assert "the handler raised" in causes[0]["reason"]
     assert "private" not in str(causes)
+
+
+@ability("operators see the place and the message of an exception, and initiators do not")
+async def test_exception_of_a_library_is_shown_at_the_line_of_the_handler(
+    library: Participants, client: trypact.Client
+) -> None:
+    xid = new_xid()
+    with pytest.raises(trypact.TransactionFailed) as failed:
+        await run(client, tcc(WORK, work(then="misuse")), xid=xid)
+
+    async def show(*options: str) -> str:
+        return (await cli.run("tx", "show", xid, *options, server=library.fronts.grpc)).out
+
+    as_json = await show("-o", "json")
+    [branch] = json.loads(as_json)["branches"]
+    exception = branch["exception"]
+    folder = ROOT / "sdk/java/src/test/java/recipes"
+    source = (folder if library.column == "Java" else Path(__file__).parent) / exception["file"]
+    assert "a private text" in source.read_text().splitlines()[exception["line"] - 1]
+    registered = await cli.run("participant", "list", "-o", "json", server=library.fronts.grpc)
+    assert f'"endpoint": "{branch["instance"]}"' in registered.out
+    assert exception["host"] == socket.gethostname()
+    assert f"{source.name}:{exception['line']} in {exception['function']}" in await show()
+    assert "a private text" in await show("--payloads")
+
+    async with httpx.AsyncClient(timeout=SECONDS_MAX) as http:
+        over_http = await http.get(f"{library.fronts.http}/v1/transactions/{xid}")
+    for received in (f"{failed.value} {await client.decision(xid)!r}", over_http.text):
+        assert exception["type"] in received
+        assert source.name not in received
+        assert "private" not in received + as_json
 
 
 @ability("missing or outdated SQL routines are reported with their remedy", on_mysql=True)
