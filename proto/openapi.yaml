@@ -416,6 +416,16 @@ webhooks:
                     description: >-
                       The class of the handler's exception, never its message. It separates the
                       causes of stuck transactions.
+                  exception_details:
+                    type: object
+                    description: >-
+                      Only for a call with accepts_exception_details. Initiators never receive it.
+                    properties:
+                      file: {type: string, description: Of the application's innermost frame.}
+                      line: {type: integer}
+                      function: {type: string}
+                      message: {type: string, description: It is protected as a payload.}
+                      host: {type: string, description: The name of the machine or container.}
                   fence_id:
                     type: string
                     description: The fence's id, if the request names another one and has not run.
@@ -757,6 +767,9 @@ components:
         tried:
           type: boolean
           description: For a Cancel whose Try has answered OK. Without its row, refuse it.
+        accepts_exception_details:
+          type: boolean
+          description: A response with the status 500 may have exception_details.
         no_cancel:
           type: boolean
           description: For the Try of a pivot or of a step after it, which no Cancel can follow.
