@@ -41,6 +41,7 @@ from typing import (
 
 from trypact._action import Action
 from trypact._call import RequestT, ResultT
+from trypact._code_places import calling_place
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import Choose, Databases
 from trypact._participant.calls.runner import Runner
@@ -59,7 +60,6 @@ from trypact._participant.handlers.classes import (
     find_handlers,
 )
 from trypact._participant.handlers.marks import is_counter, is_statement
-from trypact._participant.handlers.places import calling_place
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import (
     handler_name,

@@ -5,6 +5,7 @@ import logging
 import socket
 
 from trypact._call import Answer, IncomingCall, Ok, Refused, decode_result
+from trypact._code_places import UNKNOWN_PLACE
 from trypact._database.outage_log import OutageLog
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
@@ -12,7 +13,6 @@ from trypact._participant.calls.forms import Rehearsed
 from trypact._participant.calls.scheduler import Overloaded
 from trypact._participant.calls.transient import is_transient
 from trypact._participant.handlers.actions import Actions, HandlerNotFound
-from trypact._participant.handlers.places import UNKNOWN_PLACE
 from trypact._protocol.limits import EXCEPTION_BYTES_MAX, EXCEPTION_MESSAGE_BYTES_MAX
 from trypact._protocol.text import shorten
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate

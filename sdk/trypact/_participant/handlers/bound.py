@@ -11,9 +11,9 @@ from trypact._call import (
     decode_result,
     encode_checked,
 )
+from trypact._code_places import UNKNOWN_PLACE, Place, raising_place
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
-from trypact._participant.handlers.places import UNKNOWN_PLACE, Place, raising_place
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact._protocol.results import result_difference

@@ -11,12 +11,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from trypact._call import Call, Reserved, decode_result
+from trypact._code_places import calling_place
 from trypact._database.adapters.guard import SqlConnection
 from trypact._database.adapters.join import transaction_of
 from trypact._database.compiled import Schemas
 from trypact._database.dialects import Backend, backend_of
 from trypact._enums import Operation
-from trypact._participant.handlers.places import calling_place
 from trypact._participant.sql.checks import column_problem, table_problem
 from trypact._participant.sql.columns import Catalog, Planner, Read, read_on
 from trypact._participant.sql.execution import AFTER_TRY, Execution
