@@ -21,6 +21,7 @@ from trypact_coordinator.core.transaction import (
     EntryKind,
     Failure,
     FenceStatus,
+    HandlerException,
     Kind,
     Operation,
     Receipt,
@@ -151,6 +152,9 @@ def full_branches() -> tuple[Branch, ...]:
             retry_after_at=T0 + 7,
             fence=FenceStatus.CONFIRMED,
             database="acme",
+            last_exception=HandlerException(
+                "KeyError", "a.py", 7, "Ship.cancel", 'no "é"', "pod-1", "i:1", 8
+            ),
         ),
         Branch(
             spec=BranchSpec(

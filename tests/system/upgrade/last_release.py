@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
-from trypact_coordinator.core.transaction import HandlerException, Transaction
+from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 
 from tests.support.repository import ROOT
@@ -29,17 +29,15 @@ class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""
 
 
-def transaction_with_exception() -> Transaction:
-    """Return the full sample with an exception, which release 0.4 keeps without a field for it."""
+def transaction_without_exceptions() -> Transaction:
+    """Return the full sample as release 0.4 writes it."""
     tx = full_transaction()
-    exception = HandlerException("KeyError", "a.py", 7, "Ship.cancel", 'no "é"', "pod-1", "i:1", 8)
-    first, *others = tx.branches
-    return replace(tx, branches=(replace(first, last_exception=exception), *others))
+    return replace(tx, branches=tuple(replace(each, last_exception=None) for each in tx.branches))
 
 
 def plain_transaction() -> Transaction:
     """Return the sample without the fields that are stored only if they are set."""
-    tx = full_transaction()
+    tx = transaction_without_exceptions()
     branches = (
         replace(each, database="", spec=replace(each.spec, share_result=False, id_prefix=""))
         for each in tx.branches

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 import trypact
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
+from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 
 from tests.support.language_services import SECRET, run_tool
 from tests.support.repository import ROOT
@@ -26,7 +27,7 @@ from tests.support.servers.process import BIN, ServerProcess, free_address, star
 from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX, until
 from tests.system.upgrade.edits import JOURNAL, edit
-from tests.system.upgrade.last_release import environment_of, transaction_with_exception
+from tests.system.upgrade.last_release import environment_of
 from tests.system.upgrade.payments import FROZEN_ACCOUNT, Payments
 from tests.system.upgrade.services import Payment
 
@@ -62,7 +63,7 @@ def run_python(tree: Path, script: Path, folder: Path, stdin: bytes = b"") -> by
 
 
 def reencode_transaction(release: Path) -> None:
-    tx = transaction_with_exception()
+    tx = full_transaction()
     rows = msgspec.msgpack.encode([(tx.xid, encode_spec(tx), encode_progress(tx))])
 
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, rows) == rows

@@ -28,18 +28,18 @@ from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
-from tests.system.upgrade.last_release import plain_transaction, transaction_with_exception
+from tests.system.upgrade.last_release import plain_transaction, transaction_without_exceptions
 
 FORMATS = Path(__file__).with_name("formats")
 SAMPLES = pytest.mark.parametrize(
     ("number", "tx"),
     [
         (1, plain_transaction()),
-        (2, msgspec.structs.replace(full_transaction(), receipts=())),
-        (3, full_transaction()),
-        (4, transaction_with_exception()),
+        (2, msgspec.structs.replace(transaction_without_exceptions(), receipts=())),
+        (3, transaction_without_exceptions()),
+        (4, full_transaction()),
     ],
-    ids=["plain", "without receipts", "full", "with an exception"],
+    ids=["plain", "without receipts", "without exceptions", "full"],
 )
 
 

@@ -560,7 +560,8 @@ async def test_exception_of_a_library_is_shown_at_the_line_of_the_handler(
 ) -> None:
     xid = new_xid()
     with pytest.raises(trypact.TransactionFailed) as failed:
-        await run(client, tcc(WORK, work(then="misuse")), xid=xid)
+        # The Cancel waits for the call timeout, which is short for this action.
+        await run(client, tcc("library.locking", work(then="misuse")), xid=xid)
 
     async def show(*options: str) -> str:
         return (await cli.run("tx", "show", xid, *options, server=library.fronts.grpc)).out
