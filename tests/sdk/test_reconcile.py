@@ -323,7 +323,7 @@ async def test_new_fence_gets_no_call_until_it_is_accepted_and_never_a_replay(si
         return accept in (await site.cli("trypact tx show new -o json")).out
 
     await until(shows_remedy)
-    assert "and correct the error above" in (await site.cli("trypact tx explain new")).out
+    assert "and correct this error" in (await site.cli("trypact tx explain new")).out
     assert site.bank.account == (990, 0)
     assert (await site.cli(f"{accept} moved")).code == 0
     await site.client.wait("new")

@@ -149,7 +149,8 @@ def test_tour_completes_a_stuck_payment_without_an_operator(tour: Tour) -> None:
     assert "operator" not in tour.console.locator("main").inner_text()
     tour.console.get_by_role("link", name="order.pay", exact=True).click()
     explanation = tour.console.get_by_label("Explanation")
-    expect(explanation).to_contain_text("It continues automatically when inventory is back.")
+    expect(explanation).to_contain_text("The call is retried when inventory is back.")
+    tour.console.get_by_text("Timeline and payloads").click()
     tour.console.get_by_role("button", name="Show payloads and results").click()
     expect(tour.console.locator("dl.results")).to_contain_text(str(CUP))
 

@@ -116,6 +116,17 @@ def print_prose(text: str) -> None:
     click.echo("\n\n".join(fold(each, width) for each in paragraphs))
 
 
+def print_fields(groups: Sequence[Sequence[tuple[str, str]]]) -> None:
+    """Print labels and their texts in two columns, with an empty line before each group."""
+    width = min(shutil.get_terminal_size().columns, PROSE_WIDTH_MAX)
+    indent = max((len(f"{label}: ") for group in groups for label, _ in group), default=0)
+    for group in groups:
+        click.echo()
+        for label, text in group:
+            lines = fold(text, max(width - indent, 1)).replace("\n", "\n" + " " * indent)
+            click.echo(f"{label}:".ljust(indent) + lines)
+
+
 def fold(paragraph: str, width: int) -> str:
     """Wrap a paragraph. Words and `commands` stay on one line, so that they can be copied."""
     text = re.sub(r"`[^`]*`", lambda match: match[0].replace(" ", _NO_BREAK), paragraph)

@@ -936,30 +936,134 @@ class ShowTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
+    EXPLAINED_FIELD_NUMBER: _builtins.int
     explanation: _builtins.str
-    """Describes what the transaction is doing, what blocks it and since when, the next attempt, and
-    the commands that can help.
-    """
+    """The content of `explained` as plain text."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
     @_builtins.property
     def now(self) -> _timestamp_pb2.Timestamp:
         """The journal's time, for computing ages."""
 
+    @_builtins.property
+    def explained(self) -> Global___Explanation: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
         explanation: _builtins.str = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
+        explained: Global___Explanation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explained", b"explained", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explained", b"explained", "explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ShowTransactionResponse: _TypeAlias = ShowTransactionResponse  # noqa: Y015
+
+@_typing.final
+class Explanation(_message.Message):
+    """Describes a transaction for an operator, with the most important parts first. The labels and
+    texts may change in any release. Backticks enclose commands.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    URGENCY_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
+    RECOMMENDATION_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    summary: _builtins.str
+    """Names the transaction and its state."""
+    urgency: _builtins.str
+    """Whether an operator is needed, as a sentence; empty unless the transaction is stuck."""
+    @_builtins.property
+    def facts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelledText]:
+        """What has failed or is awaited, since when, and the next attempt."""
+
+    @_builtins.property
+    def recommendation(self) -> Global___Recommendation: ...
+    @_builtins.property
+    def background(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelledText]:
+        """Further branches, and what happens next."""
+
+    def __init__(
+        self,
+        *,
+        summary: _builtins.str = ...,
+        urgency: _builtins.str = ...,
+        facts: _abc.Iterable[Global___LabelledText] | None = ...,
+        recommendation: Global___Recommendation | None = ...,
+        background: _abc.Iterable[Global___LabelledText] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recommendation", b"recommendation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "facts", b"facts", "recommendation", b"recommendation", "summary", b"summary", "urgency", b"urgency"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Explanation: _TypeAlias = Explanation  # noqa: Y015
+
+@_typing.final
+class LabelledText(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    label: _builtins.str
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        label: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LabelledText: _TypeAlias = LabelledText  # noqa: Y015
+
+@_typing.final
+class Recommendation(_message.Message):
+    """The one action that an explanation recommends."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    COMMAND_LINE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    ALTERNATIVE_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    command_line: _builtins.str
+    """The command that belongs to the action, if there is one."""
+    kind: Global___CommandKind.ValueType
+    """The same command as in `AllowedCommand`, if it changes the transaction."""
+    branch_id: _builtins.str
+    alternative: _builtins.str
+    """What to do if the action is impossible or takes too long; may be empty."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        command_line: _builtins.str = ...,
+        kind: Global___CommandKind.ValueType = ...,
+        branch_id: _builtins.str = ...,
+        alternative: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "branch_id", b"branch_id", "command_line", b"command_line", "kind", b"kind", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recommendation: _TypeAlias = Recommendation  # noqa: Y015
 
 @_typing.final
 class AllowedCommand(_message.Message):

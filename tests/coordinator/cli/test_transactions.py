@@ -130,7 +130,12 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
     view = json.loads(whole.out)
     assert view["branches"][0]["state"] == "CONFIRMED"
     assert view["timeline"][0]["event"] == "begun"
-    assert "needed" in explained.out
+    assert explained.out.splitlines()[:4] == [
+        "Transaction stuck (order.submit) is stuck. An operator is needed.",
+        "",
+        "What failed:  Confirm of branch bad (inventory.reserve)",
+        "Error:        inventory refused: no such reservation",
+    ]
     assert "`trypact tx skip-branch stuck bad --reason ...`" in explained.out
 
 

@@ -1,23 +1,33 @@
 """The console in Chromium: keyboard, dialogs, updates, foreign pages and accessibility."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 import pytest_asyncio
 from axe_playwright_python.async_playwright import Axe
-from playwright.async_api import Browser, BrowserContext, Page, async_playwright, expect
-from trypact.v1 import initiator_pb2
+from playwright.async_api import (
+    Browser,
+    BrowserContext,
+    Page,
+    ViewportSize,
+    async_playwright,
+    expect,
+)
+from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.console.model.charts import RANGES
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
+from tests.support.cli import run
 from tests.support.console import console_of, execute_until_stuck
 from tests.support.harness import Harness, branch, run_harness
 from tests.support.marks import soak_except
-from tests.support.scripted_participant import ok, refuses
+from tests.support.scripted_participant import ok, refuses, says
 from tests.support.servers.programs import require
 from tests.support.waiting import SECONDS_MAX
 
@@ -31,6 +41,10 @@ VIEWS: dict[str, dict[str, Any]] = {
     "wide": {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"},
     "narrow": {"viewport": {"width": 400, "height": 800}, "color_scheme": "dark"},
 }
+DESK = ViewportSize(width=1366, height=768)
+PHONE = ViewportSize(width=390, height=844)
+# Returns the left edges of the cells of each row.
+LEFT_EDGES = "rows => rows.map(row => [...row.children].map(cell => cell.offsetLeft))"
 # Returns the visible labels of axes that overlap an earlier label.
 OVERLAPPING = """labels => {
     const boxes = labels.map(label => label.getBoundingClientRect());
@@ -132,6 +146,7 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
     await page.keyboard.press("Enter")
     # The link opens a dialog only after the page's script has loaded.
     await page.wait_for_url(lambda url: "/transaction?" in url, wait_until="load")
+    await page.get_by_text("commands and background").click()
     await page.get_by_role("link", name="Skip branch money").click()
     dialog = page.get_by_role("dialog", name="Skip branch money")
     await expect(dialog.get_by_label("Reason")).to_be_focused()
@@ -146,10 +161,94 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
     await expect(page.locator(".timeline")).to_contain_text("ada: refunded by hand")
 
 
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def incident() -> AsyncIterator[tuple[Harness, str]]:
+    """A coordinator with the stuck transactions "refused" and "bug", and its console's URL."""
+    error = transaction_pb2.Answer.Error(
+        failure=transaction_pb2.FAILURE_HANDLER_FAILED,
+        message="inventory.reserve confirm: the handler raised KeyError",
+        exception=transaction_pb2.HandlerException(
+            type="KeyError", file="stock.py", line=31, function="confirm", message="'bob'"
+        ),
+    )
+    # The participant sends no heartbeats, and no retry may change a page during a test.
+    settings = RuntimeSettings(heartbeat_timeout_ms=900_000)
+    policy = Policy(attempts_until_stuck=2, stuck_retry_interval_ms=900_000)
+    async with run_harness(policy=policy, settings=settings) as harness, console_of(harness) as url:
+        await execute_until_stuck(harness, "refused")
+        harness.participant.on("goods", "Confirm", says(transaction_pb2.Answer(error=error)))
+        branches = map(branch, ("order", "coupon", "goods"))
+        await harness.execute(*branches, xid="bug", wait_until=initiator_pb2.WAIT_UNTIL_DECIDED)
+        await harness.coordinator._driver.wait("bug", lambda tx: tx.stuck)
+        await harness.coordinator.writer.flush()
+        yield harness, url
+
+
+async def test_first_screen_of_a_stuck_transaction_has_facts_one_action_and_the_chart(
+    incident: tuple[Harness, str], open_page: Open
+) -> None:
+    harness, url = incident
+    page = await open_page(f"{url}/transaction?xid=bug")
+    labels = ["What failed", "Error", "Place", "Instance", "Since", "Next attempt", "What to do"]
+
+    await expect(page.locator(".explain :is(dt, h2)")).to_have_text(labels)
+    await expect(page.locator(".explain")).to_contain_text("stock.py:31 in confirm")
+    await expect(page.locator("main .button:visible")).to_have_text(["Retry now"])
+    await expect(page.locator(".timeline")).to_be_hidden()
+    for screen in (DESK, PHONE):
+        await page.set_viewport_size(screen)
+        bottom = await page.locator(".waterfall").evaluate("e => e.getBoundingClientRect().bottom")
+        assert bottom <= screen["height"]
+    printed = (await run("tx", "explain", "bug", server=harness.server.address)).out
+    assert re.findall(r"(?m)^(\w[\w ]*):", printed)[: len(labels)] == labels
+
+
+async def test_message_of_an_exception_is_shown_only_on_request(
+    incident: tuple[Harness, str], open_page: Open
+) -> None:
+    harness, url = incident
+    explain = partial(run, "tx", "explain", "bug", server=harness.server.address)
+    page = await open_page(f"{url}/transaction?xid=bug")
+    assert "'bob'" not in await page.content() + (await explain()).out
+
+    await page.get_by_role("button", name="Show the exception's message").click()
+
+    await expect(page.get_by_label("Explanation")).to_contain_text("'bob'")
+    assert "Message:      'bob'" in (await explain("--payloads")).out
+
+
+async def test_columns_of_the_causes_line_up(
+    incident: tuple[Harness, str], open_page: Open
+) -> None:
+    page = await open_page(incident[1], viewport=DESK)
+
+    first, second = await page.locator(".causes li").evaluate_all(LEFT_EDGES)
+
+    assert first == second
+    assert len(set(first)) == 3
+
+
+async def test_fold_stays_open_and_focused_while_the_page_updates(
+    coordinator: Harness, open_page: Open
+) -> None:
+    await coordinator.begin("fold")
+    page = await open_page("/transaction?xid=fold")
+    summary = page.get_by_text("Commands and background")
+    await summary.click()
+
+    await coordinator.try_(branch("added"), xid="fold")
+    await page.clock.run_for(UPDATE_INTERVAL_MS)
+
+    await expect(page.locator("#branch-added")).to_be_visible()
+    await expect(page.get_by_role("link", name="Pause")).to_be_visible()
+    await expect(summary).to_be_focused()
+
+
 async def test_commands_work_without_javascript(coordinator: Harness, open_page: Open) -> None:
     await coordinator.begin("plain")
     page = await open_page("/transaction?xid=plain", java_script_enabled=False)
 
+    await page.get_by_text("Commands and background").click()
     await page.get_by_role("link", name="Cancel").click()
     await page.get_by_label("Reason").fill("the customer called")
     await page.get_by_role("button", name="Cancel").click()
@@ -293,8 +392,10 @@ async def test_pages_are_accessible_and_fit_the_window(
     ):
         await page.goto(path)
         if path.endswith("#payloads"):
+            await page.locator("#records").evaluate("fold => fold.open = true")
             await page.get_by_role("button", name="Show payloads and results").click()
             await page.locator("dl.results").wait_for()
+            await page.get_by_text("commands and background").click()
         assert (await Axe().run(page)).generate_snapshot() == "", path
         assert not await page.evaluate(
             "document.documentElement.scrollWidth > document.documentElement.clientWidth"

@@ -104,8 +104,8 @@ async def test_views_count_the_matches_of_the_search(harness: Harness, browser: 
 async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> None:
     page = await browser.open(ADDRESS)
 
-    assert page.startswith(f"Transactions {stuck} Stuck inventory refused Confirm: card 4711")
-    assert "This operation must not be refused, so an operator is needed." in page
+    assert page.startswith(f"{stuck} Stuck An operator is needed. What failed Confirm of branch")
+    assert "Error inventory refused: card 4711 has expired Since" in page
     assert "Skip branch money inventory is not called again for Confirm of money" in page
     assert "Confirm refused (branch money)" in page
     assert "An operator is needed." in await browser.open("/transactions?view=stuck")
@@ -158,7 +158,7 @@ async def test_contradicted_transaction_shows_both_sides(
 
     page = await browser.open("/transaction?xid=x")
 
-    assert page.startswith("Transactions x Stuck")
+    assert page.startswith("x Stuck")
     assert "money is CONFIRMED in the journal and CANCELLED at inventory" in page
     assert "All its branches are done" not in page
     assert 'class="row stuck"' in (await browser.client.get("/transaction?xid=x")).text
@@ -174,7 +174,7 @@ async def test_transaction_in_doubt_shows_both_sides(harness: Harness, browser: 
 
     page = await browser.open("/transaction?xid=x")
 
-    assert page.startswith("Transactions x Stuck")
+    assert page.startswith("x Stuck")
     assert "money is TRIED in the journal and not known at inventory" in page
     assert "The deadline still applies" not in page
 
@@ -192,7 +192,8 @@ async def test_lost_transaction_shows_only_what_its_fences_have(
     page = await browser.open("/transaction?xid=x")
     shown = await run("tx", "show", "x", server=harness.server.address)
 
-    assert "with its payloads found in the fences" in page
+    assert "with its payloads" in page
+    assert "It was found in the fences" in page
     assert "money inventory.reserve tcc CONFIRMED" in page
     assert "Payloads and results The journal has lost them." in page
     assert "money tcc inventory.reserve CONFIRMED" in " ".join(shown.out.split())

@@ -67,12 +67,12 @@ async def test_invalid_answer_is_retried_and_shown(
 @pytest.mark.parametrize(
     ("failure", "message", "advice"),
     [
-        (Failure.DATABASE_UNAVAILABLE, "数据库连接失败", "check the database of inventory."),
-        (Failure.HANDLER_FAILED, "Zeiger ist null", "find the exception in the log of inventory"),
+        (Failure.DATABASE_UNAVAILABLE, "数据库连接失败", "Check the database of inventory."),
+        (Failure.HANDLER_FAILED, "Zeiger ist null", "Deploy a fix for the handler of inventory"),
         # The wording suggests other causes than the code.
-        (Failure.HANDLER_FAILED, "the participant's database", "find the exception in the log"),
-        (Failure.DATABASE_UNAVAILABLE, "the handler raised KeyError", "check the database of"),
-        (Failure.PARTICIPANT_ERROR, "UNAVAILABLE: Connection refused", "check the log of"),
+        (Failure.HANDLER_FAILED, "the participant's database", "Deploy a fix for the handler"),
+        (Failure.DATABASE_UNAVAILABLE, "the handler raised KeyError", "Check the database of"),
+        (Failure.PARTICIPANT_ERROR, "UNAVAILABLE: Connection refused", "Check the log of"),
     ],
 )
 async def test_advice_follows_the_code_of_a_failure_whatever_its_wording(

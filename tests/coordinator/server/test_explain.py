@@ -1,8 +1,10 @@
 """`explain`: each test brings the real core to a state and checks the text that describes it."""
 
+import re
 import textwrap
 
 import pytest
+from trypact.v1 import admin_pb2
 from trypact_coordinator.core.events import (
     CommitRequested,
     DecideCommand,
@@ -25,7 +27,8 @@ from trypact_coordinator.core.transaction import (
     Kind,
     Operation,
 )
-from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.explanation_text import as_text, explanation_of
+from trypact_coordinator.server.explain.explanation import describe, explain
 
 from tests.coordinator.server.scenario import (
     MONEY,
@@ -39,26 +42,25 @@ from tests.coordinator.server.scenario import (
 )
 
 
-def paragraphs(text: str) -> str:
-    """Join a triple-quoted text as `explain` does: one line for each paragraph."""
-    parts = textwrap.dedent(text).strip().split("\n\n")
-    return "\n\n".join(" ".join(part.split()) for part in parts)
+def unwrapped(text: str) -> str:
+    """Return a triple-quoted text, in which an indented line continues the line before it."""
+    return re.sub(r"\n +", " ", textwrap.dedent(text).strip())
 
 
 def test_explain_describes_tries_in_flight() -> None:
     scenario = Scenario(STOCK, MONEY).answers("stock", Operation.TRY, Ok(), 1)
 
-    assert scenario.explain_after(1) == paragraphs("""
+    assert scenario.explain_after(1) == unwrapped("""
         Transaction order-17 (order.submit) started 2 seconds ago and is undecided. 1 of 2 Tries
-        returned OK so far.
+            returned OK so far.
 
-        Try of branch money (balance.freeze) was sent to balance and times out in 3 seconds.
+        Waits for: Try of branch money (balance.freeze), which was sent and times out in 3 seconds
 
-        It is confirmed once every Try returns OK, and cancelled if one is refused. If it is still
-        undecided, its deadline cancels it in 58 seconds.
+        What to do: Nothing; it continues automatically.
+        Otherwise: `trypact tx cancel order-17 --reason ...` cancels it.
 
-        What to do: nothing; it continues automatically. `trypact tx cancel order-17 --reason ...`
-        cancels it.
+        Outlook: It is confirmed once every Try returns OK, and cancelled if one is refused. If it
+            is still undecided, its deadline cancels it in 58 seconds.
     """)
 
 
@@ -69,22 +71,19 @@ def test_explain_names_participant_and_next_attempt_of_failing_try() -> None:
 
     text = scenario.explain_after(0)
 
-    assert "It is blocked by inventory: Try of branch stock (inventory.reserve) first " in text
-    assert "1 attempt has failed, the last with “UNAVAILABLE: refused”." in text
-    assert "Next attempt: in 4 seconds." in text
+    assert "What failed: Try of branch stock (inventory.reserve)\n" in text
+    assert "Error: UNAVAILABLE: refused\n" in text
+    assert " (1 attempt)\nNext attempt: in 4 seconds\n" in text
 
 
 @pytest.mark.parametrize(
     ("failure", "advice"),
     [
-        (
-            Failure.UNREACHABLE,
-            "start inventory or check the network between it and the coordinator",
-        ),
-        (Failure.DATABASE_UNAVAILABLE, "check the database of inventory. The transaction then"),
-        (Failure.HANDLER_FAILED, "find the exception in the log of inventory and fix the handler."),
-        (Failure.NO_HANDLER, "deploy a release of inventory that serves inventory.reserve."),
-        (Failure.TIMED_OUT, "check the log of inventory. The transaction"),
+        (Failure.UNREACHABLE, "Start inventory, or check the network to it."),
+        (Failure.DATABASE_UNAVAILABLE, "Check the database of inventory. The transaction then"),
+        (Failure.HANDLER_FAILED, "Deploy a fix for the handler of inventory, or restore the data"),
+        (Failure.NO_HANDLER, "Deploy a release of inventory that serves inventory.reserve."),
+        (Failure.TIMED_OUT, "Check the log of inventory. The transaction"),
     ],
 )
 @pytest.mark.parametrize("operation", [Operation.TRY, Operation.CONFIRM])
@@ -95,7 +94,7 @@ def test_explain_advises_repair_after_repeated_failures(
     if operation is Operation.CONFIRM:
         scenario.confirmed_tries()
     scenario.answers("stock", operation, Unknown("?", failure), 1)
-    assert "What to do: nothing; it continues automatically." in scenario.explain_after(1)
+    assert "What to do: Nothing; it continues automatically." in scenario.explain_after(1)
 
     scenario.now = scenario.tx.branches[0].due_at
     scenario.apply(TimerFired()).answers("stock", operation, Unknown("?", failure), 1)
@@ -109,7 +108,7 @@ def test_explain_advises_repair_when_calls_are_deferred_in_an_outage() -> None:
         scenario.now = scenario.tx.branches[0].due_at
         scenario.apply(TimerFired())
 
-    assert "What to do: start inventory or check the network" in scenario.explain_after(1)
+    assert "What to do: Start inventory, or check the network" in scenario.explain_after(1)
 
 
 @pytest.mark.parametrize(
@@ -128,8 +127,8 @@ def test_explain_advises_nothing_when_participant_returns_retry(answer: Retry) -
         scenario.now = scenario.tx.branches[0].due_at
         scenario.apply(TimerFired())
 
-    assert "2 attempts have failed" in scenario.explain_after(1)
-    assert "What to do: nothing; it continues automatically." in scenario.explain_after(1)
+    assert "(2 attempts)" in scenario.explain_after(1)
+    assert "What to do: Nothing; it continues automatically." in scenario.explain_after(1)
 
 
 def test_explain_separates_operator_and_reason_when_the_name_has_a_colon() -> None:
@@ -141,31 +140,31 @@ def test_explain_separates_operator_and_reason_when_the_name_has_a_colon() -> No
 def test_explain_describes_interactive_transaction_awaiting_commit() -> None:
     scenario = Scenario(STOCK, interactive=True).confirmed_tries()
 
-    assert scenario.explain_after(3) == paragraphs("""
+    assert scenario.explain_after(3) == unwrapped("""
         Transaction order-17 (order.submit) started 3 seconds ago and is undecided. Every Try so far
-        returned OK; the initiator has neither committed nor rolled back.
+            returned OK; the initiator has neither committed nor rolled back.
 
-        If it is still undecided, its deadline cancels it in 56 seconds.
+        What to do: Nothing; it continues automatically.
+        Otherwise: If the initiator has stopped, `trypact tx cancel order-17 --reason ...` cancels
+            it. Do not confirm it: without a Commit, some of its branches may be missing.
 
-        What to do: nothing, unless the initiator has stopped. Then
-        `trypact tx cancel order-17 --reason ...` cancels it. Do not confirm it: without a Commit,
-        some of its branches may be missing.
+        Outlook: If it is still undecided, its deadline cancels it in 56 seconds.
     """)
 
 
 def test_explain_describes_confirms_in_flight() -> None:
     scenario = Scenario(STOCK, MONEY).confirmed_tries().answers("money", Operation.CONFIRM, Ok(), 1)
 
-    assert scenario.explain_after(1) == paragraphs("""
+    assert scenario.explain_after(1) == unwrapped("""
         Transaction order-17 (order.submit) is being confirmed; the decision was made 2 seconds ago.
-        1 of 2 branches are settled.
+            1 of 2 branches are settled.
 
-        Confirm of branch stock (inventory.reserve) was sent to inventory and times out in 3
-        seconds.
+        Waits for: Confirm of branch stock (inventory.reserve), which was sent and times out in 3
+            seconds
 
-        It is confirmed as soon as every tcc and saga branch is settled.
+        What to do: Nothing; it continues automatically.
 
-        What to do: nothing; it continues automatically.
+        Outlook: It is confirmed as soon as every tcc and saga branch is settled.
     """)
 
 
@@ -176,24 +175,57 @@ def test_explain_demands_no_operator_when_the_participant_is_down(failure: Failu
 
     text = scenario.explain_after(2)
 
-    assert "It continues automatically when inventory is back. Next attempt: in" in text
+    assert "It may still end by itself." in text
     assert "operator is needed" not in text
+    assert "The call is retried when inventory is back." in text
+    assert "Command: `trypact participant ping inventory`" in text
+    assert "Otherwise: If inventory is gone for good" in text
+    assert "skip-branch --filter participant=inventory --journal-only" in text
 
 
 def test_explain_advises_retry_and_skip_for_stuck_confirm() -> None:
-    scenario = Scenario(STOCK).confirmed_tries().fails_until_stuck("stock", Operation.CONFIRM)
+    scenario = Scenario(STOCK).confirmed_tries()
+    scenario.fails_until_stuck("stock", Operation.CONFIRM, Failure.HANDLER_FAILED)
 
-    text = scenario.explain_after(120)
+    assert scenario.explain_after(120) == unwrapped("""
+        Transaction order-17 (order.submit) is stuck. An operator is needed.
 
-    assert "Confirm of branch stock (inventory.reserve) first failed " in text
-    assert "3 attempts have failed, the last with" in text
-    assert "An operator is needed. Next attempt: " in text
-    advice = paragraphs("""
-        What to do: repair inventory, then `trypact tx retry order-17 --reason ...` retries
-        immediately. Only if that is impossible, run `trypact tx skip-branch order-17 stock --reason
-        ...`, which reports what is left to correct by hand. The decision cannot be changed.
+        What failed: Confirm of branch stock (inventory.reserve)
+        Error: UNAVAILABLE: refused
+        Since: 2 minutes ago (3 attempts)
+        Next attempt: now
+
+        What to do: Deploy a fix for the handler of inventory, or restore the data that it needs.
+            Then retry.
+        Command: `trypact tx retry order-17 --reason ...`
+        Otherwise: If no repair is possible, skip the branch, and then correct the data as the
+            result of the skip describes: `trypact tx skip-branch order-17 stock --reason ...`
+
+        State: It is being confirmed; the decision was made 2 minutes ago. 0 of 1 branch is settled.
+        Outlook: It is confirmed as soon as every tcc and saga branch is settled. The decision
+            cannot be changed.
     """)
-    assert text.endswith(advice)
+
+
+def test_explain_recommends_one_action_when_several_branches_are_stuck() -> None:
+    scenario = Scenario(STOCK, MONEY).confirmed_tries()
+    scenario.answers("money", Operation.CONFIRM, Refused("no account"))
+    scenario.fails_until_stuck("stock", Operation.CONFIRM, Failure.NO_INSTANCE)
+
+    _, facts, action, background = scenario.explain_after(1).split("\n\n")
+
+    # The refusal is first, because the outage may still end by itself.
+    assert facts.startswith("What failed: Confirm of branch money")
+    assert facts.endswith("Also stuck: stock")
+    assert "why balance refuses" in action
+    assert "skip-branch order-17 money" in action
+    assert "(inventory.reserve): “UNAVAILABLE: refused”. Start inventory." in background
+
+
+def test_explanation_is_the_text_when_an_older_coordinator_sends_no_fields() -> None:
+    response = admin_pb2.ShowTransactionResponse(explanation="It waits.\n\nWhat to do: nothing.")
+
+    assert as_text(explanation_of(response)) == response.explanation
 
 
 def test_explain_flags_refused_confirm_as_not_allowed() -> None:
@@ -202,13 +234,9 @@ def test_explain_flags_refused_confirm_as_not_allowed() -> None:
 
     text = scenario.explain_after(5)
 
-    assert (
-        paragraphs("""
-        inventory refused Confirm of branch stock (inventory.reserve) 5 seconds ago:
-        “no such reservation”. This operation must not be refused, so an operator is needed.
-    """)
-        in text
-    )
+    assert "An operator is needed.\n\nWhat failed: Confirm of branch stock" in text
+    assert "Error: inventory refused: no such reservation\nSince: 5 seconds ago" in text
+    assert "by restoring a missing row. Then retry." in text
 
 
 def test_explain_names_refused_branch_and_reason_of_cancel() -> None:
@@ -216,10 +244,10 @@ def test_explain_names_refused_branch_and_reason_of_cancel() -> None:
     scenario.answers("money", Operation.TRY, Refused("balance_low: 3 of 5"), 1)
 
     assert scenario.explain_after(1).startswith(
-        paragraphs("""
+        unwrapped("""
         Transaction order-17 (order.submit) is being cancelled; the decision was made 1 second ago,
-        because branch money (balance.freeze) was refused: “balance_low: 3 of 5”. 1 of 2 branches
-        are settled.
+            because branch money (balance.freeze) was refused: “balance_low: 3 of 5”. 1 of 2
+            branches are settled.
     """)
     )
 
@@ -237,9 +265,10 @@ def test_explain_describes_cancel_waiting_for_unknown_try() -> None:
     scenario = Scenario(STOCK, MONEY).answers("stock", Operation.TRY, Unknown("X: y"), 1)
     scenario.answers("money", Operation.TRY, Refused("no"), 0)
 
-    assert paragraphs("""
-        Cancel of branch stock (inventory.reserve) waits until its Try, whose result is unknown,
-        can no longer be running. Next attempt: in 4 seconds.
+    assert unwrapped("""
+        Waits for: Cancel of branch stock (inventory.reserve), which is sent when its Try can no
+            longer be running
+        Next attempt: in 4 seconds
     """) in scenario.explain_after(0)
 
 
@@ -252,8 +281,8 @@ def test_explain_describes_paused_transaction() -> None:
 
     assert "An operator paused it: no calls are made until it is resumed." in text
     assert "The deadline still applies." in text
-    assert "The next attempt is made after it is resumed." in text
-    assert text.endswith("What to do: `trypact tx resume order-17 --reason ...` resumes its calls.")
+    assert "Next attempt: after it is resumed" in text
+    assert "What to do: Resume it.\nCommand: `trypact tx resume order-17 --reason ...`" in text
 
 
 def test_explain_describes_frozen_transaction() -> None:
@@ -271,9 +300,11 @@ def test_explain_describes_pending_confirm() -> None:
     scenario = Scenario(STOCK).confirmed_tries()
     scenario.answers("stock", Operation.CONFIRM, Pending(), 1)
 
-    assert paragraphs("""
-        inventory accepted Confirm of branch stock (inventory.reserve) 2 seconds ago and has not
-        reported the result yet. Next attempt: in 3 seconds.
+    assert unwrapped("""
+        Waits for: the result of Confirm of branch stock (inventory.reserve), which inventory has
+            accepted
+        Since: 2 seconds ago
+        Next attempt: in 3 seconds
     """) in scenario.explain_after(2)
 
 
@@ -286,13 +317,8 @@ def test_explain_names_the_missing_report_of_a_stuck_confirm() -> None:
         "inventory: Confirm of stock: answered PENDING and has not reported the result"
     )
     text = scenario.explain_after(0)
-    assert (
-        paragraphs("""
-        inventory accepted Confirm of branch stock (inventory.reserve) 1 hour ago and has not
-        reported the result yet. The report is missing, so an operator is needed.
-    """)
-        in text
-    )
+    assert "An operator is needed.\n\nWaits for: the result of Confirm of branch stock" in text
+    assert "Since: 1 hour ago" in text
     assert "find out why inventory has not reported the result of inventory.reserve" in text
 
 
@@ -322,7 +348,7 @@ def test_explain_advises_a_report_or_retry_later_when_pending_is_not_reported(
 
     text = scenario.explain_after(1)
 
-    assert f"find out why {branch.participant} " in text
+    assert f"find out why {branch.participant} " in text.lower()
     assert "must raise RetryLater instead" in text
     cancel_reason = "the deadline passed; stock answered PENDING and has not reported the result"
     assert (cancel_reason in text) == is_cancelled
@@ -338,18 +364,18 @@ def test_explain_describes_settled_transaction_with_pending_delivery() -> None:
     assert "was confirmed 2 seconds ago" in text
     assert "1 second after it started. The outcome is final, but 1 delivery is pending." in text
     assert "All its branches" not in text
-    assert "A delivery is blocked by member: Deliver of branch points" in text
+    assert "What failed: Deliver of branch points" in text
     assert "Only deliveries remain." in text
 
 
 def test_explain_describes_closed_transaction() -> None:
     scenario = Scenario(STOCK).confirmed_tries().answers("stock", Operation.CONFIRM, Ok(), 1)
 
-    assert scenario.explain_after(90) == paragraphs("""
+    assert scenario.explain_after(90) == unwrapped("""
         Transaction order-17 (order.submit) was confirmed 1 minute ago, 1 second after it started.
-        All its branches are done.
+            All its branches are done.
 
-        No action is needed.
+        What to do: No action is needed.
     """)
 
 
@@ -360,8 +386,8 @@ def test_explain_lists_permanently_failed_notice() -> None:
 
     assert "The outcome is final, but 1 delivery failed permanently." in scenario.explain_after(1)
     assert "All its branches" not in scenario.explain_after(1)
-    assert paragraphs("""
-        Delivery of sms (notification.send) failed permanently after 1 attempt: “no such number”.
+    assert unwrapped("""
+        Undelivered: sms (notification.send), after 1 attempt: “no such number”
     """) in scenario.explain_after(1)
 
 
@@ -373,37 +399,39 @@ def test_explain_lists_skipped_branch() -> None:
     text = scenario.explain_after(1)
 
     assert "The outcome is final, but 1 branch was skipped by an operator." in text
-    assert "Confirm of stock was skipped in the journal only" in text
+    assert "Skipped: stock\n\nWhat to do: Confirm of stock was skipped in the journal only" in text
 
 
 def test_explain_reports_journal_that_accepts_no_writes() -> None:
     scenario = Scenario(STOCK, MONEY).answers("stock", Operation.TRY, Ok(), 1)
 
-    assert explain(
-        scenario.tx, scenario.now + SECOND, (9.0, "another program has locked it")
-    ) == paragraphs("""
-        Transaction order-17 (order.submit) started 2 seconds ago and is undecided. 1 of 2 Tries
-        returned OK so far.
+    stall = (9.0, "another program has locked it")
 
-        The journal has accepted no writes for 9 seconds: another program has locked it. Until it
-        does, nothing is decided, and answers received since then are not shown here. What to do:
-        repair the journal. The transaction then continues automatically.
+    assert as_text(describe(scenario.tx, scenario.now + SECOND, stall)) == unwrapped("""
+        Transaction order-17 (order.submit) started 2 seconds ago and is undecided. 1 of 2 Tries
+            returned OK so far.
+
+        What failed: The journal has accepted no writes for 9 seconds.
+        Error: another program has locked it
+        Effect: Nothing is decided, and answers received since then are not shown here.
+
+        What to do: Repair the journal. The transaction then continues automatically.
     """)
 
 
 def test_explain_omits_journal_stall_for_closed_transaction() -> None:
     tx = tombstone("order-18", STARTED, 1, POLICY).transaction
-    assert explain(tx, STARTED, (9.0, "")) == explain(tx, STARTED)
+    assert describe(tx, STARTED, (9.0, "")) == describe(tx, STARTED)
 
 
 def test_explain_describes_xid_cancelled_before_start() -> None:
     tx = tombstone("order-18", STARTED, 1, POLICY).transaction
 
-    assert explain(tx, STARTED + 3 * SECOND) == paragraphs("""
+    assert explain(tx, STARTED + 3 * SECOND) == unwrapped("""
         Transaction order-18 was cancelled 3 seconds ago, before any request started it. A late
-        request to start it is rejected.
+            request to start it is rejected.
 
-        No action is needed.
+        What to do: No action is needed.
     """)
 
 
@@ -439,17 +467,16 @@ PRINT = BranchSpec(id="print", kind=Kind.SAGA, action="tickets.print", after=("c
 def test_explain_describes_pivot_in_flight() -> None:
     scenario = Scenario(RENT, CHARGE, PRINT).answers("car", Operation.TRY, Ok(), 1)
 
-    assert scenario.explain_after(1) == paragraphs("""
+    assert scenario.explain_after(1) == unwrapped("""
         Transaction order-17 (order.submit) started 2 seconds ago and is undecided. 1 of 2 Tries
-        returned OK so far.
+            returned OK so far.
 
-        Try of branch charge (card.charge) was sent to card and times out in 4 seconds.
+        Waits for: Try of branch charge (card.charge), which was sent and times out in 4 seconds
 
-        The pivot charge was sent, so only its result decides: OK confirms the transaction, a
-        refusal cancels it. The deadline and operators cannot.
+        What to do: Nothing; it continues automatically.
 
-        What to do: check that card responds. `trypact tx retry order-17 --reason ...` retries
-        immediately.
+        Outlook: The pivot charge was sent, so only its result decides: OK confirms the transaction,
+            a refusal cancels it. The deadline and operators cannot.
     """)
 
 
@@ -469,7 +496,9 @@ def test_explain_describes_stuck_and_paused_pivot() -> None:
 
     text = scenario.explain_after(3600)
 
-    assert "It is blocked by card: Try of branch charge (card.charge) first failed" in text
+    assert "What failed: Try of branch charge (card.charge)" in text
+    assert "What to do: Check the log of card. Then resume." in text
+    assert "Otherwise" not in text
     assert "An operator is needed." in text
     assert "An operator paused it: no calls are made until it is resumed." in text
     assert "still applies" not in text
@@ -484,13 +513,8 @@ def test_explain_flags_refused_step_after_pivot() -> None:
 
     assert "is being confirmed; the decision was made 5 seconds ago." in text
     assert "2 of 3 branches are settled." in text
-    assert (
-        paragraphs("""
-        tickets refused Try of branch print (tickets.print) 5 seconds ago: “out of paper”.
-        This operation must not be refused, so an operator is needed.
-    """)
-        in text
-    )
+    assert "An operator is needed.\n\nWhat failed: Try of branch print (tickets.print)" in text
+    assert "Error: tickets refused: out of paper\nSince: 5 seconds ago" in text
     assert "`trypact tx skip-branch order-17 print --reason ...`" in text
 
 
@@ -498,8 +522,8 @@ def test_explain_states_when_retries_end() -> None:
     spec = BranchSpec("car", Kind.SAGA, "cars.rent", attempts_max=3, retry_for_ms=30_000)
     scenario = Scenario(spec).answers("car", Operation.TRY, Unknown("UNAVAILABLE: refused"))
 
-    assert paragraphs("""
-        Retries end after 3 failed attempts or in 30 seconds; the transaction is then cancelled.
+    assert unwrapped("""
+        Retries end: after 3 failed attempts or in 30 seconds; the transaction is then cancelled
     """) in scenario.explain_after(0)
 
     while not scenario.tx.decided:

@@ -139,14 +139,6 @@ def test_operator_is_needed_for_unread_fence_only_from_the_age_of_the_alert() ->
     assert verdicts(tx, STARTED + ALERT_AGE_US) == {True}
 
 
-def test_explain_has_sql_for_both_outcomes_of_lost_transaction() -> None:
-    text = in_doubt(Doubt.PAYLOADS_LOST).explain_after(1)
-
-    confirm, cancel = text.split("if the outcome is Cancel")
-    assert "SET status = 'CONFIRMED'" in confirm
-    assert "SET status = 'CANCELLED'" in cancel
-
-
 def test_prometheus_alert_has_the_same_age() -> None:
     rules = (ROOT / "deploy/prometheus/alerts.yml").read_text()
     rule = rules.partition("alert: TrypactStuck\n")[2].partition("alert:")[0]

@@ -221,7 +221,7 @@ async def test_transaction_in_doubt_waits_for_the_fence_that_decides_it(site: Si
     assert stuck_reason(tx).endswith("and not known at b")
     offered = {command.kind for command in allowed_commands(tx, T0, Policy())}
     assert admin_pb2.COMMAND_KIND_CANCEL not in offered
-    assert "start the participants whose state is not known" in explain(tx, T0)
+    assert "Start the participants whose state is not known" in explain(tx, T0)
     site.errors.clear()
     assert (await site.after(15)).decision is Decision.CANCEL
     assert sorted(site.calls) == ["CANCEL a", "CANCEL b"]
@@ -408,7 +408,7 @@ async def test_advice_is_to_repeat_a_skip_whose_answer_was_lost(site: Site) -> N
         await site.skip("b")
 
     assert await site.after(0) == before
-    assert "skip-branch x b --reason ...` again" in explain(await site.after(100), T0)
+    assert "Command: `trypact tx skip-branch x b " in explain(await site.after(100), T0)
     site.errors.clear()
     assert await site.skip("b") is SkipResult.NOT_APPLIED
 
@@ -471,7 +471,7 @@ async def test_pause_after_a_loss_shows_at_once_and_outlasts_a_retry(site: Site)
 
     assert (await site.coordinator.operators.find(Query(paused=True), "", 1)).transactions
     tx = await site.coordinator.operators.run_command("x", RetryCommand("ada", "b works again"))
-    assert "What to do: check the data of b" in explain(tx, T0)
+    assert "What to do: Check the data of b" in explain(tx, T0)
 
 
 @on_virtual_time
@@ -479,7 +479,7 @@ async def test_advice_warns_of_a_lost_skip_when_an_operator_had_paused(site: Sit
     await stick_message(site)
     await site.coordinator.operators.run_command("x", PauseCommand("ada", "to pay by hand"))
 
-    assert "What to do: check the data of b" in explain(await site.lose({}), T0)
+    assert "What to do: Check the data of b" in explain(await site.lose({}), T0)
 
 
 @on_virtual_time

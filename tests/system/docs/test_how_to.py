@@ -94,7 +94,7 @@ async def test_participants_page_approval_example_prints_the_shown_output(
     explain_first, explain_second = explaining.text.splitlines()
     approve_first, approve_second = approving.text.splitlines()
     ada = asyncio.create_task(asyncio.to_thread(sandbox.run, first))
-    await asyncio.to_thread(sandbox.run_until, explain_first, "loans accepted Try of branch lend")
+    await asyncio.to_thread(sandbox.run_until, explain_first, "the result of Try of branch lend")
     bob = asyncio.create_task(asyncio.to_thread(sandbox.run, second))
     await asyncio.to_thread(sandbox.run_until, explain_second, "loan-3 is being reviewed")
     assert "approved by Grace" in await asyncio.to_thread(sandbox.run, approve_first)

@@ -29,14 +29,18 @@ from trypact_coordinator.cli.output import (
     ahead,
     output_option,
     print_json,
-    print_prose,
     print_remaining,
     print_rows,
 )
 from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
 from trypact_coordinator.cli.tx.bulk import bulk
 from trypact_coordinator.cli.tx.search import quoted, search
-from trypact_coordinator.cli.tx.show import is_closed, print_new_entries, print_transaction
+from trypact_coordinator.cli.tx.show import (
+    is_closed,
+    print_explanation,
+    print_new_entries,
+    print_transaction,
+)
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import (
     as_json,
@@ -309,20 +313,25 @@ def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, tim
 
 @tx.command()
 @click.argument("xids", metavar="XID...", nargs=-1, required=True)
+@click.option(
+    "--payloads",
+    is_flag=True,
+    help="Include the message of a handler's exception. The audit log records it.",
+)
 @remote_options
-def explain(xids: tuple[str, ...], server: str, timeout: int) -> None:
-    """Explain what transactions are doing, what blocks them, and which commands can help."""
+def explain(xids: tuple[str, ...], payloads: bool, server: str, timeout: int) -> None:
+    """Explain what blocks transactions and since when, and recommend an action for each."""
     with connected(server, timeout) as client:
-        responses, raise_errors = _show_each(client, xids)
+        responses, raise_errors = _show_each(client, xids, with_payloads=payloads)
     for index, response in enumerate(responses):
         if index:
             click.echo()
-        print_prose(response.explanation)
+        print_explanation(response)
     raise_errors()
 
 
 def _show_each(
-    client: AdminClient, xids: tuple[str, ...], *, with_payloads: bool = False
+    client: AdminClient, xids: tuple[str, ...], *, with_payloads: bool
 ) -> tuple[list[Any], Callable[[], None]]:
     """Return the responses for all xids, and a function that raises the errors of the others."""
     unique_xids = read_xids(xids)

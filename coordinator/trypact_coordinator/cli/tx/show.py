@@ -7,8 +7,16 @@ import click
 from rich.text import Text
 from trypact._protocol import tables
 
-from trypact_coordinator.cli.output import ago, ahead, print_prose, print_table, style_of
+from trypact_coordinator.cli.output import (
+    ago,
+    ahead,
+    print_fields,
+    print_prose,
+    print_table,
+    style_of,
+)
 from trypact_coordinator.durations import briefly
+from trypact_coordinator.explanation_text import explanation_of, field_groups, first_line
 from trypact_coordinator.message_fields import (
     answer_name,
     branch_state_name,
@@ -60,7 +68,14 @@ def print_transaction(response: Any, *, wide: bool) -> None:
     click.echo()
     _print_timeline(tx)
     click.echo()
-    print_prose(response.explanation)
+    print_explanation(response)
+
+
+def print_explanation(response: Any) -> None:
+    """Print the explanation of a ShowTransactionResponse."""
+    explanation = explanation_of(response)
+    print_prose(first_line(explanation))
+    print_fields(field_groups(explanation))
 
 
 def _print_headline(tx: Any, now: int) -> None:

@@ -6,9 +6,10 @@ from trypact.v1 import admin_pb2
 
 from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.forms import read_form
-from trypact_coordinator.console.model.commands import COMMANDS, find_command_text
+from trypact_coordinator.console.model.commands import find_command_text
 from trypact_coordinator.console.model.waterfall import waterfall
 from trypact_coordinator.console.site import Site
+from trypact_coordinator.explanation_text import explanation_of
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.timeline import combine_repeated
 
@@ -34,16 +35,22 @@ async def transaction(site: Site, request: Request) -> Response:
             raise
         return site.renderer.page(request, "not_found", 404, xid=xid, reason=str(error))
     tx, now = response.transaction, micros(response, "now")
+    explanation = explanation_of(response)
+    commands = {(each.kind, each.branch_id): each for each in tx.summary.allowed_commands}
+    action = explanation.recommendation
+    recommended = commands.pop((action.kind, action.branch_id), None)
     return site.renderer.page(
         request,
         "transaction",
         tx=tx,
         now=now,
         with_payloads=with_payloads,
-        explanation=response.explanation.split("\n\n"),
-        # The branches and the timeline do not repeat an error that the explanation quotes in full.
-        is_quoted=lambda error: f"“{error}”" in response.explanation,
-        commands=[(COMMANDS[each.kind], each) for each in tx.summary.allowed_commands],
+        explanation=explanation,
+        # The chart does not repeat an error that the page has above it.
+        is_explained=lambda error: any(each.text.endswith(error) for each in explanation.facts),
+        has_exception=any(branch.HasField("exception") for branch in tx.branches),
+        recommended=recommended,
+        other_commands=list(commands.values()),
         waterfall=waterfall(tx, now),
         timeline=combine_repeated(tx.timeline),
         done=find_command_text(request.query_params.get("done", "")),

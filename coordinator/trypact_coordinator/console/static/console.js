@@ -29,14 +29,25 @@ async function update() {
   etag = response.headers.get("etag") ?? "";
   for (const part of parts) {
     const latest = page.querySelector(`[data-live="${part.dataset.live}"]`);
-    if (!latest || latest.innerHTML === part.innerHTML) continue;
-    if (part.contains(document.activeElement)) {
-      // Without an ETag, the next response has the content again.
-      etag = "";
-    } else {
-      part.replaceChildren(...latest.childNodes);
-    }
+    if (latest) replaceContent(part, latest);
   }
+}
+
+// Each fold stays open or closed, and its summary keeps the focus.
+function replaceContent(part, latest) {
+  for (const fold of part.querySelectorAll(".fold")) {
+    latest.querySelector(`#${fold.id}`)?.toggleAttribute("open", fold.open);
+  }
+  if (latest.innerHTML === part.innerHTML) return;
+  const focused = document.activeElement;
+  const foldId = focused.matches(".fold > summary") && focused.parentElement.id;
+  if (part.contains(focused) && !foldId) {
+    // Without an ETag, the next response has the content again.
+    etag = "";
+    return;
+  }
+  part.replaceChildren(...latest.childNodes);
+  if (foldId) part.querySelector(`#${foldId} > summary`)?.focus({ preventScroll: true });
 }
 
 function showFailure() {

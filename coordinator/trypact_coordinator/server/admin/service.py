@@ -46,6 +46,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
     current_exception,
 )
+from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.ports import ROWS_IN_TURN, Query
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
@@ -59,7 +60,7 @@ from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import cause_headline, describe_cause
-from trypact_coordinator.server.explain.explanation import explain, ping_remedy
+from trypact_coordinator.server.explain.explanation import describe, ping_remedy
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
@@ -239,9 +240,12 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 await asyncio.sleep(0)
         participants = self._coordinator.registry.participants()
         over_http = {name for name, each in participants.items() if each.has_url}
+        stall = self._coordinator.writer.stalled_for()
+        explained = describe(tx, now, stall, over_http, transaction.branches)
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
-            explanation=explain(tx, now, self._coordinator.writer.stalled_for(), over_http),
+            explanation=as_text(explained),
+            explained=explained,
             now=wire.timestamp(now),
         )
 

@@ -1,17 +1,25 @@
-"""Describes a transaction in plain text, for operators.
+"""Describes a transaction for operators, in labelled fields.
 
-The text states what the transaction is doing, which participant blocks it and since when, what
-happens next and when, and which commands are safe. `trypact tx explain` and `tx show` print it.
+The fields state what has failed and since when, the next attempt, and one recommended action.
+`trypact tx explain`, `tx show` and the console show them in this order.
 """
 
 import shlex
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
+from trypact.v1 import admin_pb2
+from trypact.v1.admin_pb2 import Explanation, LabelledText, Recommendation
 
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.reconciliation import proven_decision
-from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute, skip_advice
+from trypact_coordinator.core.sentences import (
+    both_sides,
+    cancel_reason,
+    dispute,
+    operation_name,
+    skip_advice,
+)
 from trypact_coordinator.core.skips import is_skip_unrecorded
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
@@ -24,6 +32,7 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Decision,
     Doubt,
+    EntryKind,
     Failure,
     Operation,
     Role,
@@ -31,6 +40,8 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.durations import in_words
+from trypact_coordinator.explanation_text import as_text
+from trypact_coordinator.message_fields import exception_fields
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     can_be_retried,
@@ -39,6 +50,7 @@ from trypact_coordinator.server.explain.progress import (
     failed_calls,
     first_failure_at,
     incomplete_branches,
+    is_failing,
     is_paused_by_loss,
     next_attempt_at,
     next_delivery,
@@ -46,8 +58,12 @@ from trypact_coordinator.server.explain.progress import (
 from trypact_coordinator.server.explain.urgency import branch_needs_operator, needs_operator
 from trypact_coordinator.text import abridged, one_line, plural
 
-# Further blocking branches are counted instead of described.
-_DESCRIBED_MAX = 5
+# A label and its text.
+_Field = tuple[str, str]
+_Shown = Sequence[admin_pb2.BranchDetail]
+
+# This many blocking branches are described after the first one, and the others are counted.
+_DESCRIBED_MAX = 4
 # From this number of failed calls on, the text names what to check.
 _FAILED_CALLS_MIN = 2
 _CHECK_LOG = "check the log of {participant}"
@@ -55,17 +71,28 @@ _PENDING_IS_NO_RETRY = (
     "Only an ExternalFence runs a handler again after PENDING; to be called again, any other "
     "handler must raise RetryLater instead."
 )
+_NOTHING = "Nothing; it continues automatically."
+# After these failures, the calls are retried as soon as an instance registers.
+_OUTAGES = (Failure.NO_INSTANCE, Failure.UNREACHABLE)
+_COMMAND_KINDS = {
+    "retry": admin_pb2.COMMAND_KIND_RETRY,
+    "resume": admin_pb2.COMMAND_KIND_RESUME,
+    "skip-branch": admin_pb2.COMMAND_KIND_SKIP_BRANCH,
+}
+_REPAIR_OF_REFUSAL = (
+    "remove the reason why {participant} refuses, for example by restoring a missing row"
+)
 # The repair for each failure. The others are backpressure, which ends without an operator.
 _REPAIRS: dict[Failure | None, str] = {
-    Failure.PARTICIPANT_ERROR: f"{_CHECK_LOG}, and correct the error above",
-    Failure.HANDLER_FAILED: "find the exception in the log of {participant} and fix the handler",
+    Failure.PARTICIPANT_ERROR: f"{_CHECK_LOG}, and correct this error",
+    # An exception does not show whether the code or the data is at fault.
+    Failure.HANDLER_FAILED: (
+        "deploy a fix for the handler of {participant}, or restore the data that it needs"
+    ),
     Failure.DATABASE_UNAVAILABLE: "check the database of {participant}",
     Failure.NO_HANDLER: "deploy a release of {participant} that serves {action}",
     Failure.TRY_TOO_LATE: _CHECK_LOG,
-    Failure.UNREACHABLE: (
-        "start {participant} or check the network between it and the coordinator "
-        "(`trypact participant ping {participant}`)"
-    ),
+    Failure.UNREACHABLE: "start {participant}, or check the network to it",
     Failure.TIMED_OUT: _CHECK_LOG,
     Failure.NO_ANSWER: _CHECK_LOG,
     Failure.CALL_KEY_REJECTED: "check that {participant} is registered with this coordinator",
@@ -92,6 +119,7 @@ _HTTP_REPAIRS: dict[Failure | None, str] = {
 _PING_REPAIRS: dict[Failure | None, str] = {
     Failure.UNREACHABLE: "start {participant}, or check its address, its proxy and the network",
     Failure.TIMED_OUT: "check whether {participant} or its database hangs, and the network",
+    Failure.HANDLER_FAILED: "find the exception in the log of {participant} and fix the handler",
     Failure.NO_HANDLER: "check that the address leads to {participant}, and that it serves Inspect",
     Failure.NO_INSTANCE: (
         "start {participant}, or remove an instance that will not return with "
@@ -106,34 +134,70 @@ def ping_remedy(participant: str, failure: Failure, *, is_http: bool) -> str:
     return repairs.get(failure, _CHECK_LOG).format(participant=participant)
 
 
-def explain(
+def explain(tx: Transaction, now: int) -> str:
+    """Return the result of `describe` as plain text."""
+    return as_text(describe(tx, now))
+
+
+def describe(
     tx: Transaction,
     now: int,
     stall: tuple[float, str] | None = None,
     over_http: Container[str] = (),
-) -> str:
-    """Describe a transaction at `now` (microseconds, the journal's clock).
+    shown: _Shown = (),
+) -> Explanation:
+    """Describe a transaction.
 
-    `stall` is set while the journal accepts no writes: for how many seconds, and the error.
-    `over_http` has the participants with a URL.
-    Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
+    Args:
+        tx: the transaction.
+        now: the journal's time, in microseconds.
+        stall: set while the journal accepts no writes: for how many seconds, and the error.
+        over_http: the participants with a URL.
+        shown: the branches as the caller may see them. Exceptions are read only from these,
+            so that a message appears only with the right scope, and with its secrets masked.
     """
-    paragraphs = [_headline(tx, now), *_suspension(tx)]
+    background: list[_Field] = []
     if stall and tx.is_open:
-        paragraphs.append(_journal_stall(*stall))
-    elif dispute(tx) and not tx.frozen:
-        paragraphs += _dispute(tx, now)
+        facts = _journal_stall(*stall)
+        action = Recommendation(
+            text="Repair the journal. The transaction then continues automatically."
+        )
+    elif tx.frozen:
+        facts, action = _frozen(tx, now), _action_frozen(tx)
+    elif dispute(tx):
+        facts, action = _dispute(tx), _action_disputed(tx)
     else:
-        advice = _advice(tx, _repair(tx, over_http), now)
-        paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), advice]
-    return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
+        blocking = _by_urgency(tx, now)
+        facts = [*_blocking(tx, blocking, shown, now), *_incomplete(tx, shown)]
+        action = _action(tx, blocking, over_http, now)
+        background += _further_branches(tx, blocking[1:], shown, over_http, now)
+        background.append(("Outlook", " ".join(_next(tx, now))))
+    title = f"Transaction {tx.xid}" + (f" ({tx.spec.name})" if tx.spec.name else "")
+    if tx.stuck:
+        background.insert(0, ("State", _state(tx, "It", now)))
+    return Explanation(
+        summary=f"{title} is stuck." if tx.stuck else _state(tx, title, now),
+        urgency=_urgency(tx, now),
+        facts=_labelled([*facts, ("Paused", _pause(tx))]),
+        recommendation=action,
+        background=_labelled(background),
+    )
+
+
+def _labelled(fields: Iterable[_Field]) -> list[LabelledText]:
+    return [LabelledText(label=label, text=text) for label, text in fields if text]
 
 
 # ---------------------------------------------------------------- current state
 
 
-def _headline(tx: Transaction, now: int) -> str:
-    title = f"Transaction {tx.xid}" + (f" ({tx.spec.name})" if tx.spec.name else "")
+def _urgency(tx: Transaction, now: int) -> str:
+    if not tx.stuck:
+        return ""
+    return "An operator is needed." if needs_operator(tx, now) else "It may still end by itself."
+
+
+def _state(tx: Transaction, title: str, now: int) -> str:
     if tx.doubt is Doubt.PAYLOADS_LOST:
         return f"{title} was found in the fences {_ago(tx.created_at, now)}."
     if tx.is_in_doubt:
@@ -204,104 +268,140 @@ def _cancel_reason(tx: Transaction) -> str:
     return reason
 
 
-def _suspension(tx: Transaction) -> Iterator[str]:
-    if tx.frozen:
-        yield (
-            f"It is frozen because an invariant was violated: {_quoted(tx.frozen)}. The "
-            "coordinator makes no further calls and no decision for it, so an operator is needed."
-        )
-    elif is_paused_by_loss(tx) and tx.is_open:
-        yield (
+def _pause(tx: Transaction) -> str:
+    if tx.frozen or not (tx.paused and tx.is_open):
+        return ""
+    if is_paused_by_loss(tx):
+        return (
             "The coordinator paused it, because it was stuck when the journal lost history. If an "
             "operator has corrected a branch by hand since, another call would repeat the effect."
         )
-    elif tx.paused and not tx.settled:
-        yield f"An operator paused it: no calls are made until it is resumed.{deadline_note(tx)}"
-    elif tx.paused and tx.is_open:
-        yield "An operator paused it: nothing is delivered until it is resumed."
+    if tx.settled:
+        return "An operator paused it: nothing is delivered until it is resumed."
+    return f"An operator paused it: no calls are made until it is resumed.{deadline_note(tx)}"
 
 
 # ---------------------------------------------------------------- what blocks it
 
 
-def _journal_stall(seconds: float, error: str) -> str:
+def _journal_stall(seconds: float, error: str) -> list[_Field]:
     """Describe a journal that accepts no writes. Answers received meanwhile are not in `tx`."""
-    because = f": {one_line(error)}" if error else ""
-    return (
-        f"The journal has accepted no writes for {in_words(int(seconds * SECOND))}{because}. "
-        "Until it does, nothing is decided, and answers received since then are not shown here. "
-        "What to do: repair the journal. The transaction then continues automatically."
-    )
+    duration = in_words(int(seconds * SECOND))
+    return [
+        ("What failed", f"The journal has accepted no writes for {duration}."),
+        ("Error", one_line(error)),
+        ("Effect", "Nothing is decided, and answers received since then are not shown here."),
+    ]
 
 
-def _blocking(tx: Transaction, now: int) -> Iterator[str]:
-    if tx.frozen:
-        return
+def _frozen(tx: Transaction, now: int) -> list[_Field]:
+    frozen_at = next((entry.at for entry in tx.timeline if entry.kind is EntryKind.FROZEN), 0)
+    return [
+        ("What failed", f"It is frozen because an invariant was violated: {_quoted(tx.frozen)}."),
+        ("Since", _ago(frozen_at, now)),
+        ("Next attempt", "none; the coordinator makes no further calls and no decision for it"),
+    ]
+
+
+def _dispute(tx: Transaction) -> list[_Field]:
+    """Describe how the fences differ from the journal."""
+    facts = [("What failed", dispute(tx)), ("Branches", one_line(both_sides(tx)))]
+    if tx.is_in_doubt and (tx.spec.interactive or tx.doubt is Doubt.PAYLOADS_LOST):
+        caution = (
+            "It may have had further branches. `trypact reconcile -o wide` lists those that have "
+            "reached a participant; run it before and after the decision."
+        )
+        facts.append(("Caution", caution))
+    return facts
+
+
+def _by_urgency(tx: Transaction, now: int) -> list[Branch]:
+    """Return the branches with an outstanding call. The recommendation is for the first one."""
     blocking = blocking_branches(tx)
-    # A stuck message is described even if it does not block the outcome.
-    blocking += [branch for branch in tx.branches if branch.stuck and branch not in blocking]
-    blocking.sort(key=lambda branch: not branch_needs_operator(tx, branch, now))
-    for branch in blocking[:_DESCRIBED_MAX]:
-        yield _blocking_branch(tx, branch, now)
-    more = len(blocking) - _DESCRIBED_MAX
-    if more > 0:
-        yield f"{plural(more, 'more branch is', 'more branches are')} not settled either."
+    # Stuck branches keep their own order, so that the first one does not change with each attempt.
+    # A stuck message is included even if it does not block the outcome.
+    stuck = [branch for branch in tx.branches if branch.stuck]
+    stuck.sort(key=lambda branch: not branch_needs_operator(tx, branch, now))
+    stuck.sort(key=is_skip_unrecorded, reverse=True)
+    others = [branch for branch in blocking if not branch.stuck]
+    others.sort(key=lambda branch: not (branch.pending or _needs_repair(tx, branch, now)))
+    return stuck + others
 
 
-def _blocking_branch(tx: Transaction, branch: Branch, now: int) -> str:
-    operation = operation_of_branch(tx, branch)
-    if operation is None:
-        return ""
-    participant = branch.spec.participant
-    call = f"{operation.name.capitalize()} of branch {branch.spec.id} ({branch.spec.action})"
-    failed = failed_calls(tx, branch)
+def _blocking(tx: Transaction, blocking: list[Branch], shown: _Shown, now: int) -> Iterator[_Field]:
+    """Describe the first blocking branch, and name the other stuck ones."""
+    if not blocking:
+        return
+    branch, *others = blocking
     since = _ago(first_failure_at(tx, branch), now)
-    if branch.state is BranchState.TRYING and operation is Operation.CANCEL:
-        return (
-            f"{call} waits until its Try, whose result is unknown, can no longer be running. "
-            f"{_next_attempt(tx, branch, now)}"
-        )
+    if is_failing(tx, branch):
+        attempts = plural(failed_calls(tx, branch), "attempt")
+        yield "What failed", _call(tx, branch)
+        yield "Error", _error(branch)
+        yield from _exception(branch, shown)
+        yield "Since", f"{since} ({attempts})"
+    else:
+        yield "Waits for", _awaited(tx, branch, now)
+        yield "Since", since if branch.pending else ""
+    if branch.pending or failed_calls(tx, branch) or _awaits_end_of_try(tx, branch):
+        yield "Next attempt", _next_attempt(tx, branch, now)
+        yield "Retries end", _retry_limit(tx, branch, now) if is_failing(tx, branch) else ""
+    yield "Also stuck", abridged(other.spec.id for other in others if other.stuck)
+
+
+def _further_branches(
+    tx: Transaction, branches: list[Branch], shown: _Shown, over_http: Container[str], now: int
+) -> Iterator[_Field]:
+    for branch in branches[:_DESCRIBED_MAX]:
+        if is_failing(tx, branch):
+            repair = _repair(branch, over_http) if _needs_repair(tx, branch, now) else ""
+            yield "Also failed", f"{_call(tx, branch)}: {_quoted(_error(branch))}. {repair}".strip()
+            yield from _exception(branch, shown)
+        else:
+            yield "Also open", _awaited(tx, branch, now)
+    if more := len(branches[_DESCRIBED_MAX:]):
+        count = plural(more, "more branch is", "more branches are")
+        yield "Not shown", f"{count} not settled either."
+
+
+def _awaits_end_of_try(tx: Transaction, branch: Branch) -> bool:
+    is_cancel = operation_of_branch(tx, branch) is Operation.CANCEL
+    return is_cancel and branch.state is BranchState.TRYING
+
+
+def _call(tx: Transaction, branch: Branch) -> str:
+    return f"{operation_name(tx, branch)} of branch {branch.spec.id} ({branch.spec.action})"
+
+
+def _error(branch: Branch) -> str:
+    reason = one_line(branch.reason) or "no reason was given"
+    if branch.last_answer is AnswerKind.REFUSED:
+        return f"{branch.spec.participant} refused: {reason}"
+    return reason
+
+
+def _exception(branch: Branch, shown: _Shown) -> Iterator[_Field]:
+    """Yield the fields of a branch's exception, without a type that its error already names."""
+    for each in shown:
+        if each.id == branch.spec.id:
+            fields = exception_fields(each)
+            if each.exception.type in branch.reason:
+                fields.pop("Exception", None)
+            yield from fields.items()
+
+
+def _awaited(tx: Transaction, branch: Branch, now: int) -> str:
+    """Describe an outstanding call that has not failed."""
+    call, participant = _call(tx, branch), branch.spec.participant
+    if _awaits_end_of_try(tx, branch):
+        return f"{call}, which is sent when its Try can no longer be running"
     if branch.pending:
-        is_overdue = branch_needs_operator(tx, branch, now)
-        missing = " The report is missing, so an operator is needed." if is_overdue else ""
-        return (
-            f"{participant} accepted {call} {since} and has not reported the result yet.{missing} "
-            f"{_next_attempt(tx, branch, now)}"
-        )
-    if not failed:
-        return f"{call} {_first_call(tx, branch, now)}.{_outlook(tx, branch, now)}"
-    if branch.stuck and branch.last_answer is AnswerKind.REFUSED:
-        return (
-            f"{participant} refused {call} {since}: {_quoted(branch.reason)}. This operation must "
-            f"not be refused, so an operator is needed. {_next_attempt(tx, branch, now)}"
-        )
-    blocked = "A delivery" if tx.settled else "It"
-    return (
-        f"{blocked} is blocked by {participant}: {call} first failed {since}. "
-        f"{plural(failed, 'attempt has', 'attempts have')} failed, the last with "
-        f"{_quoted(branch.reason)}.{_outlook(tx, branch, now)} "
-        f"{_next_attempt(tx, branch, now)}{_retry_limit(tx, branch, now)}"
-    )
-
-
-def _first_call(tx: Transaction, branch: Branch, now: int) -> str:
-    participant = branch.spec.participant
+        return f"the result of {call}, which {participant} has accepted"
     if branch.in_flight and branch.due_at < now:
-        return f"is queued for {participant}, which is busy or does not respond"
+        return f"{call}, which is queued because {participant} is busy or does not respond"
     if branch.in_flight:
-        return f"was sent to {participant} and times out {_in(branch.due_at, now)}"
-    return f"is due {_in(next_attempt_at(tx, branch) or branch.due_at, now)}"
-
-
-def _outlook(tx: Transaction, branch: Branch, now: int) -> str:
-    """State whether a stuck branch needs an operator, or may still end by itself."""
-    if not branch.stuck:
-        return ""
-    if branch_needs_operator(tx, branch, now):
-        return " An operator is needed."
-    if branch.failure in (Failure.NO_INSTANCE, Failure.UNREACHABLE):
-        return f" It continues automatically when {branch.spec.participant} is back."
-    return " It may still end by itself."
+        return f"{call}, which was sent and times out {_in(branch.due_at, now)}"
+    return f"{call}, which is due {_in(next_attempt_at(tx, branch) or branch.due_at, now)}"
 
 
 def _retry_limit(tx: Transaction, branch: Branch, now: int) -> str:
@@ -315,25 +415,23 @@ def _retry_limit(tx: Transaction, branch: Branch, now: int) -> str:
     if not ends or (tx.decided and not branch.spec.is_delivery):
         return ""
     then = "" if branch.spec.is_delivery else "; the transaction is then cancelled"
-    return f" Retries end {' or '.join(ends)}{then}."
+    return " or ".join(ends) + then
 
 
 def _next_attempt(tx: Transaction, branch: Branch, now: int) -> str:
     if branch.in_flight and branch.due_at < now:
-        return "Another attempt is queued."
+        return "queued"
     if branch.in_flight:
-        return f"Another attempt is in progress and times out {_in(branch.due_at, now)}."
+        return f"in progress; it times out {_in(branch.due_at, now)}"
     if tx.paused:
-        return "The next attempt is made after it is resumed."
-    return f"Next attempt: {_in(next_attempt_at(tx, branch), now)}."
+        return "after it is resumed"
+    return _in(next_attempt_at(tx, branch), now)
 
 
 # ---------------------------------------------------------------- what happens next
 
 
 def _next(tx: Transaction, now: int) -> Iterator[str]:
-    if tx.frozen:
-        return
     blocking = blocking_branches(tx)
     candidates = tx.branches if tx.settled else _non_deliveries(tx)
     later = [b.spec.id for b in candidates if b.state not in SETTLED and b not in blocking]
@@ -352,6 +450,8 @@ def _next(tx: Transaction, now: int) -> Iterator[str]:
         if later:
             yield f"These branches follow: {abridged(later)}."
         yield f"It is {outcome} as soon as every tcc and saga branch is settled."
+        if tx.stuck:
+            yield "The decision cannot be changed."
     else:
         if blocking or later:
             yield "Only deliveries remain. They cannot change the outcome."
@@ -359,174 +459,211 @@ def _next(tx: Transaction, now: int) -> Iterator[str]:
             yield f"These deliveries wait for other branches: {abridged(later)}."
 
 
-def _incomplete(tx: Transaction) -> Iterator[str]:
+def _incomplete(tx: Transaction, shown: _Shown) -> Iterator[_Field]:
+    """Describe the branches that have ended without their effect."""
+    if tx.settled and (failed := tx.branch(tx.failed_branch_id)):
+        yield "Failed Try", f"branch {failed.spec.id} ({failed.spec.action})"
+        yield from _exception(failed, shown)
     skipped = [b.spec.id for b in tx.branches if b.state is BranchState.SKIPPED]
-    if skipped:
-        yield f"Skipped by an operator: {abridged(skipped)}."
-    yield from (skip_advice(tx, branch) for branch in tx.branches)
+    yield "Skipped", abridged(skipped)
+    if tx.is_open:
+        # For a closed transaction, this is the recommendation.
+        yield "Skip result", _skip_results(tx)
     if ids := [branch.spec.id for branch in cancelled_deliveries(tx)]:
-        yield f"The initiator cancelled these deliveries before they were due: {abridged(ids)}."
+        yield (
+            "Not sent",
+            f"The initiator cancelled these deliveries before they were due: {abridged(ids)}.",
+        )
     for branch in tx.branches:
         if branch.state is BranchState.UNDELIVERED:
-            yield (
-                f"Delivery of {branch.spec.id} ({branch.spec.action}) failed permanently after "
-                f"{plural(branch.attempt, 'attempt', 'attempts')}: {_quoted(branch.reason)}."
-            )
+            delivery = f"{branch.spec.id} ({branch.spec.action})"
+            attempts = plural(branch.attempt, "attempt")
+            yield "Undelivered", f"{delivery}, after {attempts}: {_quoted(branch.reason)}"
+            yield from _exception(branch, shown)
 
 
 # ---------------------------------------------------------------- what an operator can do
 
 
-def _advice(tx: Transaction, repair: str, now: int) -> str:
-    if tx.frozen:
-        return (
-            "What to do: keep a copy of the journal, check the participants' own records for this "
-            "xid, and report a bug with the output of "
-            f"`trypact tx show {shlex.quote(tx.xid)} -o json`. "
-            "No command changes a frozen transaction."
-        )
+def _action(
+    tx: Transaction, blocking: list[Branch], over_http: Container[str], now: int
+) -> Recommendation:
+    """Recommend an action for a transaction that is neither frozen nor disputed."""
     if not tx.is_open:
-        return _advice_closed(tx)
-    if unrecorded := next(filter(is_skip_unrecorded, tx.branches), None):
-        return (
-            f"What to do: {_skip(tx, unrecorded)} again, because the journal lacks the skip that "
-            "has closed the fence row. No retry can succeed."
+        return Recommendation(text=_action_closed(tx))
+    branch = blocking[0] if blocking else None
+    if branch and is_skip_unrecorded(branch):
+        text = (
+            "Skip the branch again, because the journal lacks the skip that has closed the fence "
+            "row. No retry can succeed."
         )
-    stuck = next((b for b in tx.branches if b.stuck), None)
-    if stuck and is_paused_by_loss(tx):
-        return (
-            f"What to do: check the data of {stuck.spec.participant}. Only if its effect was "
-            f"corrected by hand, {_skip(tx, stuck)}. If calls remain, "
-            f"{_command(tx, 'resume')} resumes them."
+        return _with_command(text, tx, "skip-branch", branch.spec.id)
+    if branch and branch.stuck and is_paused_by_loss(tx):
+        return Recommendation(
+            text=f"Check the data of {branch.spec.participant}. Only if its effect was corrected "
+            f"by hand, run `{_command(tx, 'skip-branch', branch.spec.id)}`. If calls remain, "
+            f"`{_command(tx, 'resume')}` resumes them."
         )
+    repair = _repair(branch, over_http) if branch and _needs_repair(tx, branch, now) else ""
     if tx.paused:
-        return f"What to do: {_command(tx, 'resume')} resumes its calls."
-    if not tx.decided:
-        return f"What to do: {_advice_undecided(tx, repair)}"
-    if stuck:
-        return f"What to do: {_advice_stuck(tx, stuck, repair, now)}"
-    if not any(can_be_retried(tx, branch) for branch in tx.branches):
-        return "What to do: nothing; it continues automatically."
-    return f"What to do: {repair} {_command(tx, 'retry')} retries immediately."
+        action = _with_command(f"{repair} Then resume." if repair else "Resume it.", tx, "resume")
+    elif branch and branch.pending:
+        action = Recommendation(text=_find_report(branch))
+    elif branch and repair:
+        action = _action_failing(tx, branch, repair)
+    else:
+        action = Recommendation(text=_NOTHING)
+    action.alternative = _alternative(tx, branch)
+    return action
 
 
-def _advice_stuck(tx: Transaction, stuck: Branch, repair: str, now: int) -> str:
-    if stuck.pending:
-        return _find_report(stuck)
-    retry = f"{_command(tx, 'retry')} retries immediately."
-    if not needs_operator(tx, now):
-        return f"{repair} {retry}"
+def _needs_repair(tx: Transaction, branch: Branch, now: int) -> bool:
+    """Return whether the failures of a branch are more than chance or brief backpressure."""
+    if branch.pending:
+        return False
+    # Such an error, for example another fence, can need an operator from the start.
+    calls_min = 1 if branch.failure is Failure.PARTICIPANT_ERROR else _FAILED_CALLS_MIN
+    keeps_failing = branch.failure in _REPAIRS and failed_calls(tx, branch) >= calls_min
+    return keeps_failing or branch_needs_operator(tx, branch, now)
+
+
+def _repair(branch: Branch, over_http: Container[str]) -> str:
+    spec = branch.spec
+    repairs = _HTTP_REPAIRS if spec.participant in over_http else _REPAIRS
+    is_refused = branch.last_answer is AnswerKind.REFUSED
+    repair = _REPAIR_OF_REFUSAL if is_refused else repairs.get(branch.failure, _CHECK_LOG)
+    sentence = f"{repair[0].upper()}{repair[1:]}."
+    return sentence.format(participant=spec.participant, action=spec.action)
+
+
+def _action_failing(tx: Transaction, branch: Branch, repair: str) -> Recommendation:
+    participant = branch.spec.participant
+    if branch.failure in _OUTAGES:
+        return Recommendation(
+            text=f"{repair} The call is retried when {participant} is back. A ping checks that.",
+            command_line=f"trypact participant ping {participant}",
+        )
+    if branch.stuck:
+        return _with_command(f"{repair} Then retry.", tx, "retry")
+    return Recommendation(text=f"{repair} The transaction then continues automatically.")
+
+
+def _alternative(tx: Transaction, branch: Branch | None) -> str:
+    """Return what an operator can do instead of the recommended action."""
+    if not (tx.decided or tx.pivot_sent):
+        cancel = f"`{_command(tx, 'cancel')}` cancels it."
+        if tx.auto_commit or branch:
+            return cancel
+        return (
+            f"If the initiator has stopped, {cancel} Do not confirm it: without a Commit, some of "
+            "its branches may be missing."
+        )
+    if tx.decided and branch and branch.stuck and not branch.pending:
+        if branch.failure in _OUTAGES:
+            return _retirement(branch.spec.participant)
+        skip = _command(tx, "skip-branch", branch.spec.id)
+        return (
+            "If no repair is possible, skip the branch, and then correct the data as the result "
+            f"of the skip describes: `{skip}`"
+        )
+    can_retry = branch and can_be_retried(tx, branch) and not (tx.paused or tx.stuck)
+    return f"`{_command(tx, 'retry')}` retries immediately." if can_retry else ""
+
+
+def _retirement(participant: str) -> str:
     return (
-        f"repair {stuck.spec.participant}, then {retry} Only if that is impossible, "
-        f"{_skip(tx, stuck)}, which reports what is left to correct by hand. "
-        "The decision cannot be changed."
+        f"If {participant} is gone for good, run "
+        f"`trypact participant remove {participant} --force`, and skip all its branches: "
+        f"`trypact tx bulk skip-branch --filter participant={participant} --journal-only "
+        "--reason ...`"
     )
 
 
-def _skip(tx: Transaction, branch: Branch) -> str:
-    return f"run {_command(tx, 'skip-branch', branch.spec.id)}"
+def _skip_results(tx: Transaction) -> str:
+    return " ".join(filter(None, (skip_advice(tx, branch) for branch in tx.branches)))
 
 
-def _command(tx: Transaction, name: str, *branch_ids: str) -> str:
-    """Return an operator's command, with its ids quoted for a shell."""
-    return f"`trypact tx {name} {shlex.join([tx.xid, *branch_ids])} --reason ...`"
-
-
-def _advice_closed(tx: Transaction) -> str:
+def _action_closed(tx: Transaction) -> str:
+    if results := _skip_results(tx):
+        return results
     why = tx.cancellation
     if why and why.last_answer is AnswerKind.PENDING and (pending := tx.branch(why.branch_id)):
         return (
-            f"What to do: find out why {pending.spec.participant} did not report the result of "
+            f"Find out why {pending.spec.participant} did not report the result of "
             f"{pending.spec.action} before the deadline. {_PENDING_IS_NO_RETRY}"
         )
     if failed := tx.branch(tx.failed_branch_id):
-        return f"What to do: find the error in the log of {failed.spec.participant}, and repair it."
-    has_skip = any(branch.state is BranchState.SKIPPED for branch in tx.branches)
-    return "" if has_skip else "No action is needed."
+        return f"Repair {failed.spec.participant}, so that later transactions do not fail too."
+    return "No action is needed."
 
 
 def _find_report(branch: Branch) -> str:
     return (
-        f"if the result is overdue, find out why {branch.spec.participant} has not reported the "
+        f"If the result is overdue, find out why {branch.spec.participant} has not reported the "
         f"result of {branch.spec.action}, and complete the operation there with its completer. "
         f"{_PENDING_IS_NO_RETRY}"
     )
 
 
-def _repair(tx: Transaction, over_http: Container[str]) -> str:
-    """Describe how to repair the branch with the most failures, if that is necessary."""
-    for branch in blocking_branches(tx):
-        if branch.pending:
-            return _find_report(branch)
-        # Such an error, for example another fence, can need an operator from the start.
-        calls_min = 1 if branch.failure is Failure.PARTICIPANT_ERROR else _FAILED_CALLS_MIN
-        if branch.failure in _REPAIRS and failed_calls(tx, branch) >= calls_min:
-            spec = branch.spec
-            repairs = _HTTP_REPAIRS if spec.participant in over_http else _REPAIRS
-            advice = repairs[branch.failure].format(
-                participant=spec.participant, action=spec.action
-            )
-            return f"{advice}. The transaction then continues automatically."
-    return "nothing; it continues automatically."
+def _action_frozen(tx: Transaction) -> Recommendation:
+    return Recommendation(
+        text="Keep a copy of the journal, check the participants' own records for this xid, and "
+        "report a bug with the output of this command. No command changes a frozen transaction.",
+        command_line=f"trypact tx show {shlex.quote(tx.xid)} -o json",
+    )
 
 
-def _advice_undecided(tx: Transaction, repair: str) -> str:
-    if tx.pivot_sent:
-        retry = f"{_command(tx, 'retry')} retries immediately."
-        pivot = _pivot(tx)
-        if pivot.pending:
-            return _find_report(pivot)
-        return f"check that {pivot.spec.participant} responds. {retry}"
-    cancel = f"{_command(tx, 'cancel')} cancels it"
-    if not tx.auto_commit and not blocking_branches(tx):
-        return (
-            f"nothing, unless the initiator has stopped. Then {cancel}. Do not confirm it: "
-            "without a Commit, some of its branches may be missing."
-        )
-    return f"{repair} {cancel}."
-
-
-def _dispute(tx: Transaction, now: int) -> Iterator[str]:
-    """Describe how the fences differ from the journal, and how an operator resolves that."""
-    sides = f" Branch {both_sides(tx)}." if tx.branches else ""
-    state = "An operator is needed" if needs_operator(tx, now) else "It waits"
-    yield f"{state}, because {dispute(tx)}.{sides}"
-    if tx.is_in_doubt and (tx.spec.interactive or tx.doubt is Doubt.PAYLOADS_LOST):
-        yield (
-            "It may have had further branches. `trypact reconcile -o wide` lists those that have "
-            "reached a participant; run it before and after the decision."
-        )
+def _action_disputed(tx: Transaction) -> Recommendation:
+    """Recommend how to resolve a difference between the fences and the journal."""
     ids = [branch.spec.id for branch in _non_deliveries(tx)]
     confirm = _command(tx, "confirm", *ids)
     cancel = _command(tx, "cancel")
-    decide = f"run {confirm} or {cancel}" if ids else f"run {cancel}"
+    decide = f"run `{confirm}` or `{cancel}`" if ids else f"run `{cancel}`"
     match tx.doubt:
         case Doubt.NOT_INSPECTED if proven_decision(tx):
-            yield (
-                "What to do: the fences show a Confirm, but a participant does not return the "
-                "result of its Try. The transaction continues when it does. To continue with an "
-                f"empty result, run {confirm}."
+            return Recommendation(
+                text="The fences show a Confirm, but a participant does not return the result of "
+                "its Try. Repair that participant; the transaction then continues automatically.",
+                alternative=f"To continue with an empty result, run `{confirm}`.",
             )
         case Doubt.NOT_INSPECTED:
-            yield (
-                "What to do: start the participants whose state is not known. The transaction then "
-                "continues automatically. If a participant lacks Inspect, or has deleted the row, "
-                f"find the decision in its data and in that of the initiator, and {decide}."
+            return Recommendation(
+                text="Start the participants whose state is not known. The transaction then "
+                "continues automatically.",
+                alternative="If a participant lacks Inspect, or has deleted the row, find the "
+                f"decision in its data and in that of the initiator, and {decide}.",
             )
         case Doubt.NO_EVIDENCE | Doubt.CONTRADICTION:
-            yield f"What to do: find the outcome that the initiator has received, and {decide}."
+            return Recommendation(
+                text=f"Find the outcome that the initiator has received, and {decide}."
+            )
         case Doubt.PAYLOADS_LOST:
-            yield (
-                f"What to do: choose the outcome, and {decide}. No handler is called. Each branch "
-                "whose row does not show that outcome stays stuck: skip it, and then complete or "
-                "undo it by hand."
+            return Recommendation(
+                text=f"Choose the outcome, and {decide}. No handler is called. Each branch whose "
+                "row does not show that outcome stays stuck: skip it, and then complete or undo it "
+                "by hand."
             )
         case _:
-            branch = next(branch for branch in tx.branches if branch.is_contradicted)
-            yield (
-                f"What to do: {_skip(tx, branch)}, and then correct the data of "
-                f"{branch.spec.participant} by hand. The decision cannot be changed."
+            spec = next(branch.spec for branch in tx.branches if branch.is_contradicted)
+            text = (
+                f"Skip the branch, and then correct the data of {spec.participant} by hand. "
+                "The decision cannot be changed."
             )
+            return _with_command(text, tx, "skip-branch", spec.id)
+
+
+def _with_command(text: str, tx: Transaction, name: str, branch_id: str = "") -> Recommendation:
+    return Recommendation(
+        text=text,
+        command_line=_command(tx, name, branch_id) if branch_id else _command(tx, name),
+        kind=_COMMAND_KINDS[name],
+        branch_id=branch_id,
+    )
+
+
+def _command(tx: Transaction, name: str, *branch_ids: str) -> str:
+    """Return an operator's command, with its ids quoted for a shell."""
+    return f"trypact tx {name} {shlex.join([tx.xid, *branch_ids])} --reason ..."
 
 
 # ---------------------------------------------------------------- helpers

@@ -97,7 +97,7 @@ def mark_of(tx: Transaction, blocking: Sequence[Branch]) -> admin_pb2.Transactio
         return admin_pb2.TRANSACTION_MARK_CONFIRMED
     if tx.state is State.CANCELLED:
         return admin_pb2.TRANSACTION_MARK_CANCELLED
-    if any(_is_failing(tx, branch) for branch in blocking):
+    if any(is_failing(tx, branch) for branch in blocking):
         return admin_pb2.TRANSACTION_MARK_RETRYING
     if is_waiting(tx, blocking):
         return admin_pb2.TRANSACTION_MARK_WAITING
@@ -107,11 +107,12 @@ def mark_of(tx: Transaction, blocking: Sequence[Branch]) -> admin_pb2.Transactio
 def is_waiting(tx: Transaction, blocking: Sequence[Branch]) -> bool:
     """Return whether a transaction only waits for a time, a report or its initiator."""
     return not any(
-        _is_failing(tx, branch) or (branch.in_flight and not branch.pending) for branch in blocking
+        is_failing(tx, branch) or (branch.in_flight and not branch.pending) for branch in blocking
     )
 
 
-def _is_failing(tx: Transaction, branch: Branch) -> bool:
+def is_failing(tx: Transaction, branch: Branch) -> bool:
+    """Return whether a call of the branch's current operation has failed."""
     return not branch.pending and failed_calls(tx, branch) > 0
 
 

@@ -487,7 +487,7 @@ async def test_other_calls_succeed_while_a_row_is_locked(
 
     async def is_repeated(xid: str) -> bool:
         shown = await cli.run("tx", "show", xid, server=library.fronts.grpc)
-        return "needs a lock" in shown.out
+        return "needs a lock" in " ".join(shown.out.split())
 
     with connect(library.url) as locking:
         locking("BEGIN")
