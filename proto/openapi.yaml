@@ -843,6 +843,14 @@ components:
                 type: array
                 description: The xid, branch id, kind, status and action of a row.
                 items: {type: string}
+        skip:
+          type: object
+          description: Closes the row of the only branch, so that this operation cannot take effect.
+          required: [action, kind, operation]
+          properties:
+            action: {$ref: "#/components/schemas/Action"}
+            kind: {$ref: "#/components/schemas/Kind"}
+            operation: {enum: [try, confirm, cancel, deliver]}
         shared_commits_of:
           type: object
           description: Set only by `trypact conformance`. Requests a description of this action.
@@ -876,6 +884,19 @@ components:
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
         expired_until_us: {$ref: "#/components/schemas/Microseconds"}
+        skip:
+          type: object
+          description: The committed result of the request's `skip`; missing if that was ignored.
+          additionalProperties: false
+          required: [closed, previous_status]
+          properties:
+            closed:
+              type: boolean
+              description: Whether this skip or an earlier one has closed the row.
+            previous_status:
+              description: Before the first skip; null for the row of another action or kind.
+              enum: [MISSING, TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED,
+                     CANCEL_PENDING, CANCELLED, DELIVER_PENDING, DELIVERED, null]
         shared_operations:
           type: array
           description: Only for `shared_commits_of`; the operations whose functions share commits.

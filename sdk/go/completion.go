@@ -13,8 +13,9 @@ import (
 var (
 	// ErrTooEarly means that the handler has not committed yet. Repeat the completion later.
 	ErrTooEarly = errors.New("trypact: the operation is not pending yet")
-	// ErrAlreadyCompleted means that the operation already has its result or its refusal.
-	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete")
+	// ErrAlreadyCompleted means that the operation already has its result or its refusal, or that
+	// an operator has skipped it.
+	ErrAlreadyCompleted = errors.New("trypact: the operation is already complete, or an operator has skipped it")
 	// ErrCancelled means that the branch was cancelled, so the result is no longer needed.
 	ErrCancelled = errors.New("trypact: the branch was cancelled before its completion")
 )

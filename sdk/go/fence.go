@@ -10,7 +10,7 @@ import (
 )
 
 // The oldest version of the routines with which all features of this library work.
-const routinesVersion = "3"
+const routinesVersion = "4"
 
 var (
 	errDatabase  = errors.New("the database is unavailable")
@@ -134,6 +134,23 @@ func (f *fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refu
 		return err
 	})
 	return answer, err
+}
+
+// skip closes the row of a branch without its handler. The Inspect then reads its answer in another
+// transaction, so that it cannot report a skip whose commit has failed.
+func (f *fence[Tx]) skip(ctx context.Context, call incomingCall) error {
+	argument, err := call.argumentWith(longWait)
+	if err != nil {
+		return err
+	}
+	err = f.transact(ctx, call.Envelope, func(_ Tx, conn Conn) error {
+		_, err := conn.call(ctx, "trypact_skip", argument)
+		return err
+	})
+	if isLockTimeout(err) {
+		return errors.Join(errLocked, err)
+	}
+	return err
 }
 
 // checkRollback fails unless work gets an open transaction, and its error is returned.

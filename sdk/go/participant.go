@@ -149,6 +149,11 @@ func (p *Participant[Tx]) answer(request context.Context, call incomingCall) (st
 	if err := fence.checkRollback(ctx, call.Envelope); err != nil {
 		return "", err
 	}
+	if call.isSkip {
+		if err := fence.skip(ctx, call); err != nil {
+			return "", err
+		}
+	}
 	e := execution[Tx]{participant: p, fence: fence, call: call, detach: detach}
 	err = fence.lockWaits.limit(call.Envelope, func(wait lockWait) error {
 		e.runs = handlerRuns{postgresLimit: wait.onPostgres(call.timeout), extension: &fence.lockWaits.extension}

@@ -22,7 +22,8 @@ const (
 	OperationDeliver Operation = "deliver"
 )
 
-// OperationInspect reads or cleans the whole fence. It reaches a [Transactions], but no handler.
+// OperationInspect reads or cleans the fence, or closes the row of a skipped branch.
+// It reaches a [Transactions], but no handler.
 const OperationInspect Operation = "inspect"
 
 // Decision is the outcome of a transaction. Once it is Confirm or Cancel, it never changes.

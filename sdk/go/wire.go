@@ -180,6 +180,7 @@ type incomingCall struct {
 	participant string
 	isTried     bool // of a Cancel
 	hasNoCancel bool // of the Try of a pivot, or of a step after it
+	isSkip      bool // of an Inspect
 	timeout     time.Duration
 	// Whether the answer may have exception_details.
 	acceptsDetails bool
@@ -215,6 +216,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		NoCancel    bool     `json:"no_cancel"`
 		Details     bool     `json:"accepts_exception_details"`
 		TimeoutMs   int64    `json:"timeout_ms"`
+		Skip        any      `json:"skip"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
 		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
@@ -234,6 +236,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.participant, _, _ = strings.Cut(head.Action, ".")
 	if head.Operation == OperationInspect {
 		call.participant = head.Participant
+		call.isSkip = head.Skip != nil
 	}
 	return call, nil
 }
@@ -245,7 +248,7 @@ func (c *incomingCall) take(name string) json.RawMessage {
 	return value
 }
 
-// argumentWith returns the argument of trypact_enter, which also has the limit for lock waits.
+// argumentWith returns the argument of trypact_enter or trypact_skip, with the limit for lock waits.
 func (c *incomingCall) argumentWith(wait lockWait) (string, error) {
 	encoded, err := json.Marshal(wait)
 	if err != nil {

@@ -1,4 +1,4 @@
-"""Six sequences of calls to an HTTP participant, which are judged by the rows that they leave.
+"""Seven sequences of calls to an HTTP participant, which are judged by the rows that they leave.
 
 The tcc action under test receives `{"sku": ..., "n": ..., "then": ...}`, and changes the table of
 `STOCK`. Try moves `n` pieces from `free` to `held`, Confirm takes them from `held`, and Cancel
@@ -18,7 +18,7 @@ from typing import Any
 from trypact._protocol.signatures import key_of, signed_headers
 
 from tests.support.language_services import SECRET, connect
-from tests.support.routines import body
+from tests.support.routines import body, skip_body
 from tests.support.waiting import SECONDS_MAX
 
 STOCK = "CREATE TABLE stock (sku VARCHAR(64) PRIMARY KEY, free INT NOT NULL, held INT NOT NULL)"
@@ -49,6 +49,7 @@ SEQUENCES = {
     "cancel before try": (_CANCEL, Step("try", "refused", UNCHANGED)),
     "refusal after a write": (Step("try", "refused", UNCHANGED, then="refuse"), _CANCEL),
     "exception, then retry": (Step("try", "error", UNCHANGED, then="raise"), _TRY, _CONFIRM),
+    "skipped confirm": (_TRY, Step("skip", "skip", HELD), Step("confirm", "refused", HELD)),
 }
 
 
@@ -73,13 +74,22 @@ class StockAction:
         return free, held
 
     def call(self, operation: str, sku: str, then: str = "") -> dict[str, Any]:
-        """Send a call for 2 pieces, whose xid is the sku, and return the answer."""
+        """Send a call for 2 pieces, whose xid is the sku, and return the answer.
+
+        The operation "skip" skips the Confirm.
+        """
+        if operation == "skip":
+            return self.post(skip_body("confirm", sku, self.name))
         return self.send(operation, sku, {"sku": sku, "n": 2, "then": then})
 
     def send(self, operation: str, xid: str, payload: object, **fields: Any) -> dict[str, Any]:
-        """Send a signed call. Return the answer, or the `status` and `text` of another response."""
+        """Send a call, and return the answer as `post` does."""
         fields = {"action": self.name, "timeout_ms": int(SECONDS_MAX * 1000), **fields}
-        data = body(operation, xid, json.dumps(payload), **fields).encode()
+        return self.post(body(operation, xid, json.dumps(payload), **fields))
+
+    def post(self, text: str) -> dict[str, Any]:
+        """Send a signed body. Return the answer, or the `status` and `text` of another response."""
+        data = text.encode()
         now_s = int(time.time())  # noqa: TID251 - another process checks the signature
         headers = signed_headers([key_of(self.secret)], secrets.token_hex(8), now_s, data)
         headers["content-type"] = "application/json"

@@ -3,6 +3,7 @@
 import json
 import subprocess
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -46,6 +47,19 @@ def body(operation: str, xid: str = "x", payload: str = "null", **fields: Any) -
     # The routines parse only the fields before it.
     head["metadata"] = head.pop("metadata", {})
     return f'{json.dumps(head)[:-1]}, "payload": {payload}}}'
+
+
+def skip_body(
+    operation: str, xid: str = "x", action: str = "inventory.reserve", kind: str = "", **fields: Any
+) -> str:
+    """Return the Inspect that skips the call of `body`."""
+    kind = kind or ("message" if operation == "deliver" else "tcc")
+    query = FenceQuery(action.partition(".")[0], ((xid, "b"),))
+    request = json.loads(inspection.body_of(query, 30_000))
+    # The payload must stay the last field.
+    del request["payload"]
+    skip = {"action": action, "kind": kind, "operation": operation}
+    return json.dumps({**request, "skip": skip, **fields, "payload": None})
 
 
 class Session:
@@ -106,6 +120,13 @@ class Session:
                 self.rollback()
             return str(self.call(routine, call, *arguments))
 
+    def skip(self, request: str) -> tuple[bool, str | None]:
+        """Answer an Inspect with a skip; return `closed` and `previous_status`."""
+        with self.transaction():
+            self.call("skip", request)
+        result = json.loads(self.answer(request))["skip"]
+        return result["closed"], result["previous_status"]
+
     def inspect(self, query: FenceQuery) -> FencePage:
         """Answer the coordinator's request, and return the page as the coordinator reads it."""
         answer = self.answer(inspection.body_of(query, 5000).decode())
@@ -130,6 +151,16 @@ class Session:
         except Exception:
             self.rollback()
             raise
+
+
+def wait_until_blocked(observer: Session, call: Future[Any]) -> None:
+    query = (
+        "SELECT 1 FROM pg_locks WHERE NOT granted"
+        if observer.is_postgresql
+        else "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'INSERT INTO trypact%'"
+    )
+    while not observer.execute(query):
+        assert not call.done(), call.result()
 
 
 def run_client(url: str, script: str, *options: str) -> str:

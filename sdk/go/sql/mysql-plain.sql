@@ -14,7 +14,8 @@
 --
 --   ROLLBACK; BEGIN; CALL trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence. If such a
+-- request has the field "skip", first call trypact_skip(body) in a transaction of its own.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Procedures whose names begin with an underscore are internal.
 --
@@ -36,7 +37,7 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   -- The reason of a refused Try. In a pending status, 'running in 17' while a handler runs in the
   -- connection with that id. In TRY_PENDING also 'no cancel' if no Cancel will follow, or the
   -- refusal of a declined Try after 'refused: ' or 'failed: '. In TRIED: 'runs again' after the
-  -- completion of a Confirm or Cancel as refused.
+  -- completion of a Confirm or Cancel as refused. After a skip: 'skipped: ' and the earlier status.
   reason TEXT NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at BIGINT NOT NULL,
@@ -71,7 +72,7 @@ BEGIN
     IF operation IN ('confirm', 'cancel') THEN
       UPDATE trypact_fence f SET f.status = pending, f.reason = running
         WHERE f.xid = xid AND f.branch_id = branch_id AND f.action = action AND f.kind = kind
-          AND f.status = 'TRIED';
+          AND f.status = 'TRIED' AND f.reason NOT LIKE 'skipped: %';
       SET was_tried = ROW_COUNT();
     END IF;
   END IF;
@@ -212,6 +213,8 @@ END;
 --   too_early          the handler has not committed yet; roll back, and repeat this later
 --   already_completed  roll back
 --   cancelled          roll back
+--
+-- A skipped branch gets already_completed, because libraries take a new result for a success.
 DROP PROCEDURE IF EXISTS trypact_finish;
 CREATE PROCEDURE trypact_finish(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
@@ -235,6 +238,7 @@ END;
 
 -- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
 -- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
+-- It remains only because a released routine is never removed.
 DROP PROCEDURE IF EXISTS trypact_complete;
 CREATE PROCEDURE trypact_complete(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
@@ -246,11 +250,39 @@ BEGIN
   CALL _trypact_return(status);
 END;
 
+-- Closes the row of an Inspect with the field "skip", after waiting for a running handler. Returns
+-- NULL. trypact_enter reads the answer in the next transaction, so that it is never the answer of a
+-- skip that was rolled back.
+DROP PROCEDURE IF EXISTS trypact_skip;
+CREATE PROCEDURE trypact_skip(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, done TEXT CHARSET utf8mb4;
+  DECLARE other_fence, status, reason, used_as, result TEXT CHARSET utf8mb4;
+  DECLARE inserted BOOLEAN;
+  CALL _trypact_require_transaction(NOT @@autocommit);
+  CALL _trypact_read_skip(body, xid, branch_id, action, kind, operation);
+  CALL _trypact_limit_lock_wait(body);
+  CALL _trypact_check_fence(JSON_VALUE(body, '$.fence_id'), TRUE, other_fence);
+  IF other_fence IS NULL THEN
+    SET done = ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
+      'TRIED', 'CONFIRMED', 'CANCELLED', 'DELIVERED');
+    CALL _trypact_insert(xid, branch_id, action, kind, 0, done, '', 'skipped: MISSING', inserted);
+    SELECT f.status, f.reason, CONCAT(f.kind, ' ', f.action) INTO status, reason, used_as
+      FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id FOR UPDATE;
+    CALL _trypact_skip_result(action, kind, operation, status, reason, used_as, result);
+    IF result IS NULL THEN
+      CALL _trypact_update(xid, branch_id, done, NULL, CONCAT('skipped: ', status));
+    END IF;
+  END IF;
+  CALL _trypact_restore_lock_wait();
+  CALL _trypact_return(NULL);
+END;
+
 -- Fails as a missing routine does, if a library needs a later version of this script.
 DROP PROCEDURE IF EXISTS trypact_require;
 CREATE PROCEDURE trypact_require(version TEXT CHARSET utf8mb4) SQL SECURITY INVOKER
 BEGIN
-  IF CAST(version AS UNSIGNED) > 3 THEN
+  IF CAST(version AS UNSIGNED) > 4 THEN
     SIGNAL SQLSTATE '42000'
       SET MYSQL_ERRNO = 1305, MESSAGE_TEXT = 'trypact: the routines are outdated';
   END IF;
@@ -284,6 +316,7 @@ BEGIN
     SET status = 'UNKNOWN';
   ELSEIF status = 'TRY_PENDING' AND stored_reason REGEXP '^(refused|failed): '
     OR status = 'TRIED' AND stored_reason = 'runs again' AND operation <> 'try'
+    OR stored_reason LIKE 'skipped: %'
   THEN
     SET status = 'REFUSED';
   ELSEIF status = pending AND head <> '' AND tail <> '' THEN
@@ -337,9 +370,17 @@ BEGIN
   ELSEIF reason LIKE 'running in %' AND status LIKE '%PENDING' THEN
     -- No answer is safe, because an unknown part of the handler's writes is committed.
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: this branch''s handler has committed early; check its writes; use trypact_complete';
+      'trypact: this branch''s handler has committed early; check its writes; skip the branch';
   ELSEIF used_as <> CONCAT(kind, ' ', action) COLLATE utf8mb4_bin THEN
     CALL _trypact_refusal(CONCAT('KEY_IN_USE', refused, 'exists as ', used_as), FALSE, answer);
+  -- A Try keeps its result if only its Confirm was skipped. A coordinator with a restored journal
+  -- repeats that Try, and a refusal would cancel a confirmed transaction.
+  ELSEIF operation = 'try' AND status = 'CONFIRMED'
+    AND reason IN ('skipped: TRIED', 'skipped: CONFIRM_PENDING') THEN
+    CALL _trypact_success(result, answer);
+  ELSEIF status <> 'REFUSED' AND reason LIKE 'skipped: %' THEN
+    CALL _trypact_refusal(
+      CONCAT('BRANCH_SKIPPED', refused, 'was skipped by an operator'), FALSE, answer);
   ELSEIF operation = 'try' AND status = 'TRY_PENDING' AND reason REGEXP '^(refused|failed): ' THEN
     CALL _trypact_refusal(
       SUBSTRING(reason, LOCATE(' ', reason) + 1), reason LIKE 'failed%', answer);
@@ -666,7 +707,7 @@ BEGIN
   DECLARE after_xid TEXT CHARSET utf8mb4 DEFAULT SUBSTRING_INDEX(given, ' ', 1);
   DECLARE after_branch_id TEXT CHARSET utf8mb4
     DEFAULT NULLIF(SUBSTRING(given, CHAR_LENGTH(after_xid) + 2), '');
-  DECLARE last_xid, next_cursor, row_key, row_json TEXT CHARSET utf8mb4;
+  DECLARE last_xid, next_cursor, row_key, row_json, skip_result TEXT CHARSET utf8mb4;
   DECLARE listed MEDIUMTEXT CHARSET utf8mb4;
   DECLARE listed_count, cleaned_until_us BIGINT DEFAULT 0;
   -- NULL except for cleanup. A signed call can be replayed for five minutes.
@@ -725,12 +766,16 @@ BEGIN
     END LOOP;
   END;
   CLOSE selected;
+  IF JSON_CONTAINS_PATH(body, 'one', '$.skip.operation') THEN
+    CALL _trypact_inspect_skip(body, skip_result);
+  END IF;
   -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
   SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_until_us FROM trypact_fence WHERE xid = '';
   SET answer = CONCAT('{"rows": [', COALESCE(listed, ''), '], "now_us": ', now_us,
     ', "cleaned_until_us": ', cleaned_until_us,
     ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')),
-    COALESCE(CONCAT(', "expired_until_us": ', expired_us), ''), '}');
+    COALESCE(CONCAT(', "expired_until_us": ', expired_us), ''),
+    COALESCE(CONCAT(', "skip": ', skip_result), ''), '}');
 END;
 
 -- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
@@ -768,6 +813,70 @@ BEGIN
       VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
       ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, before_us);
   END IF;
+END;
+
+-- ---------------------------------------------------------------- skips
+
+-- Reads the fields of the call that a skip excludes. The request's signature is valid only for the
+-- actions of its participant.
+DROP PROCEDURE IF EXISTS _trypact_read_skip;
+CREATE PROCEDURE _trypact_read_skip(
+  body LONGTEXT CHARSET utf8mb4, OUT xid TEXT CHARSET utf8mb4, OUT branch_id TEXT CHARSET utf8mb4,
+  OUT action TEXT CHARSET utf8mb4, OUT kind TEXT CHARSET utf8mb4, OUT operation TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
+  SET xid = JSON_VALUE(body, '$.branches[0].xid'),
+    branch_id = JSON_VALUE(body, '$.branches[0].branch_id'),
+    action = JSON_VALUE(body, '$.skip.action'), kind = JSON_VALUE(body, '$.skip.kind'),
+    operation = JSON_VALUE(body, '$.skip.operation');
+  IF (JSON_LENGTH(body, '$.branches') = 1 AND xid <> '' AND branch_id IS NOT NULL
+    AND SUBSTRING_INDEX(action, '.', 1) = participant COLLATE utf8mb4_bin
+    AND (kind IN ('tcc', 'saga') AND operation IN ('try', 'confirm', 'cancel')
+      OR kind IN ('message', 'notice') AND operation = 'deliver')) IS NOT TRUE
+  THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: a skip needs one branch, an action of its participant, a kind and an operation';
+  END IF;
+END;
+
+-- Sets the field "skip" of the answer, or NULL if the row does not exclude the operation yet.
+-- `status`, `reason` and `used_as` describe the row, and are NULL if it is missing.
+DROP PROCEDURE IF EXISTS _trypact_skip_result;
+CREATE PROCEDURE _trypact_skip_result(
+  action TEXT CHARSET utf8mb4, kind TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
+  status TEXT CHARSET utf8mb4, reason TEXT CHARSET utf8mb4, used_as TEXT CHARSET utf8mb4,
+  OUT result TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  IF used_as <> CONCAT(kind, ' ', action) COLLATE utf8mb4_bin THEN
+    SET result = '{"closed": false, "previous_status": null}';
+  -- In REFUSED, the reason is the application's text.
+  ELSEIF status <> 'REFUSED' AND reason LIKE 'skipped: %' THEN
+    SET result =
+      CONCAT('{"closed": true, "previous_status": "', SUBSTRING_INDEX(reason, ' ', -1), '"}');
+  ELSEIF operation <> 'deliver' AND status IN ('CONFIRMED', 'CANCELLED')
+    OR operation = 'try' AND status IN ('TRIED', 'CONFIRM_PENDING', 'CANCEL_PENDING')
+    OR operation = 'confirm' AND status = 'CANCEL_PENDING'
+    OR operation = 'cancel' AND status IN ('REFUSED', 'CONFIRM_PENDING')
+    OR operation = 'deliver' AND status = 'DELIVERED'
+  THEN
+    SET result = CONCAT('{"closed": false, "previous_status": "', status, '"}');
+  END IF;
+END;
+
+-- Sets that field from the committed row, without a lock.
+DROP PROCEDURE IF EXISTS _trypact_inspect_skip;
+CREATE PROCEDURE _trypact_inspect_skip(
+  body LONGTEXT CHARSET utf8mb4, OUT result TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, status, reason, used_as TEXT CHARSET utf8mb4;
+  CALL _trypact_read_skip(body, xid, branch_id, action, kind, operation);
+  SELECT MAX(f.status), MAX(f.reason), MAX(CONCAT(f.kind, ' ', f.action))
+    INTO status, reason, used_as
+    FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id;
+  CALL _trypact_skip_result(action, kind, operation, status, reason, used_as, result);
 END;
 
 -- ---------------------------------------------------------------- calls, answers and results

@@ -53,9 +53,9 @@ export class CompletionTooEarly extends Error {
 /** The operation has ended, so its completion must not be repeated. Nothing was written. */
 export class NotPending extends Error {}
 
-/** The operation already has its result or its refusal. */
+/** The operation already has its result or its refusal, or an operator has skipped it. */
 export class AlreadyCompleted extends NotPending {
-  override message = "trypact: the operation is already complete";
+  override message = "trypact: the operation is already complete, or an operator has skipped it";
 }
 
 /** The branch was cancelled, so the result is no longer needed. */

@@ -82,6 +82,7 @@ interface WireFields {
   tried?: boolean;
   no_cancel?: boolean;
   accepts_exception_details?: boolean;
+  skip?: object;
 }
 
 interface WireCall extends WireFields {
@@ -95,6 +96,8 @@ export class CallRequest {
   readonly call: ArrivedCall;
   readonly participant: string;
   readonly isInspection: boolean;
+  /** Whether this is an Inspect that closes the row of a branch. */
+  readonly isSkip: boolean;
   /** Whether this is a Cancel whose Try has answered OK. */
   readonly wasTried: boolean;
   /** Whether this is the Try of a pivot, or of a step after it. */
@@ -107,6 +110,7 @@ export class CallRequest {
     const { shared_results = [], metadata, payload, ...fields } = parse(body) as WireCall;
     this.#fields = fields;
     this.isInspection = fields.operation === "inspect";
+    this.isSkip = this.isInspection && Boolean(fields.skip);
     this.participant = this.isInspection ? `${fields.participant}` : participantOf(fields.action);
     this.wasTried = fields.tried === true;
     this.hasNoCancel = fields.no_cancel === true;

@@ -51,6 +51,7 @@ export class Execution<C> {
   /** Returns the JSON of the answer, after its commit. */
   async answer(): Promise<string | null> {
     const { fence, request } = this;
+    if (request.isSkip) await this.#skip();
     try {
       const firstRun = (wait: LockWait) => this.#transact({ number: 1, wait });
       const answer = await fence.lockWaits.limit(request.call, firstRun);
@@ -73,6 +74,20 @@ export class Execution<C> {
     const routine = failed ? "trypact_fail" : "trypact_refuse";
     const refuse = (session: Session<C>) => session.call(routine, this.#call, reason);
     return this.fence.transact(this.request.occasion, refuse);
+  }
+
+  /**
+   * Closes the row of a branch without its handler. The Inspect then reads its answer in another
+   * transaction, so that it cannot report a skip whose commit has failed.
+   */
+  async #skip(): Promise<void> {
+    const { fence, request } = this;
+    const skip = (session: Session<C>) => session.call("trypact_skip", request.forRoutines("long"));
+    try {
+      await fence.transact(request.occasion, skip, this.closed);
+    } catch (error) {
+      throw isLockTimeout(error) ? new Locked(undefined, { cause: error }) : error;
+    }
   }
 
   /** Prevents a second run of a handler that has continued in autocommit mode. */

@@ -215,7 +215,8 @@ export class Participant<C> {
     } catch (error) {
       if (error instanceof RetryLater) return retryAfter(error.delayMs, error.message);
       if (error instanceof Locked) {
-        if (error.cause) this.#log(`trypact: a lock wait has failed in ${call.xid}`, error.cause);
+        const place = request.isInspection ? `an inspection of ${request.participant}` : call.xid;
+        if (error.cause) this.#log(`trypact: a lock wait has failed in ${place}`, error.cause);
         return retryAfter(1000 * error.delaySeconds(call.attempt), error.message);
       }
       this.#log(`trypact: ${failureMessage(request)}`, error);

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from tests.sdk.fence.stock import server_of
-from tests.support.routines import OK, SERVERS, Session, body, installed, instant
+from tests.support.routines import OK, SERVERS, Session, body, installed, instant, skip_body
 from tests.support.servers.postgres import PostgresServer
 
 IDLE = "idle_in_transaction_session_timeout"
@@ -36,6 +36,7 @@ CALLS = {
     "late try": (("enter", body("try", not_after=instant(1))), ("5s", "15s")),
     "cancel without try": (("enter", body("cancel")), ("5s", "15s")),
     "confirm without try": (("enter", body("confirm")), ("5s", "15s")),
+    "skip": (("skip", skip_body("confirm", "tried", lock_wait="long")), ("5s", "4s")),
     "refusal": (("refuse", body("try"), "NO"), ("5s", "15s")),
     "failure": (("fail", body("try"), "NO"), ("5s", "15s")),
 }
@@ -102,6 +103,8 @@ def test_routines_leave_the_settings_of_the_session_unchanged(
         session.answer(body("try", "pending"), lambda: ("pending",))
         with session.transaction():
             session.call("complete", "pending", "b", "try", OK)
+        with session.transaction():
+            session.call("skip", skip_body("cancel", "skipped", lock_wait="long"))
 
         assert settings_of(session) == before
 

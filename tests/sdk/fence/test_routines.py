@@ -7,7 +7,7 @@ import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
@@ -47,6 +47,8 @@ from tests.support.routines import (
     installed,
     instant,
     run_client,
+    skip_body,
+    wait_until_blocked,
 )
 from tests.support.servers.mysql import MariaDbServer
 from tests.support.servers.postgres import PostgresServer
@@ -107,6 +109,14 @@ HANDLERS: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "refusal": (Refuse('no "stock"'), ("refuse", 'no "stock"')),
     "failure": (Refuse("unfit", failed=True), ("fail", "unfit")),
 }
+SKIPPED_STATES = [
+    ("TRIED", b"", "skipped: TRY_PENDING"),
+    ("CONFIRMED", b"7", "skipped: TRIED"),
+    ("CONFIRMED", b"7", "skipped: CONFIRM_PENDING"),
+    ("CONFIRMED", b"", "skipped: MISSING"),
+    ("CANCELLED", b"7", "skipped: TRIED"),
+    ("DELIVERED", b"", "skipped: REFUSED"),
+]
 # The status, result and reason of a stored row.
 STATES = [
     None,
@@ -118,12 +128,14 @@ STATES = [
     ("TRIED", encode_result(b"", FUTURE_US), ""),
     ("REFUSED", b"", "running"),
     ("REFUSED", b"failed", "running in 1 ü😀\n\\"),
+    ("REFUSED", b"", "skipped: TRIED"),
+    *SKIPPED_STATES,
 ]
 
 
-def store(session: Session, state: tuple[Any, ...] | None, *xids: str) -> None:
+def store(session: Session, state: tuple[Any, ...] | None, *xids: str, kind: str = "tcc") -> None:
     for xid in xids if state else ():
-        values = "%s, 'b', 'inventory.reserve', 'tcc', %s, %s, %s, 1, 1, 5"
+        values = f"%s, 'b', 'inventory.reserve', '{kind}', %s, %s, %s, 1, 1, 5"
         session.execute(f"INSERT INTO trypact_fence VALUES ({values})", xid, *(state or ()))
     session.commit()
 
@@ -132,7 +144,9 @@ def rows_of(session: Session, xid: str) -> list[tuple[Any, ...]]:
     """Return fence rows, without the reason in a status in which nothing reads it."""
     return [
         row
-        if row[3] in ("TRY_PENDING", "REFUSED") or row[3:6:2] == RUNS_AGAIN
+        if row[3] in ("TRY_PENDING", "REFUSED")
+        or row[3:6:2] == RUNS_AGAIN
+        or row[5].startswith("skipped")
         else row[:5] + row[6:]
         for row in session.rows(xid)
     ]
@@ -241,6 +255,24 @@ def test_finish_writes_as_the_python_fence(session: Session, fence: SqlAlchemyFe
                 break
 
     assert len(outcomes) == 5
+
+
+def test_skip_answers_and_writes_as_the_python_fence(
+    session: Session, fence: SqlAlchemyFence
+) -> None:
+    xids = map(str, itertools.count())
+    for state, operation in itertools.product(STATES, Operation):
+        is_delivery = operation is Operation.DELIVER
+        stored, other_kind = (Kind.MESSAGE, Kind.NOTICE) if is_delivery else (Kind.TCC, Kind.SAGA)
+        for verb, kind in [("reserve", stored), ("Reserve", stored), ("reserve", other_kind)]:
+            one, other, case = next(xids), next(xids), (state, operation, verb, kind)
+            store(session, state, one, other, kind=stored)
+            action = f"inventory.{verb}"
+
+            expected = fence.skip(IncomingCall(one, "b", action, kind, operation))
+
+            assert session.skip(skip_body(operation, other, action, kind)) == expected, case
+            assert rows_of(session, other) == rows_of(session, one), case
 
 
 def test_complete_leaves_no_cancel_to_a_caller_that_undoes_the_try(session: Session) -> None:
@@ -494,8 +526,8 @@ def test_branch_never_succeeds_when_the_handler_has_committed(connect: Connect) 
     for other, operation in itertools.product((session, connect()), ("try", "confirm", "cancel")):
         with pytest.raises(DatabaseError, match="committed early"):
             other.answer(body(operation))
-    assert session.call("complete", "x", "b", "try", OK) is None
-    assert session.answer(body("cancel")) == OK
+    assert session.skip(skip_body("cancel")) == (True, "TRY_PENDING")
+    assert "BRANCH_SKIPPED" in session.answer(body("cancel"))
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm", "cancel", "deliver"])
@@ -532,6 +564,7 @@ def test_routines_raise_when_they_cannot_write(session: Session) -> None:
         *(("enter", body(operation)) for operation in Operation),
         ("refuse", body("try"), "no"),
         ("complete", "x", "b", "try", OK),
+        ("skip", skip_body("confirm")),
     ]:
         # A standby has only such transactions.
         session.execute("SET TRANSACTION READ ONLY")
@@ -643,6 +676,8 @@ def check_rows_and_times(session: Session, text: str) -> None:
     ):
         tried = [row.xid for row in session.inspect(query).rows if row.status.name == "TRIED"]
         assert tried == ["a\\'\""]
+    assert session.skip(skip_body("confirm", "a\\'\"")) == (True, "TRIED")
+    assert "BRANCH_SKIPPED" in session.answer(body("confirm", "a\\'\""))
     for (created_at,) in session.execute("SELECT created_at FROM trypact_fence"):
         assert before_us <= created_at <= now_us()
 
@@ -675,6 +710,7 @@ def test_mysql_routines_do_not_depend_on_settings(
         session.execute("SET innodb_lock_wait_timeout = 5")
         for operation in ("confirm", "try", "try", "confirm"):
             session.answer(body(operation, "y"))
+        assert session.skip(skip_body("confirm", "y")) == (False, "CONFIRMED")
         assert session.call("complete", "y", "b", "try", OK) == "CONFIRMED"
         session.commit()
 
@@ -743,16 +779,6 @@ def set_level(session: Session, level: str) -> Session:
 def is_aborted(error: Exception) -> bool:
     """Whether the database has aborted a transaction because of a concurrent one."""
     return getattr(error, "sqlstate", None) in ("40001", "40P01") or error.args[0] == 1213
-
-
-def wait_until_blocked(observer: Session, call: Future[Any]) -> None:
-    query = (
-        "SELECT 1 FROM pg_locks WHERE NOT granted"
-        if observer.is_postgresql
-        else "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'INSERT INTO trypact%'"
-    )
-    while not observer.execute(query):
-        assert not call.done(), call.result()
 
 
 @pytest.mark.parametrize("level", LEVELS)

@@ -77,6 +77,8 @@ def check_first_call_fails(shop: Service, remedies: dict[str, str]) -> None:
             assert wrong.row(sku) == UNCHANGED, route
         shop.process.wait_for(second)
         assert re.search(remedy, shop.process.output.partition(first)[2]), route
+        if route in WRONG_RUNNERS:
+            assert "skip" not in wrong.call("skip", first), route
 
 
 def check_ended_transaction_fails(shop: Service, *routes: str) -> None:

@@ -221,6 +221,8 @@ def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: st
     service.process.wait_for(f"{sku}.*{remedy}")
     has_committed = name == "wrapped" and not is_postgres(service)
     assert action.row(sku) == (HELD if has_committed else UNCHANGED)
+    if name == "no_commit":
+        assert "skip" not in action.call("skip", sku)
 
 
 @pytest.mark.parametrize("orm", ["prisma", "drizzle", "typeorm", "kysely"])

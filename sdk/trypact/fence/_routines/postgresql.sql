@@ -13,7 +13,8 @@
 --
 --   ROLLBACK; BEGIN; SELECT trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence. If such a
+-- request has the field "skip", first call trypact_skip(body) in a transaction of its own.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
 -- Functions whose names begin with an underscore are internal.
@@ -31,7 +32,7 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
   result bytea NOT NULL,
   -- The reason of a refused Try. In TRY_PENDING: 'no cancel' if no Cancel will follow, or the
   -- refusal of a declined Try after 'refused: ' or 'failed: '. In TRIED: 'runs again' after the
-  -- completion of a Confirm or Cancel as refused.
+  -- completion of a Confirm or Cancel as refused. After a skip: 'skipped: ' and the earlier status.
   reason text NOT NULL,
   -- Microseconds since 1970-01-01T00:00Z.
   created_at bigint NOT NULL,
@@ -64,7 +65,7 @@ BEGIN
   IF c.operation IN ('confirm', 'cancel') THEN
     UPDATE trypact_fence SET status = done, updated_at = _trypact_now()
       WHERE (xid, branch_id, action, kind) = (c.xid, c.branch_id, c.action, c.kind)
-        AND status = 'TRIED';
+        AND status = 'TRIED' AND reason NOT LIKE 'skipped: %';
   END IF;
   IF FOUND THEN
     NULL;
@@ -178,6 +179,8 @@ END $$;
 --   too_early          the handler has not committed yet; roll back, and repeat this later
 --   already_completed  roll back
 --   cancelled          roll back
+--
+-- A skipped branch gets already_completed, because libraries take a new result for a success.
 CREATE OR REPLACE FUNCTION trypact_finish(xid text, branch_id text, operation text, answer text)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
@@ -198,16 +201,41 @@ END $$;
 
 -- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
 -- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
+-- It remains only because a released routine is never removed.
 CREATE OR REPLACE FUNCTION trypact_complete(xid text, branch_id text, operation text, answer text)
 RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
   RETURN _trypact_complete(xid, branch_id, operation, answer, false);
 END $$;
 
+-- Closes the row of an Inspect with the field "skip", after waiting for a running handler. Returns
+-- NULL. trypact_enter reads the answer in the next transaction, so that it is never the answer of a
+-- skip that was rolled back.
+CREATE OR REPLACE FUNCTION trypact_skip(body text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  request jsonb := body;
+  c record := _trypact_call_of(_trypact_skipped_call(request));
+  done text := _trypact_success_status(c.operation);
+  stored trypact_fence;
+BEGIN
+  PERFORM _trypact_set_limits(request);
+  IF _trypact_check_fence(request ->> 'fence_id') IS NOT NULL THEN
+    NULL;
+  ELSIF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, 0, done, '', 'skipped: MISSING')
+  THEN
+    SELECT * INTO STRICT stored FROM trypact_fence
+      WHERE xid = c.xid AND branch_id = c.branch_id FOR UPDATE;
+    IF _trypact_skip_result(stored, request -> 'skip') IS NULL THEN
+      PERFORM _trypact_update(c.xid, c.branch_id, done, NULL, 'skipped: ' || stored.status);
+    END IF;
+  END IF;
+  RETURN _trypact_without_handler(NULL);
+END $$;
+
 -- Fails as a missing routine does, if a library needs a later version of this script.
 CREATE OR REPLACE FUNCTION trypact_require(version text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  IF version::integer > 3 THEN
+  IF version::integer > 4 THEN
     RAISE undefined_function USING MESSAGE = 'trypact: the routines are outdated';
   END IF;
   RETURN NULL;
@@ -238,6 +266,7 @@ BEGIN
     WHERE f.xid = _trypact_complete.xid AND f.branch_id = _trypact_complete.branch_id FOR UPDATE;
   IF stored.status = 'TRY_PENDING' AND stored.reason ~ '^(refused|failed): '
     OR stored.status = 'TRIED' AND stored.reason = 'runs again' AND operation <> 'try'
+    OR _trypact_status_before_skip(stored) IS NOT NULL
   THEN
     RETURN 'REFUSED';
   ELSIF stored.status IS DISTINCT FROM pending THEN
@@ -287,6 +316,13 @@ BEGIN
   RETURN CASE
     WHEN (stored.action, stored.kind) <> (action, kind) THEN _trypact_refusal(
       'KEY_IN_USE' || refused || 'exists as ' || stored.kind || ' ' || stored.action, false)
+    -- A Try keeps its result if only its Confirm was skipped. A coordinator with a restored journal
+    -- repeats that Try, and a refusal would cancel a confirmed transaction.
+    WHEN operation = 'try' AND stored.status = 'CONFIRMED'
+      AND _trypact_status_before_skip(stored) IN ('TRIED', 'CONFIRM_PENDING')
+      THEN _trypact_success(stored.result)
+    WHEN _trypact_status_before_skip(stored) IS NOT NULL
+      THEN _trypact_refusal('BRANCH_SKIPPED' || refused || 'was skipped by an operator', false)
     WHEN operation = 'try' AND stored.status = 'TRY_PENDING'
       AND stored.reason ~ '^(refused|failed): ' THEN _trypact_refusal(
         substr(stored.reason, strpos(stored.reason, ' ') + 1), stored.reason LIKE 'failed%')
@@ -544,6 +580,8 @@ DECLARE
   last_xid text;
   next_cursor text;
   listed json;
+  skip_result text;
+  answer text;
   -- NULL except for cleanup. A signed call can be replayed for five minutes.
   expired_us bigint := CASE WHEN request -> 'cleanup' IS NOT NULL THEN
     greatest(now_us - 1000 * greatest((request #>> '{cleanup,retention_ms}')::bigint, 300000), 0)
@@ -578,10 +616,18 @@ BEGIN
           AND (expired_us IS NULL OR greatest(updated_at, not_after) <= expired_us)
         ORDER BY xid, branch_id LIMIT 1000)
     ) page;
+  IF request ->> 'skip' IS NOT NULL THEN
+    PERFORM _trypact_skipped_call(request);
+    SELECT _trypact_skip_result(f, request -> 'skip') INTO skip_result FROM trypact_fence f
+      WHERE xid = request #>> '{branches,0,xid}'
+        AND branch_id = request #>> '{branches,0,branch_id}';
+  END IF;
   -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
-  RETURN json_strip_nulls(json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
+  answer := json_strip_nulls(json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
     (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = ''),
     'next_cursor', coalesce(next_cursor, ''), 'expired_until_us', expired_us));
+  -- Appended last, because its null must stay.
+  RETURN left(answer, -1) || coalesce(',"skip":' || skip_result, '') || '}';
 END $$;
 
 -- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
@@ -601,6 +647,54 @@ BEGIN
       VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
       ON CONFLICT (xid, branch_id) DO UPDATE SET updated_at = greatest(f.updated_at, before_us);
   END IF;
+END $$;
+
+-- ---------------------------------------------------------------- skips
+
+-- Returns the fields of the call that a skip excludes. The request's signature is valid only for
+-- the actions of its participant.
+CREATE OR REPLACE FUNCTION _trypact_skipped_call(request jsonb) RETURNS jsonb
+LANGUAGE plpgsql AS $$
+DECLARE
+  kind text := request #>> '{skip,kind}';
+  operation text := request #>> '{skip,operation}';
+BEGIN
+  IF jsonb_array_length(request -> 'branches') = 1 AND request #>> '{branches,0,xid}' <> ''
+    AND split_part(request #>> '{skip,action}', '.', 1) = request ->> 'participant'
+    AND (kind IN ('tcc', 'saga') AND operation IN ('try', 'confirm', 'cancel')
+      OR kind IN ('message', 'notice') AND operation = 'deliver')
+  THEN
+    RETURN (request -> 'skip') || (request #> '{branches,0}');
+  END IF;
+  RAISE 'trypact: a skip needs one branch, an action of its participant, a kind and an operation';
+END $$;
+
+-- Returns the field "skip" of the answer, or NULL if the row does not exclude the operation yet.
+CREATE OR REPLACE FUNCTION _trypact_skip_result(stored record, skip jsonb) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  operation text := skip ->> 'operation';
+  previous text := _trypact_status_before_skip(stored);
+BEGIN
+  RETURN CASE
+    WHEN (stored.action, stored.kind) <> (skip ->> 'action', skip ->> 'kind')
+      THEN json_build_object('closed', false, 'previous_status', NULL)
+    WHEN previous IS NOT NULL THEN json_build_object('closed', true, 'previous_status', previous)
+    WHEN operation <> 'deliver' AND stored.status IN ('CONFIRMED', 'CANCELLED')
+      OR operation = 'try' AND stored.status IN ('TRIED', 'CONFIRM_PENDING', 'CANCEL_PENDING')
+      OR operation = 'confirm' AND stored.status = 'CANCEL_PENDING'
+      OR operation = 'cancel' AND stored.status IN ('REFUSED', 'CONFIRM_PENDING')
+      OR operation = 'deliver' AND stored.status = 'DELIVERED'
+      THEN json_build_object('closed', false, 'previous_status', stored.status)
+  END;
+END $$;
+
+-- Returns NULL unless a skip has closed the row. In REFUSED, the reason is the application's text.
+CREATE OR REPLACE FUNCTION _trypact_status_before_skip(stored record) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN CASE WHEN stored.status <> 'REFUSED'
+    THEN substring(stored.reason FROM '^skipped: (.*)') END;
 END $$;
 
 -- ---------------------------------------------------------------- calls, answers and results
@@ -722,7 +816,7 @@ DECLARE
 BEGIN
   FOREACH routine IN ARRAY
     ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish',
-      'complete']
+      'complete', 'skip']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);

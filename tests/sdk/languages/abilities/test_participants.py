@@ -25,6 +25,7 @@ from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants,
 from tests.sdk.languages.abilities.table import read_table
 from tests.sdk.languages.values import cases_for_handlers, check_values
 from tests.support import cli
+from tests.support.call_sequences import StockAction
 from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
@@ -33,6 +34,7 @@ from tests.support.language_services import (
     install_fence,
 )
 from tests.support.repository import ROOT
+from tests.support.routines import skip_body
 from tests.support.servers.process import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -584,6 +586,36 @@ async def test_exception_of_a_library_is_shown_at_the_line_of_the_handler(
         assert exception["type"] in received
         assert source.name not in received
         assert "private" not in received + as_json
+
+
+@ability("a skip closes the fence row without its handler", on_mysql=True)
+async def test_skipped_branch_rejects_its_completion_and_late_calls(
+    library: Participants, client: trypact.Client
+) -> None:
+    xid = new_xid()
+    branch = tcc(WORK, work(on="confirm", then="pend"))
+    await client.execute("scenario", [branch], xid=xid, wait_until="decided")
+    await until(lambda: library.effects(xid) == CONFIRMED)
+    row = f"SELECT status, reason FROM trypact_fence WHERE xid = '{xid}' AND branch_id = 'work'"
+    action = StockAction(library.target, WORK, library.url)
+    if library.column in TOOLS:
+        key = {"xid": xid, "branch_id": "work"}
+        hurried = skip_body("confirm", action=WORK, branches=[key], timeout_ms=1000)
+        with connect(library.url) as locking:
+            locking("BEGIN")
+            locking(f"{row} FOR UPDATE")
+            assert "needs a lock" in action.post(hurried)["retry"]
+
+    skip = ("tx", "skip-branch", xid, "work", "--reason", "test")
+    skipped = await cli.run(*skip, server=library.fronts.grpc)
+
+    assert skipped.code == 0, vars(skipped)
+    completed = library.control("complete", xid=xid, operation="confirm")
+    assert ("AlreadyCompleted" if library.column in TOOLS else "Skipped") in completed
+    if library.column != GRPC:
+        assert "BRANCH_SKIPPED" in action.send("confirm", xid, work(), branch_id="work")["refused"]
+    assert list(library.query(row)) == [("CONFIRMED", "skipped: CONFIRM_PENDING")]
+    assert library.effects(await closed(client, xid)) == CONFIRMED
 
 
 @ability("missing or outdated SQL routines are reported with their remedy", on_mysql=True)

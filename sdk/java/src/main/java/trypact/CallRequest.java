@@ -61,6 +61,11 @@ final class CallRequest {
     return is(Operation.TRY) && !field("no_cancel").asBoolean();
   }
 
+  /** Whether the request is an Inspect that closes the row of a branch. */
+  boolean isSkip() {
+    return is(Operation.INSPECT) && fields.hasNonNull("skip");
+  }
+
   /** Returns the participant that the request calls or inspects. */
   String participant() {
     return is(Operation.INSPECT) ? text("participant") : Actions.participantOf(text("action"));
@@ -90,7 +95,7 @@ final class CallRequest {
     return readByRoutines().toString();
   }
 
-  /** Returns the argument of `trypact_enter`, which selects the limit for lock waits. */
+  /** Returns the argument of `trypact_enter` or `trypact_skip`, with the limit for lock waits. */
   String forEntering(LockWaits.Wait wait) {
     return readByRoutines().put("lock_wait", wait.wireName).toString();
   }

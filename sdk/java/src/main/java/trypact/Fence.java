@@ -1,6 +1,7 @@
 package trypact;
 
 import java.util.concurrent.atomic.AtomicReference;
+import trypact.internal.Failures;
 import trypact.internal.Routines;
 
 /** Runs the application's transactions, and checks that they keep their contract. */
@@ -46,6 +47,19 @@ final class Fence {
       throw new IllegalStateException(SWALLOWED);
     }
     return success.get().text;
+  }
+
+  /**
+   * Closes the row of a branch without its handler. The Inspect then reads its answer in another
+   * transaction, so that it cannot report a skip whose commit has failed.
+   */
+  void skip(CallRequest request) throws Exception {
+    String argument = request.forEntering(LockWaits.Wait.LONG);
+    try {
+      transact(request.envelope(), db -> Routines.call(db, "skip", argument));
+    } catch (Exception error) {
+      throw Failures.isLockTimeout(error) ? new LockWaits.Locked(1) : error;
+    }
   }
 
   /** Throws unless the work gets an open transaction, and its exception is passed on. */

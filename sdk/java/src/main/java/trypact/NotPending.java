@@ -6,10 +6,10 @@ public abstract class NotPending extends RuntimeException {
     super(message);
   }
 
-  /** The operation already has its result or its refusal. */
+  /** The operation already has its result or its refusal, or an operator has skipped it. */
   public static final class AlreadyCompleted extends NotPending {
     AlreadyCompleted(Key key) {
-      super(key + " is already complete");
+      super(key + " is already complete, or an operator has skipped it");
     }
   }
 

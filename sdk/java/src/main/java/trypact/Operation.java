@@ -9,7 +9,7 @@ public enum Operation {
   CONFIRM,
   CANCEL,
   DELIVER,
-  /** Reads or cleans the fence. It runs no handler, so only {@link Transactions} receives it. */
+  /** Reads, cleans or skips fence rows without a handler. Only {@link Transactions} gets it. */
   INSPECT;
 
   /** Returns the name in the protocol and in JSON, which is in lower case. */

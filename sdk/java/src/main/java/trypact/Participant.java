@@ -425,6 +425,9 @@ public final class Participant {
       Fence fence = fenceOf(call.database());
       try {
         fence.checkRollback(call);
+        if (request.isSkip()) {
+          fence.skip(request);
+        }
         String answer = fence.lockWaits.limit(request, wait -> transact(fence, call, route, wait));
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
