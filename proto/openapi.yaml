@@ -485,7 +485,8 @@ components:
       name: until
       in: query
       description: >-
-        By default, the request waits until a Confirm is settled or stuck, or a Cancel is decided.
+        By default, the request waits until a Confirm is settled or a Cancel is decided.
+        A stuck branch ends a wait for settlement early, with the status 202.
       schema: {type: string, enum: [begun, decided, settled]}
     prefer:
       name: Prefer

@@ -7,7 +7,7 @@ import httpx
 import pytest
 import trypact
 from trypact.v1 import admin_pb2, transaction_pb2
-from trypact_coordinator.server.http_api.exchange import STUCK_SECONDS
+from trypact_coordinator.runtime.transactions.wait_conditions import STUCK_WAIT_SECONDS
 
 from tests.support.harness import POLICY, SAGA, Harness, branch, run_harness
 from tests.support.http_api import ORDER, RESERVE, serve_http
@@ -54,7 +54,7 @@ async def test_wait_continues_when_a_stuck_pivot_leaves_the_transaction_undecide
     assert (await executing).state == transaction_pb2.TRANSACTION_STATE_CONFIRMED
 
 
-async def test_stuck_confirm_has_the_status_200_even_if_the_request_is_forwarded() -> None:
+async def test_stuck_confirm_has_the_status_202_even_if_the_request_is_forwarded() -> None:
     store = SharedStore()
     async with (
         run_harness(store) as first,
@@ -66,11 +66,11 @@ async def test_stuck_confirm_has_the_status_200_even_if_the_request_is_forwarded
         first.participant.on("reserve", "Confirm", refuses("gone"))
         await one.put("y/branches/reserve", json=RESERVE)
         for http in (one, other):
-            for response in (
-                await http.put("x", json=ORDER, headers=PATIENT),
-                await http.post("y/commit", json={"branches": ["reserve"]}, headers=PATIENT),
+            for response in await asyncio.gather(
+                http.put("x", json=ORDER, headers=PATIENT),
+                http.post("y/commit", json={"branches": ["reserve"]}, headers=PATIENT),
             ):
-                assert (response.status_code, response.json()["state"]) == (200, "confirming")
+                assert (response.status_code, response.json()["state"]) == (202, "confirming")
 
 
 async def test_request_for_settlement_gets_202_after_a_pause_when_a_branch_is_stuck(
@@ -84,4 +84,4 @@ async def test_request_for_settlement_gets_202_after_a_pause_when_a_branch_is_st
         response = await http.post("x/rollback?until=settled", headers=PATIENT)
 
     assert (response.status_code, response.json()["state"]) == (202, "cancelling")
-    assert time.monotonic() - started_at > STUCK_SECONDS / 2
+    assert time.monotonic() - started_at > STUCK_WAIT_SECONDS / 2

@@ -23,6 +23,9 @@ from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.transactions.active_transaction import Condition
 
+# The delay of the answer about a stuck transaction, for requests that callers repeat in a loop.
+STUCK_WAIT_SECONDS = 1
+
 
 class WaitUntil(Enum):
     """Progress of a transaction that a caller can wait for."""

@@ -15,6 +15,7 @@ from trypact_coordinator.core.errors import (
     UnknownTransaction,
     XidConflict,
 )
+from trypact_coordinator.runtime.transactions.wait_conditions import STUCK_WAIT_SECONDS
 from trypact_coordinator.server.forwarding import OVER_HTTP
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.http_api import responses
@@ -24,8 +25,6 @@ from trypact_coordinator.server.http_api.responses import Problem, Response
 # Together they are below 30 s, the shortest of the usual timeouts of proxies.
 WAIT_SECONDS = 20
 STATE_SECONDS = 8
-# The status 202 of a stuck transaction follows so late, because clients repeat the request at once.
-STUCK_SECONDS = 1
 # The name of a transaction that a branch without `begin` starts. It does not depend on the branch,
 # so that concurrent requests start the same transaction.
 IMPLICIT_NAME = "interactive"
@@ -140,7 +139,7 @@ class Exchange:
     async def rollback(self, request: Any) -> Response:
         """Decide Cancel, even for an unknown xid, so that a delayed branch cannot start it."""
         try:
-            outcome, is_final = await self._outcome("Rollback", request)
+            outcome = await self._outcome("Rollback", request)
         except Problem as problem:
             if problem.code == AlreadyConfirmed.reason:
                 problem.status = 409
@@ -148,8 +147,8 @@ class Exchange:
                 raise
             cancel = initiator_pb2.GetDecisionRequest(xid=request.xid, cancel_if_unknown=True)
             await self._call_in_time("GetDecision", cancel)
-            outcome, is_final = await self._outcome("Rollback", request)
-        return responses.transaction(outcome, 200 if is_final else 202)
+            outcome = await self._outcome("Rollback", request)
+        return responses.transaction(outcome, 200 if self._is_final(outcome) else 202)
 
     async def get(self, request: Any) -> Response:
         """Return the state of a transaction."""
@@ -220,10 +219,10 @@ class Exchange:
 
     async def _confirm(self, name: str, request: Any, xid: str) -> Response:
         try:
-            outcome, is_final = await self._outcome(name, request)
+            outcome = await self._outcome(name, request)
         except Problem as problem:
             raise await self._explained(problem, xid) from None
-        if not is_final:
+        if not self._is_final(outcome):
             return responses.transaction(outcome, 202)
         if outcome.decision == transaction_pb2.DECISION_CANCEL:
             raise responses.cancellation(outcome)
@@ -238,8 +237,8 @@ class Exchange:
         is_decided = outcome.decision != transaction_pb2.DECISION_UNDECIDED
         return is_decided and self._until != initiator_pb2.WAIT_UNTIL_SETTLED
 
-    async def _outcome(self, name: str, request: Any) -> tuple[Any, bool]:
-        """Return the transaction at the end of the wait, and whether the response is final."""
+    async def _outcome(self, name: str, request: Any) -> Any:
+        """Return the transaction when the request is complete, or at the end of its wait."""
         request.wait_until = self._until
         try:
             async with asyncio.timeout(self._wait_seconds()):
@@ -247,15 +246,10 @@ class Exchange:
         except TimeoutError:
             # Not Get, which would also return a transaction with other content.
             request.wait_until = initiator_pb2.WAIT_UNTIL_BEGUN
-            outcome = (await self._follow_up(name, request)).outcome
-        else:
-            if self._until == initiator_pb2.WAIT_UNTIL_UNSPECIFIED:
-                # Even if a Confirm is stuck. After the status 202, a library would repeat the
-                # request until its deadline, and then report an unknown outcome.
-                return outcome, True
-            if self._until == initiator_pb2.WAIT_UNTIL_SETTLED and outcome.state not in _SETTLED:
-                await asyncio.sleep(STUCK_SECONDS)
-        return outcome, self._is_final(outcome)
+            return (await self._follow_up(name, request)).outcome
+        if self._until != initiator_pb2.WAIT_UNTIL_BEGUN and not self._is_final(outcome):
+            await asyncio.sleep(STUCK_WAIT_SECONDS)
+        return outcome
 
     async def _explained(self, problem: Problem, xid: str) -> Problem:
         """Replace ALREADY_CANCELLED by the cause, so that a repetition gets the same error."""

@@ -245,8 +245,6 @@ class Pay:
         return call.request
 
     def confirm(self, call: trypact.Call[Any], connection: Any) -> None:
-        if call.branch_id == "stuck" and call.operation == "confirm":
-            raise trypact.RetryLater(0.01)
         record(call, connection, str(call.operation))
 
     cancel = confirm

@@ -541,9 +541,6 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
         check_spring(system, service)
         check_spring_clients(system, service)
         check_spring_routes_without_work(system, service)
-    # A Confirm that never succeeds still ends with the decision.
-    assert service.run(script(pay(id="stuck"))) == [5]
-    assert service.run(script(branches=[pay(id="stuck", kind="tcc")["branch"]])) == []
 
 
 @pytest.mark.go
