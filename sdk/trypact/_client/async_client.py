@@ -269,7 +269,7 @@ class Client(RedirectableClient):
         """Wait until a transaction is settled, or "decided", and return its outcome.
 
         A cancelled transaction is returned, not raised. A decided transaction is returned with
-        `settled` false as soon as a tcc or saga branch is stuck, so pause before you call again.
+        `settled` false after one second if a tcc or saga branch is stuck.
         The same happens after `request_timeout` seconds (the client's if not given), when an
         undecided transaction raises OutcomeUnknown. Raises UnknownTransaction.
         """

@@ -269,17 +269,20 @@ class RpcClient:
     ) -> RpcSteps[Outcome]:
         """Send a request that may decide a transaction, and return its outcome.
 
-        After a timeout, a decided transaction is returned although it is not settled. Raises
-        OutcomeUnknown unless the coordinator has certainly rejected the request, or a new xid was
-        never sent.
+        After a timeout, or if a branch is stuck, a decided transaction is returned although it is
+        not settled. Raises OutcomeUnknown unless the coordinator has certainly rejected the
+        request, or a new xid was never sent.
         """
         started_at = self.clock()
         reply = yield from self._send(rpc, request, request_timeout)
         if not isinstance(reply, RpcFailure):
             try:
-                return outcome_of(reply.outcome)
+                answer = outcome_of(reply.outcome)
             except errors.CoordinatorFault as unreadable:
                 raise errors.OutcomeUnknown(xid, _describe(unreadable)) from unreadable
+            if not answer.settled and _waits_for_settlement(request, answer):
+                logger.warning("%s", describe_progress(answer, self._elapsed(started_at)))
+            return answer
         is_new = isinstance(request, initiator_pb2.ExecuteRequest) and request.xid_is_new
         elapsed = self._elapsed(started_at)
         error = yield from self._transaction_error(
@@ -445,6 +448,13 @@ def retry_wait(
             failures, random, BACKOFF_CAP_S
         )
     return None
+
+
+def _waits_for_settlement(request: Message, outcome: Outcome) -> bool:
+    until = getattr(request, "wait_until", None)
+    if until == initiator_pb2.WAIT_UNTIL_UNSPECIFIED:
+        return outcome.confirmed
+    return until == initiator_pb2.WAIT_UNTIL_SETTLED
 
 
 def _backoff(attempt: int, random: float, cap_s: float) -> float:

@@ -20,7 +20,9 @@ pytestmark = pytest.mark.long
 PATIENT = {"prefer": "wait=300"}
 
 
-async def test_client_gets_the_decision_when_a_branch_is_stuck(harness: Harness) -> None:
+async def test_client_gets_the_decision_when_a_branch_is_stuck(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
     harness.participant.on("reserve", "Confirm", retries(0))
     harness.participant.on("reserve", "Cancel", refuses("gone"))
     harness.participant.on("refused", "Try", refuses("sold out"))
@@ -33,12 +35,15 @@ async def test_client_gets_the_decision_when_a_branch_is_stuck(harness: Harness)
         outcomes = [await client.execute("order", [reserve], xid="x") for _ in range(2)]
         async with client.transaction("order", xid="y") as tx:
             await tx.try_("inventory.reserve")
+        started_at = time.monotonic()
         outcomes.append(await client.wait("y"))
+        assert time.monotonic() - started_at > STUCK_WAIT_SECONDS / 2
         with pytest.raises(trypact.TransactionCancelled) as cancelled:
             await client.execute("order", [reserve, refused], wait_until="settled")
 
     assert [(each.confirmed, each.settled) for each in outcomes] == [(True, False)] * 3
     assert cancelled.value.outcome.state is trypact.State.CANCELLING
+    assert caplog.text.count("but not settled") == 5
 
 
 async def test_wait_continues_when_a_stuck_pivot_leaves_the_transaction_undecided(

@@ -4,6 +4,7 @@ Methods with an argument `rights` raise NotAllowed if the caller lacks a right t
 or to something that the request names.
 """
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -57,6 +58,7 @@ from trypact_coordinator.runtime.participants.registry_exchange import RegistryE
 from trypact_coordinator.runtime.transactions.driver import Driver
 from trypact_coordinator.runtime.transactions.wait_conditions import (
     CONDITION_FOR,
+    STUCK_WAIT_SECONDS,
     WaitUntil,
     decision_status,
     exists,
@@ -298,10 +300,18 @@ class Initiators:
         return loaded
 
     async def wait(self, xid: str, until: WaitUntil, rights: Rights = UNRESTRICTED) -> Transaction:
-        """Return the transaction when it is decided or settled. Raises UnknownTransaction."""
+        """Return a transaction when it is decided, settled or stuck. Raises UnknownTransaction."""
         check_xid(xid)
         await self._authorize(xid, rights)
-        return await self._driver.wait(xid, CONDITION_FOR[until])
+        tx = await self._driver.wait(xid, CONDITION_FOR[until])
+        needs_settlement = until is WaitUntil.SETTLED or (
+            until is WaitUntil.OUTCOME and tx.decision is Decision.CONFIRM
+        )
+        if needs_settlement and not tx.settled:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STUCK_WAIT_SECONDS):
+                    return await self._driver.wait(xid, lambda tx: tx.settled)
+        return tx
 
     async def decision(
         self, xid: str, cancel_if_unknown: bool, rights: Rights = UNRESTRICTED
