@@ -21,7 +21,7 @@ from tests.bench.results import Load
 from tests.support.repository import ROOT
 from tests.support.servers.mysql import MariaDbServer, MySqlServer, Server
 from tests.support.servers.postgres import PostgresServer
-from tests.support.servers.process import ServerProcess, start_coordinator
+from tests.support.servers.process import MAY_BECOME_STUCK, ServerProcess, start_coordinator
 
 JOURNALS = ("sqlite", "postgresql")
 # Durability settings of PostgreSQL.
@@ -114,7 +114,7 @@ class Processes:
     ) -> Iterator[tuple[ServerProcess, str]]:
         """Run a coordinator with registered no-op participants, which send no heartbeats."""
         known = ("--heartbeat-timeout", "24h", *arguments)
-        process, address = start_coordinator(journal, arguments=known)
+        process, address = start_coordinator(journal, environment=MAY_BECOME_STUCK, arguments=known)
         try:
             register(address, self.participant("noop_participant")[1])
             yield process, address

@@ -26,14 +26,12 @@ from tests.support.cli import Result, run, run_process
 from tests.support.repository import ROOT
 from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import free_address, start_coordinator
-from tests.support.waiting import SECONDS_MAX, until
+from tests.support.waiting import SECONDS_MAX, until, until_settled
 
 PAGE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text()
 SETTINGS = {
     "TRYPACT_HEARTBEAT_INTERVAL": "200ms",
     "TRYPACT_LEASE": "2s",
-    # A deferred Confirm must not become stuck, because it would then wait for a minute.
-    "TRYPACT_ATTEMPTS_UNTIL_STUCK": "1000",
 }
 Moved = trypact.Call[dict[str, int]]
 
@@ -326,7 +324,7 @@ async def test_new_fence_gets_no_call_until_it_is_accepted_and_never_a_replay(si
     assert "and correct this error" in (await site.cli("trypact tx explain new")).out
     assert site.bank.account == (990, 0)
     assert (await site.cli(f"{accept} moved")).code == 0
-    await site.client.wait("new")
+    await until_settled(site.client, "new")
     assert ((await site.cli(apply)).code, site.bank.account) == (6, (980, 0))
     assert f"{new} replaces {old}" in (await site.cli("trypact audit list -o json")).out
 
@@ -386,7 +384,7 @@ async def test_cancel_of_a_lost_try_is_stuck_until_it_is_replayed(site: Site) ->
     await until(site.stuck)
     assert "there is no Try to cancel" in (await site.cli("trypact tx show x -o json")).out
     assert (await site.cli(blocks("Restore a participant")[1])).code == 0
-    assert (await site.client.wait("x")).state is trypact.State.CANCELLED
+    assert (await until_settled(site.client, "x")).state is trypact.State.CANCELLED
     assert site.bank.account == (1000, 0)
 
 
@@ -633,8 +631,8 @@ async def test_runbook_keeps_the_money_when_the_coordinator_dies_with_the_primar
 
         await asyncio.to_thread(site.process.wait_for, "stopped together with a primary")
         for xid in ("confirmed", "committed"):
-            assert (await site.client.wait(xid)).state is trypact.State.CONFIRMED
-        assert (await site.client.wait("cancelled")).state is trypact.State.CANCELLED
+            assert (await until_settled(site.client, xid)).state is trypact.State.CONFIRMED
+        assert (await until_settled(site.client, "cancelled")).state is trypact.State.CANCELLED
         await site.transfer("repeated", 8)
         await site.written()
         assert "The alert for lost history ends." in (await site.cli(apply)).err
@@ -662,7 +660,7 @@ async def test_coordinator_recovers_from_a_restore_that_was_not_marked(site: Sit
     await site.start()
 
     await asyncio.to_thread(site.process.wait_for, "journal has lost history; older")
-    assert (await site.client.wait("17")).state is trypact.State.CONFIRMED
+    assert (await until_settled(site.client, "17")).state is trypact.State.CONFIRMED
     assert site.bank.account == (970, 0)
 
 

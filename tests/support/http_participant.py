@@ -19,7 +19,7 @@ from trypact_coordinator.settings import load_settings
 
 from tests.support.cli import Result, run
 from tests.support.servers.process import free_address, free_port
-from tests.support.waiting import SECONDS_MAX, last_for, until
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS, SECONDS_MAX, last_for, until
 
 USE = [trypact.tcc("limits.use", {"cents": 500})]
 Respond = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -171,6 +171,7 @@ async def deployed(
         "admin_socket": "off",
         "shutdown_grace_ms": "1ms",
         "backoff_base_ms": "10ms",
+        "attempts_until_stuck": NEVER_STUCK_ATTEMPTS,
         "pending_poll_interval_ms": "10ms",
         "heartbeat_interval_ms": "100ms",
         "heartbeat_timeout_ms": "200ms",

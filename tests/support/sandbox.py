@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tests.support.pages import Block, files
 from tests.support.servers.process import BIN, MINIMAL_ENVIRONMENT, ServerProcess, free_address
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS
 
 # The coordinator's address in the pages. The tests use a free port instead.
 SHOWN = "127.0.0.1:7000"
@@ -42,6 +43,7 @@ class Sandbox:
     def start_coordinator(self) -> ServerProcess:
         """Run `trypact dev`, on the same address each time."""
         command = f"trypact dev --listen {self.address} --http-listen off --console-listen off"
+        command += f" --attempts-until-stuck {NEVER_STUCK_ATTEMPTS}"
         return self.terminal(command, r"listening on \S+")
 
     def run(self, line: str) -> str:

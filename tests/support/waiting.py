@@ -6,13 +6,16 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 _FoundT = TypeVar("_FoundT")
 
 # Every time limit that is not the subject of its test. It only ends a test that has already failed,
 # so a shorter limit saves no time, and expires by chance on a busy machine.
 SECONDS_MAX = 30.0
+# The setting `attempts-until-stuck` unless a test needs a stuck branch. A stuck branch ends a wait
+# for settlement, and the number of calls that fail during an outage depends on the machine's load.
+NEVER_STUCK_ATTEMPTS = 1000
 
 
 def wait_until(
@@ -58,3 +61,12 @@ async def last_for(seconds: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await asyncio.Event().wait()
+
+
+async def until_settled(client: Any, xid: str, *, seconds_max: float = SECONDS_MAX) -> Any:
+    """Return the settled outcome of a transaction, even if a branch is stuck meanwhile."""
+    async with asyncio.timeout(seconds_max):
+        while True:
+            outcome = await client.wait(xid)
+            if outcome.settled:
+                return outcome

@@ -19,11 +19,12 @@ from trypact_coordinator.core.transaction import Branch
 from trypact_coordinator.settings import Settings
 
 from tests.support.servers.process import free_address
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS, SECONDS_MAX
 
 FAST = {
     "backoff_base_ms": 10,
     "backoff_cap_ms": 50,
+    "attempts_until_stuck": NEVER_STUCK_ATTEMPTS,
     "shutdown_grace_ms": 1,
     "pending_poll_interval_ms": 20,
 }

@@ -21,7 +21,7 @@ from tests.bench.transfer.loads import MONEY
 from tests.bench.transfer.system import READY, Bank, Deployment, cpu_per_transaction
 from tests.support.routines import Session
 from tests.support.servers.programs import find
-from tests.support.waiting import SECONDS_MAX, until
+from tests.support.waiting import SECONDS_MAX, until_settled
 
 
 def basket(plan: Plan) -> Iterator[Step]:
@@ -127,11 +127,6 @@ async def _order(client: trypact.Client, stock: Bank, verb: str, items: list[int
             raise
         return
     assert items[0] not in SOLD_OUT, f"{outcome.xid} has bought a sold-out item"
-
-    async def is_settled() -> bool:
-        # The wait ends at once while a Confirm is stuck.
-        return (await client.wait(outcome.xid)).settled
-
     if not outcome.settled:
-        await until(is_settled, seconds_max=4 * SECONDS_MAX, period_s=0.1)
+        await until_settled(client, outcome.xid, seconds_max=4 * SECONDS_MAX)
     stock.moved.subtract(items)

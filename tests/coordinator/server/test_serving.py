@@ -10,6 +10,7 @@ import pytest
 import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from msgspec.structs import replace
 from trypact._protocol.ids import uuid7
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.core.errors import CannotListen, InvariantViolated, NotLoopback, Overloaded
@@ -31,6 +32,7 @@ from tests.support.harness import (
     run_harness,
 )
 from tests.support.scripted_participant import ScriptedParticipant, hangs
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS
 
 SERVING, NOT_SERVING = 1, 2
 # HTTP/2 setting (RFC 9113, 6.5.2): the receive window of a new stream.
@@ -171,7 +173,8 @@ async def test_in_flight_transactions_resume_after_restart() -> None:
             await harness.execute(branch(), wait_until=2, timeout_ms=60_000)
             await participant.called("b", "Confirm")
         participant.on("b", "Confirm")
-        async with run_harness(journal.store) as harness:
+        policy = replace(POLICY, attempts_until_stuck=NEVER_STUCK_ATTEMPTS)
+        async with run_harness(journal.store, policy=policy) as harness:
             await harness.register(participant.endpoint)
             waited = await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
 

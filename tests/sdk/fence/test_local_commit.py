@@ -325,6 +325,9 @@ async def test_slow_commit_survives_the_deadline_an_operator_and_a_restart(
 
 @on(["sqlite"])
 async def test_local_commit_returns_when_a_confirm_is_stuck(orders: Orders, world: World) -> None:
+    await world.stop()
+    world.settings["attempts_until_stuck"] = 8
+    await world.start()
     with world.bank.engine.begin() as connection:
         connection.exec_driver_sql(
             "CREATE TRIGGER bug BEFORE UPDATE ON account WHEN new.frozen = 0 "

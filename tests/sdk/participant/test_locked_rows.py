@@ -99,7 +99,7 @@ class LockableAccounts:
 
     @contextlib.asynccontextmanager
     async def served(self, folder: Path, front: str) -> AsyncIterator[None]:
-        coordinator = deployed(folder, heartbeat_timeout_ms="60s", stuck_retry_interval_ms="1s")
+        coordinator = deployed(folder, heartbeat_timeout_ms="60s", backoff_cap_ms="1s")
         try:
             async with coordinator as self.site, serving(self.site, self.participant, front):
                 yield

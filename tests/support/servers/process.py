@@ -21,7 +21,7 @@ from itertools import cycle, islice
 from pathlib import Path
 
 from tests.support import process_output
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS, SECONDS_MAX
 
 BIN = Path(sys.executable).parent
 # PYTHONPATH passes the `sitecustomize` of `make test-all` or `make test-jitter` on.
@@ -29,6 +29,8 @@ MINIMAL_ENVIRONMENT = {
     "PATH": f"{BIN}:/usr/bin:/bin",
     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
 }
+# Restores the product's default in the environment of `start_coordinator`.
+MAY_BECOME_STUCK = {"TRYPACT_ATTEMPTS_UNTIL_STUCK": "8"}
 _STARTS_MAX = 5
 _AMPLE_BYTES = 8 * 1024**3
 # Below the ports of the shop's demo and those that the kernel assigns.
@@ -183,7 +185,8 @@ def start_coordinator(
     command = [BIN / "trypact", "serve", "--listen", listen, "--journal", journal, *arguments]
     # Participants that are killed listen on Unix sockets, which no other process can take.
     endpoints = {"TRYPACT_PARTICIPANT_ENDPOINTS": "0.0.0.0/0,::/0,unix:*"}
-    process = ServerProcess(command, {**endpoints, **(environment or {})})
+    never_stuck = {"TRYPACT_ATTEMPTS_UNTIL_STUCK": str(NEVER_STUCK_ATTEMPTS)}
+    process = ServerProcess(command, {**endpoints, **never_stuck, **(environment or {})})
     try:
         return process, process.wait_for(r"listening on (\S+)")[1]
     except OutputNotFound:

@@ -15,13 +15,11 @@ class Coordinators:
 
     async def start(self, failpoint: str = "") -> ServerProcess:
         """Start a coordinator; it kills itself at the failpoint, if one is given."""
-        # A branch that became stuck during a slow restart would end the wait for its settlement.
-        variables = {"TRYPACT_ATTEMPTS_UNTIL_STUCK": "1000"}
         process, self.address = await asyncio.to_thread(
             start_coordinator,
             self.journal,
             self.address,
-            variables | ({"TRYPACT_FAILPOINT": failpoint} if failpoint else {}),
+            {"TRYPACT_FAILPOINT": failpoint} if failpoint else {},
         )
         self._started.append(process)
         return process

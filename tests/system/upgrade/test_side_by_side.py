@@ -23,7 +23,13 @@ from tests.support.language_services import SECRET, run_tool
 from tests.support.repository import ROOT
 from tests.support.routines import run_client
 from tests.support.sandbox import SHOWN
-from tests.support.servers.process import BIN, ServerProcess, free_address, start_coordinator
+from tests.support.servers.process import (
+    BIN,
+    MAY_BECOME_STUCK,
+    ServerProcess,
+    free_address,
+    start_coordinator,
+)
 from tests.support.servers.sql import execute
 from tests.support.waiting import SECONDS_MAX, until
 from tests.system.upgrade.edits import JOURNAL, edit
@@ -144,7 +150,7 @@ class Installation:
         await self.payments.deploy(tree)
 
     async def start_coordinator(self, tree: Path, address: str) -> None:
-        arguments = (self.journal, address, environment_of(tree))
+        arguments = (self.journal, address, environment_of(tree) | MAY_BECOME_STUCK)
         self.coordinators[address], _ = await asyncio.to_thread(start_coordinator, *arguments)
 
     async def restart_coordinators(self, tree: Path) -> None:

@@ -270,8 +270,6 @@ class System:
         self.url = f"http://{listen}"
         options = f"--http-listen {listen} --backoff-base 10ms --backoff-cap 200ms".split()
         options += ["--heartbeat-interval=1s", "--heartbeat-timeout=5s"]
-        # With this short back-off, a message can become stuck while its service restarts.
-        options += ["--stuck-retry-interval=1s"]
         coordinator, self.address = start_coordinator(
             "memory:", arguments=(*options, f"--admin-token-file={folder}/admin")
         )

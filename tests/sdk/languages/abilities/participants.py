@@ -41,7 +41,13 @@ from tests.sdk.languages import builds, wallet
 from tests.sdk.languages.values import PROCESS_ZONE, TYPES, Fronts
 from tests.support.language_services import SECRET, Service, connect, execute, install_fence
 from tests.support.repository import ROOT
-from tests.support.servers.process import BIN, free_address, free_port, start_coordinator
+from tests.support.servers.process import (
+    BIN,
+    MAY_BECOME_STUCK,
+    free_address,
+    free_port,
+    start_coordinator,
+)
 from tests.support.waiting import SECONDS_MAX
 
 GRPC, HTTP = "Python, gRPC", "Python, HTTP"
@@ -88,7 +94,7 @@ class Participants:
         http = free_address()
         coordinator, address = start_coordinator(
             f"sqlite:///{folder}/journal.db",
-            environment={"SECRET": SECRET},
+            environment={"SECRET": SECRET, **MAY_BECOME_STUCK},
             arguments=("--config", str(config), "--http-listen", http, *_QUICK),
         )
         stack.callback(coordinator.kill)

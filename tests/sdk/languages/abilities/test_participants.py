@@ -681,7 +681,7 @@ async def test_branch_runs_only_in_the_database_of_its_tenant(
             await tx.try_("bank.debit", work())
             library.control("move", tenant="moving", name="b")
             raise InterruptedError
-    await client.wait("open")
+    await closed(client, "open")
 
     assert effects_by_tenant(library, "open") == {"a": CANCELLED}
     assert effects_by_tenant(library, await debit(client, "moving")) == {"b": CONFIRMED}

@@ -35,7 +35,7 @@ from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.process import free_address, free_port
 from tests.support.servers.webhook import webhook_receiver
 from tests.support.shop.keys import credentials
-from tests.support.waiting import last_for, until
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS, last_for, until
 from tests.support.world import Bank
 from tests.system.connections.table import Connection, Fault, Row
 
@@ -89,7 +89,12 @@ class Scene(Connection):
             os.environ["TRYPACT_CA"] = str(self.client_files / "ca.pem")
             os.environ["TRYPACT_CLIENT_CERT"] = str(self.client_files / "client.pem")
             os.environ["TRYPACT_CLIENT_KEY"] = str(self.client_files / "client.key")
-        settings = {"listen": free_address(), "journal": journal, **settings}
+        settings = {
+            "listen": free_address(),
+            "journal": journal,
+            "attempts_until_stuck": NEVER_STUCK_ATTEMPTS,
+            **settings,
+        }
         return await self.stack.enter_async_context(running(Settings(**settings)))
 
     def bank(self) -> Bank:

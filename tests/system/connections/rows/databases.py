@@ -23,6 +23,7 @@ from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
+from tests.support.waiting import NEVER_STUCK_ATTEMPTS
 from tests.system.connections.failover import HOST, Failover, failover
 from tests.system.connections.installations import (
     PASSWORD,
@@ -236,7 +237,12 @@ async def coordinator_and_client() -> AsyncIterator[tuple[str, trypact.Client]]:
 
     # The client belongs to another process, and logs each of its transactions that is late.
     logging.getLogger("trypact.client").disabled = True
-    settings = Settings(listen="127.0.0.1:0", journal="memory:", shutdown_grace_ms=1)
+    settings = Settings(
+        listen="127.0.0.1:0",
+        journal="memory:",
+        shutdown_grace_ms=1,
+        attempts_until_stuck=NEVER_STUCK_ATTEMPTS,
+    )
     async with (
         running(settings) as coordinator,
         trypact.Client(coordinator.address, request_timeout=10) as client,
