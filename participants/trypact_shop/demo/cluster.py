@@ -50,6 +50,7 @@ _SHARING = ("member", "notification", "dispatch", "warehouse", "supplier")
 TIMEOUT_S = 30.0
 
 ValueT = TypeVar("ValueT")
+STUCK_ATTEMPTS_VARIABLE = "TRYPACT_ATTEMPTS_UNTIL_STUCK"
 
 
 class DemoFailed(Exception):
@@ -221,8 +222,6 @@ class ShopCluster(ShopClients):
         command += [
             "--admin-socket",
             "off",
-            "--attempts-until-stuck",
-            "3",
             "--stuck-retry-interval",
             "1s",
             "--backoff-cap",
@@ -230,7 +229,9 @@ class ShopCluster(ShopClients):
             "--console-listen",
             console,
         ]
-        self.children.add("coordinator", command, self.server)
+        child = self.children.add("coordinator", command, self.server)
+        # With this back-off, a short outage would make a branch stuck, and end its buyer's wait.
+        child.variables[STUCK_ATTEMPTS_VARIABLE] = "1000"
 
 
 def wait_for(

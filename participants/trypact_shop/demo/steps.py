@@ -9,7 +9,7 @@ from trypact_shop import seed
 from trypact_shop.clock import now_us
 from trypact_shop.credentials import token_path
 from trypact_shop.demo import backlog, first_order, invariants, money_back, orders, payments
-from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
+from trypact_shop.demo.cluster import STUCK_ATTEMPTS_VARIABLE, DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.console import DemoConsole
 from trypact_shop.demo.endings import Ending, end, outcome
 from trypact_shop.demo.orders import Answers
@@ -153,6 +153,9 @@ class Demo:
         )
         cluster, balance = self._cluster, self._cluster.participants["balance"]
         balance.stop()
+        # Only this step shows a stuck transaction.
+        cluster.coordinator.stop()
+        cluster.coordinator.start({STUCK_ATTEMPTS_VARIABLE: "3"})
         balance.start(cluster.environment() | {PARTICIPANT_FAILPOINT: "balance.freeze:confirm"})
         pending = self._place_all(self._simple_orders("participant-crash"))
         balance.wait_killed(_CRASH_TIMEOUT_S)
@@ -164,7 +167,9 @@ class Demo:
         self._run("tx", "explain", stuck)
         started_at = time.monotonic()
         balance.start(cluster.environment())
-        outcomes = self._collect(pending)
+        self._wait_until_settled(pending)
+        # An order can be incomplete in the answer that its buyer got while it was stuck.
+        outcomes = self._collect(self._place_all([request for request, _ in pending]))
         self._show.success(
             f"balance restarted: {outcomes} {time.monotonic() - started_at:.1f} s later"
         )
@@ -355,6 +360,17 @@ class Demo:
         cancelled = len(pending) - confirmed
         outcomes = f"{confirmed} {'order was' if confirmed == 1 else 'orders were'} confirmed"
         return f"{outcomes} and {cancelled} cancelled" if cancelled else outcomes
+
+    def _wait_until_settled(self, pending: Pending) -> None:
+        xids = [future.result().xid for _, future in pending]
+        wait_for(
+            "the orders are settled",
+            lambda: all(
+                row["summary"]["settled_at"] for row in self._cluster.transactions("show", *xids)
+            ),
+            _SETTLE_TIMEOUT_S,
+            0,
+        )
 
     def _decided_before(self, pending: Pending, instant_us: int) -> str:
         """Return a transaction that was decided before an instant; "" if there is none."""
