@@ -28,6 +28,8 @@ REFUSED = "refused"
 DENIED = "denied"
 # The command of the entry that the deletion of expired rows writes.
 PRUNE = "prune"
+# The command whose entry shows that a participant is retired.
+REMOVE_PARTICIPANT = "remove participant"
 # The client of a caller of the Unix socket.
 SOCKET = "socket"
 # A new row refers to the other chains among this number of the newest rows.

@@ -483,7 +483,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
         cause = f"these participants were not checked: {', '.join(unanswered)}"
         fix = (
             "Correct the causes above, and repeat the command. If a participant is gone for good, "
-            "run `trypact participant remove NAME`."
+            "run `trypact participant remove NAME --force`."
         )
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     rows = run.repairable()

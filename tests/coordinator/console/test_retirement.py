@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from trypact.fence import sqlite_engine
 from trypact.v1 import initiator_pb2
+from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE
 from trypact_coordinator.server.monitoring.metrics import Metrics
 
 from tests.support.cli import Result, run
@@ -91,3 +92,19 @@ async def test_retired_participant_leaves_no_transaction_and_no_complaint(
             assert "coupon" not in result.out + result.err
         gauges = [each for each in Metrics(harness.coordinator).collect() if each.type == "gauge"]
         assert "coupon" not in str([each.samples for each in gauges])
+
+
+async def test_reconcile_fails_for_unregistered_participant_until_it_is_retired(
+    harness: Harness,
+) -> None:
+    await harness.execute(branch(), xid="x")
+    for line, code in (
+        ("participant remove inventory --instance inventory-1", 0),
+        ("participant remove inventory", NOT_FOUND),
+        ("participant remove unknown --force", NOT_FOUND),
+        ("reconcile", PARTLY_DONE),
+        ("participant remove inventory --force", 0),
+        ("reconcile", 0),
+    ):
+        result = await run(*line.split(), server=harness.server.address)
+        assert result.code == code, (line, result.err)

@@ -12,7 +12,7 @@ from trypact._protocol.ids import PING_BRANCH
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant
 from trypact_coordinator.core.events import Unknown
-from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
+from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, participants_of
 from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Journal, Query, Transport
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
@@ -129,13 +129,18 @@ class Registration:
             f"{failed.error}. Transactions that call it will fail; {remedy}"
         )
 
+    async def _is_in_journal(self, name: str) -> bool:
+        page = await self._journal.find(Query(participant=name), "", 1)
+        return any(name in participants_of(tx) for tx in page.transactions)
+
     async def remove_participant(
         self, name: str, audit: AuditEntry | None = None, *, force: bool = False
     ) -> None:
         """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse.
 
         With `force`, open transactions do not prevent it. A dead subscriber could otherwise never
-        be removed, because each message to its topics opens another transaction.
+        be removed, because each message to its topics opens another transaction. If transactions
+        name a participant that has already lost its registration, `force` only records the removal.
         """
 
         async def is_needed() -> bool:
@@ -146,7 +151,13 @@ class Registration:
             return bool(page.transactions)
 
         async with self._audit.command(audit):
-            removed = await self._registry.remove(name, is_needed, audit)
+            try:
+                removed = await self._registry.remove(name, is_needed, audit)
+            except UnknownParticipant:
+                if not (force and audit and await self._is_in_journal(name)):
+                    raise
+                await self._audit.write(audit)
+                return
             # Other coordinators start transactions with it until they have loaded the removal.
             await self.wait_for_other_coordinators()
             if await is_needed():

@@ -8,6 +8,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from trypact_coordinator.audit import DONE, REMOVE_PARTICIPANT, AuditQuery
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.reconciliation import (
@@ -35,6 +36,8 @@ PAGE_SIZE = 100
 # the traffic. A restore affects all transactions of a period of time, so a sample finds it.
 _SAMPLED_PERIODS = 12
 _PERIOD_US = 300 * SECOND
+# Other coordinators start transactions with a participant until they have loaded its removal.
+_REMOVAL_MARGIN_US = 60 * SECOND
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -53,7 +56,7 @@ class Comparison(msgspec.Struct, frozen=True):
     oldest_at: int = 0
     # The earliest epoch in which a transaction of the page was last written.
     first_epoch: int | None = None
-    # The participants that were left out, because they are no longer registered.
+    # The participants that were left out, because an operator has removed them.
     removed: Sequence[str] = ()
 
 
@@ -101,8 +104,10 @@ class Comparer:
         skipped: Collection[str] = (),
         since: int = 0,
     ) -> Comparison:
-        names = {only} if only else {name for tx in transactions for name in participants_of(tx)}
-        removed = [name for name in sorted(names) if not self._fences.is_registered(name)]
+        by_age = sorted(transactions, key=lambda tx: tx.created_at)
+        used_at = {name: tx.created_at for tx in by_age for name in participants_of(tx)}
+        names = sorted(name for name in used_at if only in ("", name))
+        removed = [name for name in names if await self._is_retired(name, used_at[name])]
         reading = await self._fences.read(transactions, only, {*skipped, *removed})
         differences = [
             difference
@@ -123,6 +128,19 @@ class Comparer:
             and max((each.at for each in lost.replays), default=tx.created_at) > since
         )
         return Comparison(differences, len(transactions), reading.errors, cleaned, removed=removed)
+
+    async def _is_retired(self, participant: str, used_at: int) -> bool:
+        """Whether an operator has removed a participant since a transaction began with it.
+
+        A missing registration does not show that, because a participant also loses it with its
+        token or its last instance.
+        """
+        if self._fences.is_registered(participant):
+            return False
+        since = used_at - _REMOVAL_MARGIN_US
+        query = AuditQuery(command=REMOVE_PARTICIPANT, target=participant, since=since)
+        rows = await self._journal.audit.find(query, (query.until, 0, 0), PAGE_SIZE)
+        return any(row.entry.result == DONE for row in rows)
 
     async def from_fence(self, participant: str, since: int, cursor: str) -> Comparison:
         """Find what `from_journal` cannot, in a page of the rows that have changed since a time.

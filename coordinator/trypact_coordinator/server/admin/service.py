@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 
+from trypact_coordinator.audit import REMOVE_PARTICIPANT
 from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import (
     CallerError,
@@ -426,7 +427,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             await coordinator.registration.remove_instance(name, request.instance, entry)
         else:
             how = "forced" if request.force else ""
-            entry = audit_entry(coordinator, context, "remove participant", name, detail=how)
+            entry = audit_entry(coordinator, context, REMOVE_PARTICIPANT, name, detail=how)
             await coordinator.registration.remove_participant(name, entry, force=request.force)
         return admin_pb2.RemoveParticipantResponse()
 
