@@ -81,6 +81,8 @@ async def test_retired_participant_leaves_no_transaction_and_no_complaint(
         await cli(skip)
         assert sorted((await cli(f"{list_open} -o ids")).out.split()) == ["order-17", "order-18"]
         assert "--for-pivot" in (await cli("tx cancel order-18 --reason r", 5)).error
+        explained = " ".join((await cli("tx explain order-17")).out.split())
+        assert decisions[0].partition(" --reason")[0] in explained
         for line in (*decisions, skip):
             await cli(line)
 

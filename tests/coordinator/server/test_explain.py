@@ -476,7 +476,7 @@ def test_explain_describes_pivot_in_flight() -> None:
         What to do: Nothing; it continues automatically.
 
         Outlook: The pivot charge was sent, so only its result decides: OK confirms the transaction,
-            a refusal cancels it. The deadline and operators cannot.
+            a refusal cancels it. The deadline no longer applies.
     """)
 
 

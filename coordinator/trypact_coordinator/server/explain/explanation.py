@@ -438,7 +438,7 @@ def _next(tx: Transaction, now: int) -> Iterator[str]:
     if tx.pivot_sent:
         yield (
             f"The pivot {_pivot(tx).spec.id} was sent, so only its result decides: OK confirms the "
-            "transaction, a refusal cancels it. The deadline and operators cannot."
+            "transaction, a refusal cancels it. The deadline no longer applies."
         )
     elif not tx.decided:
         rule = ""
@@ -558,6 +558,8 @@ def _alternative(tx: Transaction, branch: Branch | None) -> str:
             f"If the initiator has stopped, {cancel} Do not confirm it: without a Commit, some of "
             "its branches may be missing."
         )
+    if tx.pivot_sent and (pivot := _pivot(tx)).stuck and pivot.failure in _OUTAGES:
+        return _decision_for_pivot(tx, pivot)
     if tx.decided and branch and branch.stuck and not branch.pending:
         if branch.failure in _OUTAGES:
             return _retirement(branch.spec.participant)
@@ -576,6 +578,19 @@ def _retirement(participant: str) -> str:
         f"`trypact participant remove {participant} --force`, and skip all its branches: "
         f"`trypact tx bulk skip-branch --filter participant={participant} --journal-only "
         "--reason ...`"
+    )
+
+
+def _decision_for_pivot(tx: Transaction, pivot: Branch) -> str:
+    participant = pivot.spec.participant
+    ids = [branch.spec.id for branch in _non_deliveries(tx)]
+    return (
+        f"If {participant} is gone for good, run "
+        f"`trypact participant remove {participant} --force`, and find out whether "
+        f"{pivot.spec.action} has taken effect. If it has, run "
+        f"`{_command(tx, 'confirm', *ids, '--for-pivot')}`, and otherwise "
+        f"`{_command(tx, 'cancel', '--for-pivot')}`. A wrong decision leaves the transaction half "
+        "applied."
     )
 
 
@@ -661,9 +676,9 @@ def _with_command(text: str, tx: Transaction, name: str, branch_id: str = "") ->
     )
 
 
-def _command(tx: Transaction, name: str, *branch_ids: str) -> str:
+def _command(tx: Transaction, name: str, *arguments: str) -> str:
     """Return an operator's command, with its ids quoted for a shell."""
-    return f"trypact tx {name} {shlex.join([tx.xid, *branch_ids])} --reason ..."
+    return f"trypact tx {name} {shlex.join([tx.xid, *arguments])} --reason ..."
 
 
 # ---------------------------------------------------------------- helpers
