@@ -10,6 +10,7 @@ from trypact.v1 import admin_pb2, initiator_pb2
 from trypact.v1.transaction_pb2 import Answer, HandlerException
 from trypact_coordinator.core.transaction import Failure, Operation
 
+from tests.support.cli import run
 from tests.support.harness import MESSAGE, NOTICE, Harness, branch
 from tests.support.scripted_participant import (
     Script,
@@ -118,6 +119,17 @@ async def test_exception_is_shown_only_until_the_next_answer(
 
     assert shown.transaction.branches[0].exception.file == file
     assert "private" not in f"{shown} {logs}"
+
+
+@pytest.mark.real_time
+async def test_tx_show_and_explain_print_the_details_of_an_exception_once(harness: Harness) -> None:
+    harness.participant.on("b", "Confirm", raises("wallet"))
+    await harness.execute(branch(), xid="x")
+
+    for command in ("show", "explain"):
+        result = await run("tx", command, "x", "--payloads", server=harness.server.address)
+        for text in ("wallet.py:7", "Instance", "private wallet"):
+            assert result.out.count(text) == 1, result.out
 
 
 @pytest.mark.real_time

@@ -1,6 +1,6 @@
 """Prints one transaction for `trypact tx show`: headline, branches, timeline, explanation."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 import click
@@ -68,14 +68,16 @@ def print_transaction(response: Any, *, wide: bool) -> None:
     click.echo()
     _print_timeline(tx)
     click.echo()
-    print_explanation(response)
+    printed = {field for branch in tx.branches for field in exception_fields(branch).items()}
+    print_explanation(response, printed)
 
 
-def print_explanation(response: Any) -> None:
-    """Print the explanation of a ShowTransactionResponse."""
+def print_explanation(response: Any, omitted: Container[tuple[str, str]] = ()) -> None:
+    """Print the explanation of a ShowTransactionResponse, without the omitted labelled texts."""
     explanation = explanation_of(response)
     print_prose(first_line(explanation))
-    print_fields(field_groups(explanation))
+    groups = field_groups(explanation)
+    print_fields([[field for field in group if field not in omitted] for group in groups])
 
 
 def _print_headline(tx: Any, now: int) -> None:
