@@ -1915,7 +1915,7 @@ class CompareFencesResponse(_message.Message):
 
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The participants of this page that were not compared, because they are no longer registered."""
+        """The participants of this page that were not compared, because an operator has removed them."""
 
     def __init__(
         self,
