@@ -96,16 +96,21 @@ async def test_retired_participant_leaves_no_transaction_and_no_complaint(
         assert "coupon" not in str([each.samples for each in gauges])
 
 
-async def test_reconcile_fails_for_unregistered_participant_until_it_is_retired(
+async def test_participant_is_not_retired_by_the_loss_of_its_registration(
     harness: Harness,
 ) -> None:
     await harness.execute(branch(), xid="x")
+    harness.participant.on("pivot", "Try", hangs())
+    await harness.execute(branch("pivot", SAGA, pivot=True), xid="y", wait_until=BEGUN)
+    await harness.participant.called("pivot", "Try", 1)
     for line, code in (
         ("participant remove inventory --instance inventory-1", 0),
         ("participant remove inventory", NOT_FOUND),
         ("participant remove unknown --force", NOT_FOUND),
         ("reconcile", PARTLY_DONE),
+        ("tx cancel y --for-pivot --reason r", 5),
         ("participant remove inventory --force", 0),
+        ("tx cancel y --for-pivot --reason r", 0),
         ("reconcile", 0),
     ):
         result = await run(*line.split(), server=harness.server.address)

@@ -107,7 +107,7 @@ class Comparer:
         by_age = sorted(transactions, key=lambda tx: tx.created_at)
         used_at = {name: tx.created_at for tx in by_age for name in participants_of(tx)}
         names = sorted(name for name in used_at if only in ("", name))
-        removed = [name for name in names if await self._is_retired(name, used_at[name])]
+        removed = [name for name in names if await self.is_retired(name, used_at[name])]
         reading = await self._fences.read(transactions, only, {*skipped, *removed})
         differences = [
             difference
@@ -129,7 +129,7 @@ class Comparer:
         )
         return Comparison(differences, len(transactions), reading.errors, cleaned, removed=removed)
 
-    async def _is_retired(self, participant: str, used_at: int) -> bool:
+    async def is_retired(self, participant: str, used_at: int) -> bool:
         """Whether an operator has removed a participant since a transaction began with it.
 
         A missing registration does not show that, because a participant also loses it with its

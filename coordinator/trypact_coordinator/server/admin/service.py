@@ -347,6 +347,8 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             raise InvalidArgument("for_pivot", f"is set, but transaction {xid} has no pivot")
         if name in self._coordinator.registry.participants():
             raise PivotSent(f"{name!r} is still registered, so its pivot may yet answer")
+        if not await self._coordinator.comparer.is_retired(name, tx.created_at):
+            raise PivotSent(f"{name!r} is not retired, so it may register again and answer")
 
     async def SkipBranch(
         self, request: admin_pb2.SkipBranchRequest, context: object
