@@ -177,7 +177,14 @@ def skip_advice(tx: Transaction, branch: Branch) -> str:
     if result is None:
         return ""
     call = f"{last_operation(branch.role, tx.decision).name.capitalize()} of {branch.spec.id}"
-    return _SKIP_ADVICE[result].format(call=call, participant=branch.spec.participant)
+    advice = _SKIP_ADVICE[result].format(call=call, participant=branch.spec.participant)
+    skips = [each for each in tx.timeline if each.branch_id == branch.spec.id and each.skip_result]
+    if actors := ", ".join(dict.fromkeys(each.actor for each in skips[:-1])):
+        advice += (
+            f" But {actors} had skipped this branch before, so first check whether a correction "
+            "has followed that skip."
+        )
+    return advice
 
 
 def entry_event(entry: Entry) -> str:

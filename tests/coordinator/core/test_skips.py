@@ -88,6 +88,27 @@ def test_skip_follows_the_row_when_an_ok_arrives_first(row: SkippedRow, state: B
     assert scenario.tx.branches[0].state is state
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (SkippedRow(True, F.TRIED), SkippedRow(True, F.TRIED)),
+        (None, SkippedRow(False, F.CONFIRMED)),
+    ],
+)
+def test_repeated_skip_names_the_operator_who_may_have_corrected_the_data(
+    first: SkippedRow | None, second: SkippedRow
+) -> None:
+    scenario = Scenario(STOCK, MONEY).confirmed_tries()
+    scenario.apply(SkipCommand("bob", "test", "stock", row=first))
+
+    skip(scenario, second, "stock")
+    skip(scenario, second, "money")
+
+    stock, money = (skip_advice(scenario.tx, each) for each in scenario.tx.branches)
+    assert "But bob had skipped this branch before" in stock
+    assert "had skipped" not in money
+
+
 def test_full_timeline_keeps_the_result_of_a_skip() -> None:
     scenario = Scenario(STOCK, MONEY).confirmed_tries()
 
