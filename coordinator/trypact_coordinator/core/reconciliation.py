@@ -180,7 +180,9 @@ def row_changed_after(tx: Transaction, branch: Branch) -> int:
     The acknowledgement itself is no such instant. If an answer is lost, it can follow the commit by
     days, and a row that cleanup has deleted would then be replayed.
     """
-    if not branch.spec.is_delivery:
+    # A skip can write the row of a delivery before its delay has ended, and before a refusal.
+    has_closed_row = tx.skip_result(branch.spec.id) not in (None, SkipResult.JOURNAL_ONLY)
+    if has_closed_row or not branch.spec.is_delivery:
         return tx.created_at
     undelivered = [
         entry.at

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 from trypact._protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.events import (
     DecideCommand,
@@ -23,7 +24,8 @@ from trypact_coordinator.core.transaction import (
     Operation,
     SkipResult,
 )
-from trypact_coordinator.ports import FenceQuery, Skip
+from trypact_coordinator.ports import FencePage, FenceQuery, Skip
+from trypact_coordinator.runtime.reconciliation.fences import Found, Reading
 from trypact_coordinator.transport.inspection import body_of, page_of_body
 
 from tests.coordinator.server.scenario import MONEY, POINTS, STOCK, Scenario
@@ -107,6 +109,20 @@ def test_repeated_skip_names_the_operator_who_may_have_corrected_the_data(
     stock, money = (skip_advice(scenario.tx, each) for each in scenario.tx.branches)
     assert "But bob had skipped this branch before" in stock
     assert "had skipped" not in money
+
+
+def test_skip_of_a_timer_is_not_lost_when_cleanup_precedes_the_end_of_its_delay() -> None:
+    day_us = 86_400_000_000
+    scenario = Scenario(replace(POINTS, delay_ms=30 * day_us // 1_000))
+    skip(scenario, SkippedRow(True, F.MISSING), "points")
+    now = scenario.now + 8 * day_us
+    page = FencePage(rows=(), now=now, cleaned_until=now - 7 * day_us, next_cursor="")
+    branches = [(scenario.tx, scenario.tx.branches[0])]
+
+    reading = Reading()
+    reading.add(branches, Found({"": page}, {}, is_complete=True), now)
+
+    assert (reading.cleaned, reading.statuses) == (branches, {})
 
 
 def test_full_timeline_keeps_the_result_of_a_skip() -> None:
