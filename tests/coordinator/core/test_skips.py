@@ -10,6 +10,7 @@ from trypact_coordinator.core.events import (
     Inspected,
     Ok,
     PauseCommand,
+    ResumeCommand,
     SkipCommand,
     SkippedRow,
     Unknown,
@@ -123,6 +124,16 @@ def test_skip_of_a_timer_is_not_lost_when_cleanup_precedes_the_end_of_its_delay(
     reading.add(branches, Found({"": page}, {}, is_complete=True), now)
 
     assert (reading.cleaned, reading.statuses) == (branches, {})
+
+
+def test_pause_delays_the_messages_that_follow_a_skip() -> None:
+    scenario = Scenario(STOCK, replace(POINTS, after=("stock",))).confirmed_tries()
+    scenario.apply(PauseCommand("ada", "test"))
+
+    skip(scenario, SkippedRow(True, F.TRIED))
+
+    assert not scenario.tx.branches[1].in_flight
+    assert scenario.apply(ResumeCommand("ada", "test")).tx.branches[1].in_flight
 
 
 def test_full_timeline_keeps_the_result_of_a_skip() -> None:
