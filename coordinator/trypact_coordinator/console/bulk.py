@@ -22,6 +22,10 @@ _GROUPS_SHOWN = 5
 _IN_FLIGHT_MAX = 8
 # The transaction has changed since the preview, or its participant has not acknowledged a skip.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
+_NO_RESPONSE_ADVICE = (
+    "The skip may have been applied, and a new preview then leaves the branch out. Repeat "
+    "`trypact tx skip-branch` for it, which reports what is left to correct."
+)
 _POLL_INTERVAL_S = 0.2
 # The states of a branch whose operation has no result yet.
 _CALLED = (
@@ -233,10 +237,10 @@ class Run:
         try:
             for command in self.plan.commands[xid]:
                 request = command_request(xid, command, actor, reason, journal_only=journal_only)
-                response = await self._send_with_retries(send, request)
                 if command.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
-                    outcome = skip_outcome(response.transaction, command.branch_id)
-                    self.skipped.append(Skipped(xid, command.branch_id, *outcome))
+                    await self._skip(send, request)
+                else:
+                    await self._send_with_retries(send, request)
         except AdminApiError as error:
             if error.status in _REJECTED:
                 self.rejected[xid] = str(error)
@@ -246,6 +250,17 @@ class Run:
         else:
             self.changed += 1
             self._unchecked.append(xid)
+
+    async def _skip(self, send: Send, request: admin_pb2.SkipBranchRequest) -> None:
+        """Note a skip even without a response, because no later preview has a skipped branch."""
+        xid, branch_id = request.xid, request.branch_id
+        try:
+            response = await self._send_with_retries(send, request)
+        except (AdminApiError, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) or error.is_transient:
+                self.skipped.append(Skipped(xid, branch_id, "NO_RESPONSE", _NO_RESPONSE_ADVICE))
+            raise
+        self.skipped.append(Skipped(xid, branch_id, *skip_outcome(response.transaction, branch_id)))
 
     async def _send_with_retries(self, send: Send, request: Any) -> Any:
         for _ in range(ATTEMPTS_MAX - 1):

@@ -12,6 +12,7 @@ from html import unescape
 import httpx
 import pytest
 from trypact.v1 import admin_pb2, initiator_pb2
+from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.cli.tx import bulk as bulk_command
 from trypact_coordinator.cli.tx import search
 from trypact_coordinator.console import bulk
@@ -428,3 +429,27 @@ async def test_bulk_retry_and_pause_leave_other_participants_alone(harness: Harn
     assert harness.participant.count("stock", "Confirm") == 2
     found = [await harness.coordinator.initiators.get(xid) for xid in ("both", "one")]
     assert [tx.paused for tx in found] == [True, False]
+
+
+@pytest.mark.parametrize("fault", ["interrupt", "outage"])
+async def test_bulk_skip_lists_a_branch_whose_response_is_lost(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(bulk, "ATTEMPTS_MAX", 1)
+    await make_stuck(harness, "money", "closed", "a")
+    shown = await harness.admin.ShowTransaction(admin_pb2.ShowTransactionRequest(xid="a"))
+    job = bulk.Run(bulk.Plan(admin_pb2.COMMAND_KIND_SKIP_BRANCH))
+    job.plan.add([shown.transaction.summary])
+
+    async def lose_response(request: admin_pb2.SkipBranchRequest) -> None:
+        await harness.admin.SkipBranch(request)
+        if fault == "outage":
+            raise AdminApiError("UNAVAILABLE", "the connection was reset")
+        task.cancel()
+        await asyncio.Event().wait()
+
+    task: asyncio.Task[None] = asyncio.create_task(job.execute(lose_response, "ada", "r", rate=1))
+    await asyncio.wait([task])
+
+    assert await skipped(harness, "a") == ["a"]
+    assert [(each.xid, each.result) for each in job.skipped] == [("a", "NO_RESPONSE")]
