@@ -57,6 +57,8 @@ class Plan:
     _headlines: dict[str, str] = field(default_factory=dict)
     # Transactions that were selected, but whose state does not allow the command.
     excluded: int = 0
+    # Those among them that allow a skip, but have no selected branch.
+    ambiguous: int = 0
     # The transactions beyond BULK_TRANSACTIONS_MAX, as in `ListTransactionsResponse.remaining`.
     remaining: int = 0
 
@@ -84,6 +86,7 @@ class Plan:
                     self._headlines.setdefault(summary.cause, summary.headline)
             else:
                 self.excluded += 1
+                self.ambiguous += any(each.kind == self.kind for each in summary.allowed_commands)
 
     @property
     def is_irreversible(self) -> bool:

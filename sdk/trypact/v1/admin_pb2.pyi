@@ -1088,7 +1088,7 @@ class AllowedCommand(_message.Message):
     """For a skip: the id of the branch's cause, for `SkipBranchRequest.cause`."""
     is_selected: _builtins.bool
     """For a skip: a bulk command includes it, because the filter names the branch's participant or
-    cause. If the filter has neither, the branches with the transaction's first cause are selected.
+    cause. If the filter has neither, it is selected only if the transaction has a single cause.
     """
     action: _builtins.str
     """For a skip: the action of the branch."""

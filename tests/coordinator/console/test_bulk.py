@@ -415,6 +415,20 @@ async def test_bulk_skip_changes_only_the_branches_that_the_filter_names(
     assert [each.spec.id for each in branches if each.state is BranchState.SKIPPED] == ["used"]
 
 
+async def test_bulk_skip_does_not_choose_among_the_causes_of_a_transaction(
+    harness: Harness, browser: Browser
+) -> None:
+    await stick_twice(harness)
+    words = ("tx", "bulk", "skip-branch", "both", "one", "--reason", "r", "--yes")
+
+    page = await browser.open("/bulk?command=skip-branch")
+    done = await run(*words, server=harness.server.address)
+
+    assert await skipped(harness, "both", "one") == ["one"]
+    for preview in (page, done.out):
+        assert "In 1 of them, the branch to skip is ambiguous" in preview
+
+
 async def test_bulk_retry_and_pause_leave_other_participants_alone(harness: Harness) -> None:
     await stick_twice(harness)
     options = ("--filter", "participant=coupon", "--reason", "r", "--yes")

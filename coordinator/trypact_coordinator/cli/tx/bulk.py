@@ -54,7 +54,7 @@ def bulk(
     Shows their number and the effects first, and then changes exactly these transactions.
 
     With --cause or the filter participant=NAME, retry and skip-branch change only the branches of
-    that cause or participant. Otherwise skip-branch skips those with a transaction's first cause.
+    that cause or participant. Otherwise skip-branch leaves out transactions with several causes.
     It skips only stuck branches, unless the participant was removed. The other commands apply to
     whole transactions.
     """
@@ -102,6 +102,11 @@ def _print_preview(name: str, plan: Plan) -> None:
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
         click.echo(f"Not included, because the command does not apply to them now: {plan.excluded}")
+    if plan.ambiguous:
+        print_prose(
+            f"In {plan.ambiguous} of them, the branch to skip is ambiguous. Select them with "
+            "--cause or --filter participant=NAME, which needs a coordinator of 0.5 or later."
+        )
     if plan.remaining:
         read = len(plan.commands) + plan.excluded
         click.echo(f"Only the newest {read} were read, and {remaining_text(plan.remaining)} match.")

@@ -6,7 +6,7 @@ command must leave the other branches of these transactions alone.
 
 import msgspec
 
-from trypact_coordinator.core.causes import branch_cause_id, cause_id, causes_of
+from trypact_coordinator.core.causes import branch_cause_id, causes_of
 from trypact_coordinator.core.transaction import SETTLED, Branch, Transaction
 
 
@@ -34,9 +34,10 @@ class Selection(msgspec.Struct, frozen=True):
         ]
 
     def skipped(self, tx: Transaction) -> list[Branch]:
-        """Return the branches to skip; by default those with the transaction's first cause."""
-        named = self if self.names_branches else Selection(cause=cause_id(tx) or "")
-        return [branch for branch in named.branches(tx) if branch.stuck or self.skips_waiting]
+        """Return the branches to skip; none if several causes leave the selection ambiguous."""
+        if not self.names_branches and len(causes_of(tx)) > 1:
+            return []
+        return [branch for branch in self.branches(tx) if branch.stuck or self.skips_waiting]
 
     def cause_in(self, tx: Transaction) -> str:
         """Return the id of the first selected cause of a transaction; "" if it has none."""
