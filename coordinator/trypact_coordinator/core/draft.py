@@ -25,6 +25,7 @@ from trypact_coordinator.core.state_machine import (
     STATE_AFTER_SEND,
     BranchTrigger,
     Trigger,
+    last_operation,
     next_branch_state,
     next_operation,
     next_state,
@@ -306,7 +307,7 @@ class Draft:
                 continue
             if branch.spec.after or compensated_first:
                 # Sending a call completes no predecessor, so the states are collected only once.
-                states = states or {b.spec.id: b.state for b in self.branches}
+                states = states or _states_for_followers(self.branches, decision)
                 if not _predecessors_done(branch, operation, states, compensated_first):
                     continue
             allowed_at = branch.due_at
@@ -416,6 +417,25 @@ class Draft:
             return wake_at
         closed = self.tx.settled and all(branch.state in SETTLED for branch in self.branches)
         return None if closed else NO_TIMER
+
+
+def _states_for_followers(branches: list[Branch], decision: Decision) -> dict[str, BranchState]:
+    """Return the states by branch id, with REGISTERED for a branch skipped ahead of its turn.
+
+    The followers of that branch would otherwise overtake its predecessors.
+    """
+    states = {branch.spec.id: branch.state for branch in branches}
+    while BranchState.SKIPPED in states.values():
+        early = [
+            branch.spec.id
+            for branch in branches
+            if states[branch.spec.id] is BranchState.SKIPPED
+            and not _predecessors_done(branch, last_operation(branch.role, decision), states, {})
+        ]
+        if not early:
+            break
+        states.update(dict.fromkeys(early, BranchState.REGISTERED))
+    return states
 
 
 def _predecessors_done(

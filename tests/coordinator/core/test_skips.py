@@ -1,6 +1,7 @@
 """The result of a skip, from the answer of a fence to the journal."""
 
 import json
+from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.sentences import skip_advice
 from trypact_coordinator.core.transaction import (
+    BranchSpec,
     BranchState,
     Decision,
     Failure,
@@ -134,6 +136,26 @@ def test_pause_delays_the_messages_that_follow_a_skip() -> None:
 
     assert not scenario.tx.branches[1].in_flight
     assert scenario.apply(ResumeCommand("ada", "test")).tx.branches[1].in_flight
+
+
+@pytest.mark.parametrize(
+    ("kind", "operation"), [(Kind.SAGA, Operation.TRY), (Kind.MESSAGE, Operation.DELIVER)]
+)
+def test_skip_of_waiting_branches_keeps_the_order_of_the_others(
+    kind: Kind, operation: Operation
+) -> None:
+    pivot = BranchSpec(id="pay", kind=Kind.SAGA, action="bank.pay", pivot=True)
+    chain = [
+        BranchSpec(id=name, kind=kind, action=f"shop.{name}", after=(previous,))
+        for previous, name in pairwise(("pay", "pack", "reward", "label", "ship"))
+    ]
+    scenario = Scenario(pivot, *chain).answers("pay", Operation.TRY, Ok())
+
+    for name in ("reward", "label"):
+        skip(scenario, SkippedRow(True, F.MISSING), name)
+
+    assert not scenario.tx.branches[-1].in_flight
+    assert scenario.answers("pack", operation, Ok()).tx.branches[-1].in_flight
 
 
 def test_full_timeline_keeps_the_result_of_a_skip() -> None:
