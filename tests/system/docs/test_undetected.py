@@ -245,9 +245,9 @@ def test_cancelled_order_keeps_money_only_without_an_external_fence(
     assert (sum(provider.cents_by_payment.values()) == 0) is is_refunded
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def django_account() -> Any:
-    """A Django model for the table of `Account`."""
+    """A Django model for the table of `Account`, which a process can define only once."""
     configure()
 
     class DjangoAccount(models.Model):
