@@ -101,7 +101,7 @@ def test_codec_keeps_ended_calls_and_the_order_of_receipts() -> None:
 def test_codec_reads_a_call_that_an_older_coordinator_has_appended_to_receipts() -> None:
     tx = with_receipts(1).tx
     # Release 0.3 takes each stored entry for the id of a call.
-    rewritten = replace(tx, ended_calls=(*codec._stored_calls(tx), "call-2"), receipts=())
+    rewritten = replace(tx, ended_calls=(*codec._stored_calls(tx, {}), "call-2"), receipts=())
 
     loaded = stored_and_loaded(rewritten)
 

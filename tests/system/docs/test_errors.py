@@ -12,6 +12,7 @@ from trypact import errors as sdk_errors
 from trypact._call import IncomingCall, Refused
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.answers import _error
+from trypact._participant.handlers.actions import Actions
 from trypact.contrib._joining import status_of
 from trypact.fence._rules import Claim, Row, Status, resolve
 from trypact.v1 import admin_pb2, initiator_pb2
@@ -148,10 +149,11 @@ def test_fence_refusal_has_help(reason: str) -> None:
 
 def test_handler_failure_has_help() -> None:
     call = IncomingCall("order-17", "charge", "wallet.charge", Kind.TCC, Operation.CANCEL)
-    incoming = call
-    answer = wire.decode(_error(KeyError("amount"), incoming))
+    answer = wire.decode(_error(KeyError("amount"), call, Actions("wallet")))
 
-    assert answer == Unknown(f"HANDLER_FAILED: {example('HANDLER_FAILED')}", Failure.HANDLER_FAILED)
+    assert isinstance(answer, Unknown)
+    assert answer.reason == f"HANDLER_FAILED: {example('HANDLER_FAILED')}"
+    assert answer.failure is Failure.HANDLER_FAILED
 
 
 @pytest.mark.parametrize(
