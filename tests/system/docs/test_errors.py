@@ -152,7 +152,7 @@ def test_handler_failure_has_help() -> None:
     answer = wire.decode(_error(KeyError("amount"), call, Actions("wallet")))
 
     assert isinstance(answer, Unknown)
-    assert answer.reason == f"HANDLER_FAILED: {example('HANDLER_FAILED')}"
+    assert answer.error == f"HANDLER_FAILED: {example('HANDLER_FAILED')}"
     assert answer.failure is Failure.HANDLER_FAILED
 
 
