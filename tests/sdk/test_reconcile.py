@@ -443,6 +443,7 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
     assert "NOT_TRIED" in (await site.cli(skip)).out
     skipped = await site.cli(apply)
     assert (await site.stuck(), skipped.code, "SKIPPED_BRANCH" in skipped.out) == ([], 0, True)
+    assert "A skip runs no handler" in skipped.err
     await asyncio.to_thread(copy, site.backup, site.bank.file)
     again = await site.cli(apply)
     assert (again.code, "LOST_SKIP" in again.out) == (6, True)

@@ -440,6 +440,10 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
         notes.append(f"Lost by the journal, but complete in {fences}: {_count(complete)}.")
     if skipped := [row for row in rows if row["kind"] == _SKIPPED]:
         notes.append(f"Skipped by an operator: {_count(skipped)}.")
+        notes.append(
+            "A skip runs no handler, even if the fence then shows CONFIRMED or CANCELLED. "
+            "`trypact tx explain XID` shows whether the data needs a correction."
+        )
     notes += [f"Not checked: {name}: {why.error}" for name, why in sorted(run.unchecked.items())]
     notes += [
         f"Not checked: {name}: {count} of its branches are older than its fence or its cleanup."

@@ -42,6 +42,11 @@ _DOUBTS = {
     Doubt.CONTRADICTION: "the journal has lost the decision, and the fences contradict each other",
     Doubt.PAYLOADS_LOST: "the journal has lost this transaction with its payloads",
 }
+# The names of these results would seem to describe the skip instead of the operation.
+_SKIP_DETAILS = {
+    SkipResult.NOT_APPLIED: "the operation had not taken effect",
+    SkipResult.ALREADY_APPLIED: "the operation had already taken effect",
+}
 _SKIP_ADVICE = {
     SkipResult.JOURNAL_ONLY: (
         "{call} was skipped in the journal only, so it may have taken effect, or may still do so. "
@@ -227,7 +232,8 @@ def entry_detail(tx: Transaction, entry: Entry) -> str:
         case EntryKind.INSPECTED:
             return f"the fence shows {FenceStatus(entry.number).name}"
         case EntryKind.SKIPPED if result := entry.skip_result:
-            return f"{actor}: {entry.detail}; {result.name.lower().replace('_', ' ')}"
+            words = _SKIP_DETAILS.get(result, result.name.lower().replace("_", " "))
+            return f"{actor}: {entry.detail}; {words}"
         case EntryKind.OMITTED:
             return f"{entry.number} entries"
     return f"{entry.actor}: {entry.detail}" if entry.actor else entry.detail

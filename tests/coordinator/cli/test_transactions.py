@@ -162,7 +162,8 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     [view] = json.loads(skipped.out)
     assert view["summary"]["state"] == "CONFIRMED"
     [entry] = [entry for entry in view["timeline"] if entry["kind"] == "SKIPPED"]
-    assert (entry["actor"], entry["detail"]) == ("ann", "ann: booked by hand; not applied")
+    assert entry["actor"] == "ann"
+    assert entry["detail"] == "ann: booked by hand; the operation had not taken effect"
     assert entry["skip_result"] == "NOT_APPLIED"
 
     partly = await run(
