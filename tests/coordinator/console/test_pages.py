@@ -106,6 +106,7 @@ async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> Non
 
     assert page.startswith(f"{stuck} Stuck An operator is needed. What failed Confirm of branch")
     assert "Error inventory refused: card 4711 has expired Since" in page
+    assert "Other commands and background: skip branch, pause" in page
     assert "Skip branch money inventory is not called again for Confirm of money" in page
     assert "Confirm refused (branch money)" in page
     assert "An operator is needed." in await browser.open("/transactions?view=stuck")
