@@ -285,7 +285,7 @@ def orphans(name: str, server: str, timeout: int) -> None:
 )
 @remote_options
 def remove(name: str, instance: str, force: bool, server: str, timeout: int) -> None:
-    """Remove a participant that is no longer used, or one of its instances.
+    """Retire a participant that is unused or gone for good, or remove one of its instances.
 
     The participant must have no live instances; a URL does not count as one. It must have no open
     or scheduled transactions either, unless you give --force, which prints how to end them. Its

@@ -216,6 +216,8 @@ async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: H
     assert "the preview was not confirmed" in unconfirmed.error
     assert await skipped(harness, "a", "b") == []
     confirmed = await run(*skip, server=server, stdin="y\n")
+    await harness.coordinator.writer.flush()
+    assert "Nothing to do." in (await run(*skip, server=server)).out
     retried = await run("tx", "bulk", "retry", "other", "--reason", "r", "--yes", server=server)
     unselected = await run("tx", "bulk", "cancel", "--reason", "r", "--yes", server=server)
 

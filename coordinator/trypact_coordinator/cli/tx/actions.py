@@ -32,7 +32,7 @@ def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def reason_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options `--reason` and `--actor` to a command."""
     reason = click.option(
-        "--reason", required=True, metavar="TEXT", help="Reason, for the timeline. Required."
+        "--reason", required=True, metavar="TEXT", help="Reason, for the timeline."
     )
     actor = click.option(
         "--actor",

@@ -102,6 +102,8 @@ def _print_preview(name: str, plan: Plan) -> None:
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
         click.echo(f"Not included, because the command does not apply to them now: {plan.excluded}")
+    elif not plan.commands:
+        click.echo("Nothing to do. `trypact tx causes` shows whether any transactions are stuck.")
     if plan.ambiguous:
         print_prose(
             f"In {plan.ambiguous} of them, the branch to skip is ambiguous. Select them with "

@@ -254,7 +254,11 @@ def _urgency(row: Any) -> tuple[bool, bool, int]:
 @output_option
 @remote_options
 def causes(output: Format, server: str, timeout: int, limit: int) -> None:
-    """Count all stuck transactions by the call that fails and its error."""
+    """Count all stuck transactions by the call that fails and its error.
+
+    The advice `wait` means only that a retry may still succeed. `trypact tx explain XID` recommends
+    a repair, and `-o wide` shows xids. `trypact tx bulk` takes the id of a cause as --cause.
+    """
     request = admin_pb2.ListCausesRequest(page_size=limit)
     found = call_once(server, timeout, request, "the causes could not be listed")
     columns: list[Column] = [
@@ -275,7 +279,7 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
 
 def _failing_call(cause: admin_pb2.Cause) -> str:
     if cause.is_outage:
-        return f"any to {cause.action.partition('.')[0]}"
+        return f"all calls to {cause.action.partition('.')[0]}"
     return f"{cause.operation} {cause.action}" if cause.action else "-"
 
 

@@ -123,7 +123,7 @@ _PING_REPAIRS: dict[Failure | None, str] = {
     Failure.NO_HANDLER: "check that the address leads to {participant}, and that it serves Inspect",
     Failure.NO_INSTANCE: (
         "start {participant}, or remove an instance that will not return with "
-        "`trypact participant remove {participant} --instance NAME`"
+        "`trypact participant remove {participant} --instance ID`"
     ),
 }
 
