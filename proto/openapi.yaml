@@ -709,6 +709,9 @@ components:
         reason: {type: string}
         refused_branch_id: {type: string}
         failed_branch_id: {type: string}
+        stuck_after_decision:
+          type: boolean
+          description: Only with the status 202, if the transaction is decided and stuck.
         branches:
           type: array
           items: {$ref: "#/components/schemas/BranchOutcome"}

@@ -175,7 +175,8 @@ type Error struct {
 func (e *Error) Error() string { return "trypact: " + e.Code + ": " + e.Detail }
 
 // UnknownOutcomeError means that a request may have had its effect, or may still have it. Repeat
-// the request with this Xid to get the outcome.
+// the request with this Xid to get the outcome. A transaction that is decided but stuck causes this
+// error without a wait for the deadline.
 type UnknownOutcomeError struct {
 	Xid   string
 	Cause string // of the last attempt; not an error, so that errors.As cannot find an [Error]
@@ -262,6 +263,9 @@ func (c *Client) transaction(
 	return transaction.toTransaction(), nil
 }
 
+// errStuck ends the repetitions of a request, because the settlement may need an operator.
+var errStuck = errors.New("the transaction is decided, but stuck and not settled")
+
 // send repeats a request until its outcome is known. The body of a success has the field `field`.
 func (c *Client) send(
 	ctx context.Context, method, xid, path string, value any, field string,
@@ -292,6 +296,8 @@ func (c *Client) send(
 		switch {
 		case err == nil:
 			return body, nil
+		case errors.Is(err, errStuck):
+			return nil, unknown(err)
 		// Waiting for a participant that is down would hold the reservations of other branches.
 		case problem == nil, problem.Status >= 500 && problem.Transaction == nil &&
 			problem.Code != "PARTICIPANT_UNAVAILABLE":
@@ -390,6 +396,9 @@ func (c *Client) attempt(
 	var fields map[string]json.RawMessage
 	switch {
 	case response.StatusCode == http.StatusAccepted:
+		if json.Unmarshal(body, &fields) == nil && string(fields["stuck_after_decision"]) == "true" {
+			return nil, 0, errStuck
+		}
 		return nil, retryAfter, errors.New("the transaction is still open")
 	case response.StatusCode == http.StatusOK && contentType == "application/json" &&
 		json.Unmarshal(body, &fields) == nil && fields[field] != nil:

@@ -148,6 +148,10 @@ export class Coordinator {
       const response = await this.attempt(request, ATTEMPT_TIMEOUT_MS, signal);
       const { status, type, body } = response;
       if (status === 200 && type === "application/json" && body?.[field] !== undefined) return body;
+      // The settlement may need an operator, so a repetition would only delay the caller.
+      if (status === 202 && body?.stuck_after_decision) {
+        throw unknown("the transaction is decided, but stuck and not settled");
+      }
       const problem = problemOf(xid, response);
       if (problem?.transaction || (problem && [409, 410, 422].includes(status))) throw problem;
       if (problem && isRejection(problem)) {

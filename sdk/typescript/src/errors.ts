@@ -24,7 +24,10 @@ export class TrypactError extends Error {
   }
 }
 
-/** The request may have had its effect, or may still have it. Repeat it with this xid. */
+/**
+ * The request may have had its effect, or may still have it. Repeat it with this xid. A transaction
+ * that is decided but stuck causes this error without a wait for the deadline.
+ */
 export class OutcomeUnknown extends Error {
   override readonly name = "OutcomeUnknown";
 

@@ -64,6 +64,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "replay",
         "database",
         "secret",
+        "stuck_after_decision",
     }
     described = set(document["components"]["schemas"][name]["properties"])
     assert set(value) == described - optional

@@ -59,6 +59,24 @@ async def test_wait_continues_when_a_stuck_pivot_leaves_the_transaction_undecide
     assert (await executing).state == transaction_pb2.TRANSACTION_STATE_CONFIRMED
 
 
+async def test_response_lacks_the_stuck_field_when_the_transaction_is_undecided(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    harness.participant.on("reserve", "Try", retries(0))
+    order = {
+        "name": "order",
+        "branches": [{**RESERVE, "id": "reserve", "kind": "saga", "pivot": True}],
+    }
+    begun = await http.put("x?until=begun", json=order)
+    await harness.coordinator._driver.wait("x", lambda tx: tx.stuck)
+
+    waited = await http.put("x", json=order, headers={"prefer": "wait=1"})
+
+    for response in begun, waited:
+        assert (response.status_code, response.json()["decision"]) == (202, "undecided")
+        assert "stuck_after_decision" not in response.json()
+
+
 async def test_stuck_confirm_has_the_status_202_even_if_the_request_is_forwarded() -> None:
     store = SharedStore()
     async with (
@@ -76,6 +94,7 @@ async def test_stuck_confirm_has_the_status_202_even_if_the_request_is_forwarded
                 http.post("y/commit", json={"branches": ["reserve"]}, headers=PATIENT),
             ):
                 assert (response.status_code, response.json()["state"]) == (202, "confirming")
+                assert response.json()["stuck_after_decision"] is True
 
 
 async def test_request_for_settlement_gets_202_after_a_pause_when_a_branch_is_stuck(
@@ -89,4 +108,5 @@ async def test_request_for_settlement_gets_202_after_a_pause_when_a_branch_is_st
         response = await http.post("x/rollback?until=settled", headers=PATIENT)
 
     assert (response.status_code, response.json()["state"]) == (202, "cancelling")
+    assert response.json()["stuck_after_decision"] is True
     assert time.monotonic() - started_at > STUCK_WAIT_SECONDS / 2

@@ -120,7 +120,7 @@ class Exchange:
             async with asyncio.timeout(self._wait_seconds()):
                 reply = await self._try_or_start(request)
         except TimeoutError:
-            return responses.transaction(await self._state(request.xid), 202)
+            return responses.still_open(await self._state(request.xid))
         except Problem as problem:
             raise await self._explained(problem, request.xid) from None
         if reply.branch.state == transaction_pb2.BRANCH_STATE_REFUSED:
@@ -139,7 +139,7 @@ class Exchange:
     async def rollback(self, request: Any) -> Response:
         """Decide Cancel, even for an unknown xid, so that a delayed branch cannot start it."""
         try:
-            outcome = await self._outcome("Rollback", request)
+            outcome, is_stuck = await self._outcome("Rollback", request)
         except Problem as problem:
             if problem.code == AlreadyConfirmed.reason:
                 problem.status = 409
@@ -147,8 +147,10 @@ class Exchange:
                 raise
             cancel = initiator_pb2.GetDecisionRequest(xid=request.xid, cancel_if_unknown=True)
             await self._call_in_time("GetDecision", cancel)
-            outcome = await self._outcome("Rollback", request)
-        return responses.transaction(outcome, 200 if self._is_final(outcome) else 202)
+            outcome, is_stuck = await self._outcome("Rollback", request)
+        if not self._is_final(outcome):
+            return responses.still_open(outcome, is_stuck=is_stuck)
+        return responses.transaction(outcome)
 
     async def get(self, request: Any) -> Response:
         """Return the state of a transaction."""
@@ -219,11 +221,11 @@ class Exchange:
 
     async def _confirm(self, name: str, request: Any, xid: str) -> Response:
         try:
-            outcome = await self._outcome(name, request)
+            outcome, is_stuck = await self._outcome(name, request)
         except Problem as problem:
             raise await self._explained(problem, xid) from None
         if not self._is_final(outcome):
-            return responses.transaction(outcome, 202)
+            return responses.still_open(outcome, is_stuck=is_stuck)
         if outcome.decision == transaction_pb2.DECISION_CANCEL:
             raise responses.cancellation(outcome)
         return responses.transaction(outcome)
@@ -237,8 +239,8 @@ class Exchange:
         is_decided = outcome.decision != transaction_pb2.DECISION_UNDECIDED
         return is_decided and self._until != initiator_pb2.WAIT_UNTIL_SETTLED
 
-    async def _outcome(self, name: str, request: Any) -> Any:
-        """Return the transaction when the request is complete, or at the end of its wait."""
+    async def _outcome(self, name: str, request: Any) -> tuple[Any, bool]:
+        """Return the transaction at the end of the wait, and whether it is decided and stuck."""
         request.wait_until = self._until
         try:
             async with asyncio.timeout(self._wait_seconds()):
@@ -246,10 +248,12 @@ class Exchange:
         except TimeoutError:
             # Not Get, which would also return a transaction with other content.
             request.wait_until = initiator_pb2.WAIT_UNTIL_BEGUN
-            return (await self._follow_up(name, request)).outcome
-        if self._until != initiator_pb2.WAIT_UNTIL_BEGUN and not self._is_final(outcome):
+            return (await self._follow_up(name, request)).outcome, False
+        # Only a decided, stuck transaction ends a wait before the requested state.
+        is_stuck = self._until != initiator_pb2.WAIT_UNTIL_BEGUN and not self._is_final(outcome)
+        if is_stuck:
             await asyncio.sleep(STUCK_WAIT_SECONDS)
-        return outcome
+        return outcome, is_stuck
 
     async def _explained(self, problem: Problem, xid: str) -> Problem:
         """Replace ALREADY_CANCELLED by the cause, so that a repetition gets the same error."""

@@ -128,11 +128,15 @@ def cancellation(outcome: transaction_pb2.TransactionOutcome) -> Problem:
     return Problem(status, code, detail, reason=outcome.reason, transaction=_transaction(outcome))
 
 
-def transaction(
-    outcome: transaction_pb2.TransactionOutcome, status: int = 200, secret: str = ""
-) -> Response:
+def transaction(outcome: transaction_pb2.TransactionOutcome, secret: str = "") -> Response:
     """Return the response with the state of a transaction, and its secret if there is one."""
-    return Response(status, _encode(_transaction(outcome) | _secret(secret)))
+    return Response(200, _encode(_transaction(outcome) | _secret(secret)))
+
+
+def still_open(outcome: transaction_pb2.TransactionOutcome, *, is_stuck: bool = False) -> Response:
+    """Return the response to a request whose wait has ended before the requested state."""
+    stuck = {"stuck_after_decision": True} if is_stuck else {}
+    return Response(202, _encode(_transaction(outcome) | stuck))
 
 
 def ended_call() -> Response:

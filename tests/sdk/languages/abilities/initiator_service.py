@@ -245,6 +245,8 @@ class Pay:
         return call.request
 
     def confirm(self, call: trypact.Call[Any], connection: Any) -> None:
+        if call.branch_id == "stuck" and call.operation == "confirm":
+            raise trypact.Refuse("account_closed")
         record(call, connection, str(call.operation))
 
     cancel = confirm

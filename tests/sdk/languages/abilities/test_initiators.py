@@ -437,6 +437,19 @@ def token_rotation(system: System, service: Initiator) -> None:
     wait_until(lambda: service.run(script(pay())) == [5], period_s=0.2)
 
 
+def check_stuck_confirm(service: Initiator) -> None:
+    block = script(pay(id="stuck"))
+    execution = script(branches=[pay(id="stuck", kind="tcc")["branch"]])
+    for body, results in (block, [5]), (execution, []):
+        response = service.run(body)
+        if service.column.startswith("Python"):
+            assert response == results
+        else:
+            # At its deadline, a library would report another cause.
+            assert re.search(r"is unknown \(.*decided, but stuck", str(response)), response
+        assert service.run({"get": body["key"]})[0] == "confirm"
+
+
 def check_spring(system: System, service: Initiator) -> None:
     peer, gate = system.peer, system.gate
     both = dict.fromkeys(["call/call/pay", "call/call-2/pay"], "confirm")
@@ -541,6 +554,7 @@ def test_initiator_has_the_abilities_of_its_column(system: System, column: str) 
         check_spring(system, service)
         check_spring_clients(system, service)
         check_spring_routes_without_work(system, service)
+    check_stuck_confirm(service)
 
 
 @pytest.mark.go

@@ -3,6 +3,8 @@ package trypact;
 /**
  * The transaction may be confirmed, cancelled, open or not started. This is not a {@link
  * TrypactException}, so that code which catches those as failures does not take it for one.
+ *
+ * <p>A transaction that is decided but stuck causes this exception without a wait for the deadline.
  */
 public final class OutcomeUnknown extends RuntimeException {
   private final String xid;
