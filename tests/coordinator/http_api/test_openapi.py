@@ -53,6 +53,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "slow_commit_ms",
         "shared_results",
         "cleanup",
+        "skip",
         "expired_until_us",
         "shared_commits_of",
         "shared_operations",
@@ -113,11 +114,12 @@ def test_examples_of_the_reference_have_the_described_fields(document: Any) -> N
     call, transaction = re.findall(r'^(\{"xid".*?)\n```', page, re.MULTILINE | re.DOTALL)
     validate(document, "Call", json.loads(call))
     validate(document, "Transaction", json.loads(transaction))
-    request, answer = re.findall(
+    request, answer, skip = re.findall(
         r'^(\{"(?:operation|rows)".*?)\n```', page, re.MULTILINE | re.DOTALL
     )
     validate(document, "Inspect", json.loads(request))
     validate(document, "FencePage", json.loads(answer))
+    jsonschema.validate(json.loads(skip), {**document, "$ref": "#/components/schemas/Inspect"})
     query = FenceQuery("limits", (("t-1", "use"),))
     assert json.loads(inspection.body_of(query, 5000)) == json.loads(request)
     assert isinstance(inspection.page_of_body(query, answer.encode()), FencePage)
