@@ -325,6 +325,10 @@ class RowLocked(JournalUnavailable):
     """A statement was rolled back because another session has locked a row that it needs."""
 
 
+class StatementRejected(JournalUnavailable):
+    """The journal's server is running, and has returned an error for a statement."""
+
+
 class JournalLocked(JournalError):
     """Another coordinator uses this journal. Stop it, or use another journal."""
 

@@ -276,6 +276,20 @@ async def test_connection_error_names_the_cause_and_omits_the_password(url: str)
     assert 'database "nothing" does not exist. Create it' in message
 
 
+@pytest.mark.parametrize(
+    "statement", [b"SET unknown = 1", b"SET datestyle = 1"], ids=["name", "value"]
+)
+async def test_connection_error_distinguishes_a_rejected_statement(
+    url: str, statement: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """PostgreSQL reports the second statement as invalid data."""
+    for module in (mysql, postgres):
+        monkeypatch.setitem(module.SQL, "describe_server", statement)
+    message = await open_error(url, JournalUnavailable)
+    assert "has rejected a statement: " in message
+    assert "cannot be reached" not in message
+
+
 async def test_database_with_other_tables_is_rejected_unchanged(url: str) -> None:
     execute(url, "CREATE TABLE songs (title text)")
     assert "but no journal" in await open_error(url, SchemaMismatch)

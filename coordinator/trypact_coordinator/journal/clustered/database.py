@@ -16,7 +16,7 @@ from weakref import WeakSet
 import structlog
 from trypact._protocol.urls import hide_secrets, url_problem
 
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, StatementRejected
 from trypact_coordinator.journal.schema import Migration, SchemaSteps
 from trypact_coordinator.journal.url import invalid_url
 
@@ -206,12 +206,11 @@ class Database(ABC):
         is_first = self._server is UNKNOWN
         try:
             connection = await self._connect(application_name)
-        except JournalUnavailable as error:
+        except (JournalUnavailable, InvalidRecord) as error:
             if not is_first:
                 self._log_once(str(error))
-            raise JournalUnavailable(
-                f"the journal {self.location} cannot be reached: {error}"
-            ) from error
+            problem = "has rejected a statement" if _is_rejection(error) else "cannot be reached"
+            raise JournalUnavailable(f"the journal {self.location} {problem}: {error}") from error
         self._logged.clear()
         if settings:
             async with connection.closed_on_error():
@@ -298,7 +297,12 @@ def reads_from_replica(host: str) -> JournalUnavailable:
 
 def joined(errors: Sequence[BaseException | None]) -> JournalUnavailable:
     """Return one error for the failed attempts to connect."""
-    return JournalUnavailable("; ".join(dict.fromkeys(str(each) for each in errors if each)))
+    kind = StatementRejected if any(map(_is_rejection, errors)) else JournalUnavailable
+    return kind("; ".join(dict.fromkeys(str(each) for each in errors if each)))
+
+
+def _is_rejection(error: BaseException | None) -> bool:
+    return isinstance(error, StatementRejected | InvalidRecord)
 
 
 class ReaderPool:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from asyncmy.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 from asyncmy.errors import MySQLError
 
-from trypact_coordinator.core.errors import JournalUnavailable, RowLocked
+from trypact_coordinator.core.errors import JournalUnavailable, RowLocked, StatementRejected
 from trypact_coordinator.journal.clustered.database import (
     TICK_S,
     Connection,
@@ -203,7 +203,8 @@ class MysqlConnection(Connection):
             if code != _NO_SESSION:
                 self._is_broken = code in _SERVER_GONE
                 await self.close()
-            raise JournalUnavailable(f"MySQL: {message}") from error
+            kind = JournalUnavailable if code in _SERVER_GONE else StatementRejected
+            raise kind(f"MySQL: {message}") from error
         except BaseException as error:
             self._is_closed = self._is_broken = True
             await self.close()

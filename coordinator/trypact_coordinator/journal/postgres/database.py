@@ -12,7 +12,7 @@ from psycopg.abc import PQGen
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict, make_conninfo
 from psycopg.waiting import wait_async
 
-from trypact_coordinator.core.errors import JournalUnavailable, RowLocked
+from trypact_coordinator.core.errors import JournalUnavailable, RowLocked, StatementRejected
 from trypact_coordinator.journal.clustered.database import (
     CONNECT_TIMEOUT_S,
     RETRY_S,
@@ -60,6 +60,8 @@ DO $$ BEGIN SET client_connection_check_interval = '1s'; EXCEPTION WHEN others T
 _PLAIN_READ = b"SELECT current_setting('transaction_read_only')"
 # SQLSTATE classes of invalid records: data exception, constraint violation, program limit.
 _INVALID_RECORD_STATES = ("22", "23", "54")
+# Those of a session that has ended: connection exception, shutdown.
+_SERVER_GONE_STATES = ("08", "57P")
 
 # libpq distinguishes these errors only by their text.
 _NO_DATABASE = re.compile(r'database "(.+)" does not exist')
@@ -295,8 +297,11 @@ def journal_error(error: psycopg.Error) -> InvalidRecord | JournalUnavailable:
         not state and isinstance(error, psycopg.DataError)
     ):
         return InvalidRecord(_message_of(error))
-    kind = RowLocked if isinstance(error, psycopg.errors.LockNotAvailable) else JournalUnavailable
-    return kind(f"PostgreSQL: {_message_of(error)}")
+    message = f"PostgreSQL: {_message_of(error)}"
+    if not state or state.startswith(_SERVER_GONE_STATES):
+        return JournalUnavailable(message)
+    kind = RowLocked if isinstance(error, psycopg.errors.LockNotAvailable) else StatementRejected
+    return kind(message)
 
 
 def _message_of(error: Exception) -> str:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 import psycopg
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable, RowLocked
-from trypact_coordinator.journal.clustered.database import Connection, Database, Row
+from trypact_coordinator.journal.clustered.database import Connection, Database, InvalidRecord, Row
 from trypact_coordinator.journal.clustered.writer import Writer
 from trypact_coordinator.journal.location import Location
 from trypact_coordinator.journal.postgres.database import PostgresConnection, journal_error
@@ -78,7 +78,7 @@ class PostgresWriter(Writer):
             row = await statement.run(connection, values)
         except psycopg.Error as error:
             converted = journal_error(error)
-            if type(converted) is JournalUnavailable:
+            if not isinstance(converted, InvalidRecord | RowLocked):
                 await connection.close()
             raise converted from error
         lease, applied, time = row
