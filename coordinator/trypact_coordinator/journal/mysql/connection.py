@@ -21,8 +21,10 @@ from trypact_coordinator.core.errors import JournalUnavailable, RowLocked, State
 from trypact_coordinator.journal.clustered.database import (
     TICK_S,
     Connection,
+    Database,
     InvalidRecord,
     Row,
+    Server,
 )
 from trypact_coordinator.journal.mysql.literals import bind
 from trypact_coordinator.journal.schema import Migration
@@ -40,8 +42,6 @@ _QUIT_TIMEOUT_S = 1
 
 # A deadlock, as which Galera also reports a conflict with another node; a duplicate key.
 _CONFLICTS = (1213, 1062)
-# NULL, a number out of range, an invalid or a long text, and CHECK in MySQL and in MariaDB.
-_INVALID_DATA = (1048, 1264, 1366, 1406, 3819, 4025)
 # A subquery has several rows; see `write_lease`.
 _NO_LEASE = 1242
 # A timeout, as which MariaDB also reports NOWAIT; NOWAIT in MySQL.
@@ -69,7 +69,13 @@ class MysqlConnection(Connection):
         variables: those of the server's variables and status variables that the journal uses.
     """
 
-    def __init__(self, driver: Any) -> None:
+    # NULL, a number out of range, an invalid or a long text, and CHECK in MySQL and in MariaDB.
+    invalid_data_codes = frozenset({1048, 1264, 1366, 1406, 3819, 4025})
+    # A SET statement that only this kind of server needs.
+    further_settings = b""
+
+    def __init__(self, driver: Any, database: Database, host: str) -> None:
+        self.database, self.host, self.address = database, host, host
         self._driver = driver
         # The driver neither reports that the server has closed it, nor discards its unsent data.
         self._transport: asyncio.Transport = driver._transport  # noqa: SLF001
@@ -99,6 +105,29 @@ class MysqlConnection(Connection):
     def collation(self) -> str:
         """The collation that compares bytes. The default treats the xids "a" and "A" as equal."""
         return "utf8mb4_nopad_bin" if "MariaDB" in self.variables["version"] else "utf8mb4_0900_bin"
+
+    @property
+    def announced_version(self) -> str:
+        """The version in the handshake, which a proxy may have replaced."""
+        return str(self._driver.get_server_info())
+
+    async def identify_server(self) -> Server:
+        """Return the server of this session, once `variables` is set."""
+        variables = self.variables
+        if "OceanBase" in variables["version"]:
+            # The session would lack the settings and checks of `OceanBaseConnection`.
+            raise JournalUnavailable(
+                f"{self.host} leads to OceanBase, so it must announce MySQL 5.7"
+            )
+        if self.is_galera:
+            return Server(uuid := variables["wsrep_cluster_state_uuid"], uuid)
+        if uuid := variables.get("server_uuid", ""):
+            return Server(uuid, uuid)
+        # MariaDB has no unique id, but a replica must have another `server_id` than its primary.
+        return Server("{hostname}:{port}/{server_id}".format_map(variables), variables["server_id"])
+
+    async def require_safe_settings(self) -> None:
+        """Raise JournalUnavailable if no lease may begin. MySQL's settings cause only warnings."""
 
     async def close(self) -> None:
         is_healthy, self._is_closed = self.is_usable and self.is_idle, True
@@ -162,11 +191,18 @@ class MysqlConnection(Connection):
         return rows
 
     async def apply(self, migration: Migration) -> None:
-        # Older row formats limit a key to 767 bytes.
-        options = f"ENGINE InnoDB, ROW_FORMAT DYNAMIC, CHARSET utf8mb4, COLLATE {self.collation}"
-        await self.run(migration.sql.replace("{table_options}", options).rstrip().encode())
+        await self.run(self._with_table_options(migration.sql).rstrip().encode())
         await self.run_named("create_term", journal_id=token_hex(16), incarnation=token_hex(16))
         await self.run_named("record_migration", version=migration.version, name=migration.name)
+
+    def _with_table_options(self, sql: str) -> str:
+        # Older row formats limit a key to 767 bytes.
+        options = f"ENGINE InnoDB, ROW_FORMAT DYNAMIC, CHARSET utf8mb4, COLLATE {self.collation}"
+        return sql.replace("{table_options}", options)
+
+    def _rows_of(self, result: Any) -> Sequence[Row]:
+        rows: Sequence[Row] = result.rows
+        return rows
 
     @property
     def _in_transaction(self) -> bool:
@@ -194,7 +230,7 @@ class MysqlConnection(Connection):
             code, message = error_code(error), message_of(error)
             if code in _CONFLICTS:
                 raise _Conflict(message) from error
-            if code in _INVALID_DATA:
+            if code in self.invalid_data_codes:
                 raise InvalidRecord(message) from error
             if code == _NO_LEASE:
                 raise NoLease from error
@@ -235,7 +271,9 @@ class MysqlConnection(Connection):
                     # A cursor would spend a further round trip on each warning.
                     result = self._driver._result  # noqa: SLF001
                     has_rows = result.description is not None
-                    results.append(result.rows if has_rows else ((),) * result.affected_rows)
+                    results.append(
+                        self._rows_of(result) if has_rows else ((),) * result.affected_rows
+                    )
                     if not result.has_next:
                         return results
                     self.silent_s = 0.0

@@ -14,7 +14,6 @@ from trypact_coordinator.journal.clustered.database import (
     CONNECT_TIMEOUT_S,
     Connection,
     Database,
-    Server,
     joined,
     reads_from_replica,
 )
@@ -25,6 +24,7 @@ from trypact_coordinator.journal.mysql.connection import (
     error_code,
     message_of,
 )
+from trypact_coordinator.journal.mysql.oceanbase import OceanBaseConnection, is_oceanbase
 from trypact_coordinator.journal.mysql.url import parse_url
 from trypact_coordinator.journal.schema import load_queries
 
@@ -131,6 +131,8 @@ class MysqlDatabase(Database):
             f"SET NAMES utf8mb4 COLLATE {connection.collation}; SET {settings}; "
             "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED".encode()
         )
+        if connection.further_settings:
+            await connection.run(connection.further_settings)
         # A proxy routes a single SELECT as it routes reads. All nodes of Galera are current.
         if self._writable and not connection.is_galera:
             ((server_id,),) = await connection.run(b"SELECT @@server_id")
@@ -148,8 +150,11 @@ class MysqlDatabase(Database):
 
     async def _open(self, host: str, application_name: str) -> MysqlConnection:
         """Connect to one host, and note which statements its server is executing."""
-        connection = MysqlConnection(await self._log_in(host, application_name))
-        connection.database, connection.host, connection.address = self, host, host
+        driver = await self._log_in(host, application_name)
+        connection = MysqlConnection(driver, self, host)
+        async with connection.closed_on_error():
+            if await is_oceanbase(connection):
+                connection = OceanBaseConnection(driver, self, host)
         async with connection.closed_on_error():
             _, variables, status, active = await connection.results(
                 SQL["describe_server"], {"variables": _VARIABLES}
@@ -161,7 +166,7 @@ class MysqlDatabase(Database):
                     if other.host == host:
                         other.lost = why
                 raise JournalUnavailable(why)
-        connection.server = _server_of(connection)
+            connection.server = await connection.identify_server()
         connection.session = next((row[1:] for row in active if row[0]), None)
         self._on_activity(connection.server, [row[1:] for row in active])
         self._connections.add(connection)
@@ -227,13 +232,3 @@ def unsafe_settings(variables: Mapping[str, str]) -> Iterator[tuple[str, str, st
 
 def _has_quorum(status: Mapping[str, str]) -> bool:
     return status["wsrep_ready"] == "ON" and status["wsrep_cluster_status"] == "Primary"
-
-
-def _server_of(connection: MysqlConnection) -> Server:
-    variables = connection.variables
-    if connection.is_galera:
-        return Server(uuid := variables["wsrep_cluster_state_uuid"], uuid)
-    if uuid := variables.get("server_uuid", ""):
-        return Server(uuid, uuid)
-    # MariaDB has no unique id, but a replica must have another `server_id` than its primary.
-    return Server("{hostname}:{port}/{server_id}".format_map(variables), variables["server_id"])

@@ -84,8 +84,10 @@ class MysqlWriter(Writer):
 
     @asynccontextmanager
     async def _starting(self, connection: Connection) -> AsyncIterator[Location]:
-        if not self._database.journal_id and not self._exclusive:
-            _warn_of_settings(self.connection.variables)
+        if not self._database.journal_id:
+            await self.connection.require_safe_settings()
+            if not self._exclusive:
+                _warn_of_settings(self.connection.variables)
         await connection.run_steps(_create_or_require_schema(self._database.location))
         if self._exclusive:
             await self._lock.enter_async_context(lock.locked(self._database, self._owner))
