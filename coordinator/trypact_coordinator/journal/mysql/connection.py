@@ -149,7 +149,7 @@ class MysqlConnection(Connection):
         self, query: bytes, parameters: Mapping[str, Any] | None = None
     ) -> list[Sequence[Row]]:
         """Run a query; return the rows of each statement, the last at the end."""
-        return await self._run(statements_of(query, parameters))
+        return await self._run(self._bind(query, parameters))
 
     async def _run(self, statements: list[bytes]) -> list[Sequence[Row]]:
         send = partial(self._send, statements)
@@ -160,7 +160,7 @@ class MysqlConnection(Connection):
     async def run_many(self, query: bytes, rows: Sequence[Mapping[str, Any]]) -> None:
         for first in range(0, len(rows), _ROWS_IN_QUERY):
             page = rows[first : first + _ROWS_IN_QUERY]
-            await self._run([each for row in page for each in statements_of(query, row)])
+            await self._run([each for row in page for each in self._bind(query, row)])
 
     async def atomically(
         self, work: Callable[[], Awaitable[_ResultT]], first: Sequence[bytes] = ()
@@ -186,7 +186,7 @@ class MysqlConnection(Connection):
 
     async def commit(self, query: bytes, parameters: Mapping[str, Any] | None) -> Sequence[Row]:
         """Run the last query of `atomically`, and commit in the same request."""
-        *_, rows, _, _ = await self._send([*statements_of(query, parameters), b"COMMIT", _END])
+        *_, rows, _, _ = await self._send([*self._bind(query, parameters), b"COMMIT", _END])
         self._is_atomic = False
         return rows
 
@@ -199,6 +199,9 @@ class MysqlConnection(Connection):
         # Older row formats limit a key to 767 bytes.
         options = f"ENGINE InnoDB, ROW_FORMAT DYNAMIC, CHARSET utf8mb4, COLLATE {self.collation}"
         return sql.replace("{table_options}", options)
+
+    def _bind(self, query: bytes, parameters: Mapping[str, Any] | None) -> list[bytes]:
+        return statements_of(query, parameters)
 
     def _rows_of(self, result: Any) -> Sequence[Row]:
         rows: Sequence[Row] = result.rows

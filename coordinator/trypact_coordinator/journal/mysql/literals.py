@@ -4,7 +4,18 @@ The driver would do that through strings, which costs several times more for bin
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
+
+
+class Hexadecimal(NamedTuple):
+    """A parameter whose literal consists of the hexadecimal digits of its bytes."""
+
+    value: str | bytes
+
+    def literal(self) -> bytes:
+        """Return the literal. Raises UnicodeError for a text without an encoding."""
+        encoded = self.value.encode() if isinstance(self.value, str) else self.value
+        return b"x'%b'" % encoded.hex().encode()
 
 
 def bind(query: bytes, parameters: Mapping[str, Any]) -> bytes:
@@ -43,6 +54,7 @@ _LITERALS: dict[type, Callable[[Any], bytes]] = {
     int: b"%d".__mod__,
     str: lambda value: b"'%b'" % _escaped(value.encode()),
     bytes: lambda value: b"_binary'%b'" % _escaped(value),
+    Hexadecimal: Hexadecimal.literal,
     list: lambda values: _joined(values) or b"NULL",
     tuple: lambda values: b"(%b)" % _joined(values),
 }

@@ -4,12 +4,13 @@ The tests run on seekdb, which is OceanBase's engine for a single node. No clust
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.clustered.database import Row, Server
 from trypact_coordinator.journal.mysql.connection import MysqlConnection
+from trypact_coordinator.journal.mysql.literals import Hexadecimal
 
 # Each partition that a batch writes costs CPU; the decision has the measurement.
 PARTITIONS = 8
@@ -98,6 +99,11 @@ class OceanBaseConnection(MysqlConnection):
         )
         return super()._with_table_options(sql)
 
+    def _bind(self, query: bytes, parameters: Mapping[str, Any] | None) -> list[bytes]:
+        if parameters:
+            parameters = {name: _without_semicolons(value) for name, value in parameters.items()}
+        return super()._bind(query, parameters)
+
     async def _send(self, statements: list[bytes]) -> list[Sequence[Row]]:
         if self._deferred:
             # A proxy may send two requests to two nodes, and `write_lease` reads `row_count()`.
@@ -117,6 +123,20 @@ def _adapted(statement: bytes) -> bytes:
         for assignment, replacement in _ASSIGNMENTS.items():
             statement = statement.replace(assignment, replacement)
     return statement
+
+
+def _without_semicolons(value: Any) -> Any:
+    """Return a parameter whose literal has no semicolon.
+
+    Semicolons in a literal slow the server's parser, and the session appears idle meanwhile. A
+    record of 2 MB with 8,000 of them was abandoned after 6 s, and took 0.3 s in hexadecimal.
+    """
+    kind = type(value)
+    if kind in (list, tuple):
+        return kind(map(_without_semicolons, value))
+    if (kind is bytes and b";" in value) or (kind is str and ";" in value):
+        return Hexadecimal(value)
+    return value
 
 
 def _decoded(value: object, is_key: bool) -> object:
