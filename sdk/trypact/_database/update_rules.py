@@ -87,7 +87,7 @@ def _read_mysql(send: Send, name: Sequence[str]) -> _Columns:
         (
             column,
             bool(has_triggers or re.search(rf"\W{re.escape(column.lower())}\W", expressions)),
-            {"select", "update"} <= set(as_text(rights).split(",")),
+            {"select", "update"} <= set(as_text(rights).lower().split(",")),
         )
         for column, *_, rights, _comment in send(f"SHOW FULL COLUMNS FROM {quoted(name, '`')}").rows
     ]
