@@ -63,6 +63,16 @@ if [ "${1:-}" = --soak ]; then
     install_from_conda python python python=3.14 pip
 fi
 
+# OceanBase publishes its engine for a single node in a wheel, of which the tests use only the server.
+seekdb=1.4.0.post1
+if [ "${1:-}" = --soak ] && ! [ -d "$cache/seekdb/pylibseekdb-$seekdb.dist-info" ]; then
+    echo "==> installing pylibseekdb $seekdb in $cache/seekdb (pip)" >&2
+    rm -rf "$cache/seekdb"
+    # If the platform has no wheel, only the part `oceanbase-tests` fails.
+    .venv/bin/python -m pip install --quiet --no-deps --only-binary :all: \
+        --target "$cache/seekdb" "pylibseekdb==$seekdb" || true
+fi
+
 # The files of the stand-ins for the base images, and the wheels that the Dockerfile installs.
 if [ "${1:-}" = --soak ] && [ "$(id -u)" = 0 ] && [ -x "$cache/python/bin/python" ]; then
     if ! [ -d "$cache/debian" ] && command -v mmdebstrap >/dev/null; then

@@ -30,6 +30,7 @@ jobs:
           - cluster-tests
           - connection-tests
           - deploy-tests
+          - oceanbase-tests
           - other-tests
           - cluster
           - cluster-shop

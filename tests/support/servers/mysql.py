@@ -15,7 +15,13 @@ from pathlib import Path
 
 import pymysql
 
-from tests.support.servers.process import command_prefix, data_folder, give_to_server, start_on_port
+from tests.support.servers.process import (
+    ServerProcess,
+    command_prefix,
+    data_folder,
+    give_to_server,
+    start_on_port,
+)
 from tests.support.servers.programs import CACHE, require
 
 # Not UTC, so that tests notice a local time. Summer time ends on the last Sunday of October.
@@ -49,41 +55,17 @@ _MYSQL_SETTINGS = {
 }
 
 
-class Server(ABC):
-    """A server with its own data folder.
-
-    Args:
-        settings: changes to the settings for tests.
-        ready: a pattern in the server's output when it is ready.
-        files: text files to create in the data folder before the start.
-    """
+class BaseServer(ABC):
+    """A server of MySQL's protocol with its own data folder."""
 
     # Of the user root.
     password = ""
+    _process: ServerProcess
 
-    def __init__(
-        self,
-        settings: Mapping[str, str] | None = None,
-        ready: str = _READY,
-        files: Mapping[str, str] | None = None,
-    ) -> None:
-        self._folder = data_folder("mysql")
+    def __init__(self, product: str) -> None:
+        self._folder = data_folder(product)
         self._numbers = itertools.count(1)
-        data = self._folder / "data"
-        command = self._install(data)
-        for name, content in (files or {}).items():
-            (data / name).write_text(content)
-            shutil.chown(data / name, data.owner())
-        paths = {
-            "datadir": data,
-            "socket": self._folder / "socket",
-            "pid-file": self._folder / "pid",
-            "tmpdir": self._folder,
-        }
-        options = _options({**_SETTINGS, **paths, **(settings or {})})
-        self._command = ["env", f"TZ={_TIME_ZONE}", *command, *options]
         self.port = 0
-        self.start(ready=ready)
 
     @property
     def pid(self) -> int:
@@ -95,12 +77,9 @@ class Server(ABC):
         """The server's log since its last start."""
         return self._process.output
 
-    def start(self, settings: Mapping[str, str] | None = None, ready: str = _READY) -> None:
-        """Start the server again on the same port, with settings for this start only."""
-        command = [*self._command, *_options(settings or {})]
-        self._process, self.port = start_on_port(
-            lambda port: [*command, f"--port={port}"], ready, self.port
-        )
+    @abstractmethod
+    def start(self) -> None:
+        """Start the server again on the same port."""
 
     def kill(self) -> None:
         """Kill the server with SIGKILL and keep its data."""
@@ -147,6 +126,45 @@ class Server(ABC):
         """Stop the server and delete its data."""
         self.kill()
         shutil.rmtree(self._folder, ignore_errors=True)
+
+
+class Server(BaseServer):
+    """A server of MySQL or MariaDB.
+
+    Args:
+        settings: changes to the settings for tests.
+        ready: a pattern in the server's output when it is ready.
+        files: text files to create in the data folder before the start.
+    """
+
+    def __init__(
+        self,
+        settings: Mapping[str, str] | None = None,
+        ready: str = _READY,
+        files: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__("mysql")
+        data = self._folder / "data"
+        command = self._install(data)
+        for name, content in (files or {}).items():
+            (data / name).write_text(content)
+            shutil.chown(data / name, data.owner())
+        paths = {
+            "datadir": data,
+            "socket": self._folder / "socket",
+            "pid-file": self._folder / "pid",
+            "tmpdir": self._folder,
+        }
+        options = _options({**_SETTINGS, **paths, **(settings or {})})
+        self._command = ["env", f"TZ={_TIME_ZONE}", *command, *options]
+        self.start(ready=ready)
+
+    def start(self, settings: Mapping[str, str] | None = None, ready: str = _READY) -> None:
+        """Start the server again on the same port, with settings for this start only."""
+        command = [*self._command, *_options(settings or {})]
+        self._process, self.port = start_on_port(
+            lambda port: [*command, f"--port={port}"], ready, self.port
+        )
 
     @abstractmethod
     def _install(self, data: Path) -> list[str]:

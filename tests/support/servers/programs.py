@@ -40,6 +40,13 @@ PROGRAMS = {
     # Not from PATH, because MariaDB installs a `mysqld` too.
     "mysql": Program(("mysqld",), "", f"{CACHE}/mysql/bin", advice=_FROM_CONDA),
     "galera": Program(("libgalera_smm.so",), "galera-4", "/usr/lib/galera:/usr/lib64/galera"),
+    "oceanbase": Program(
+        ("seekdb", "socat", "ip"),
+        "socat iproute2",
+        f"{CACHE}/seekdb/pylibseekdb:{_PATH}",
+        is_for_soak=True,
+        advice="run tools/servers.sh --soak as root",
+    ),
     "redis": Program(("redis-server",), "redis-server"),
     "mongodb": Program(("mongod", "mongos"), "", f"{CACHE}/mongodb/bin", advice=_FROM_CONDA),
     "nats": Program(("nats-server",), "nats-server"),

@@ -11,7 +11,8 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from tests.support.servers.galera import GaleraCluster
-from tests.support.servers.mysql import MariaDbServer, MySqlServer, Server
+from tests.support.servers.mysql import BaseServer, MariaDbServer, MySqlServer, Server
+from tests.support.servers.oceanbase import OceanBaseServer
 from tests.support.servers.postgres import PostgresServer
 from tests.support.servers.sql import connect, run
 
@@ -105,11 +106,11 @@ class ReplicatedDatabase(Database):
         return standby
 
 
-class MysqlDatabase(Database):
-    """One server of MySQL or MariaDB, with the default limit of connections."""
+class SingleServer(Database):
+    """One server of MySQL's protocol."""
 
-    def __init__(self, kind: type[Server]) -> None:
-        self.server = kind({**_KEEPS_COMMITS, "max-connections": "151"})
+    def __init__(self, server: BaseServer) -> None:
+        self.server = server
         self._url = self.server.create_database()
 
     @property
@@ -125,6 +126,13 @@ class MysqlDatabase(Database):
 
     def close(self) -> None:
         self.server.remove()
+
+
+class MysqlDatabase(SingleServer):
+    """One server of MySQL or MariaDB, with the default limit of connections."""
+
+    def __init__(self, kind: type[Server]) -> None:
+        super().__init__(kind({**_KEEPS_COMMITS, "max-connections": "151"}))
 
 
 class GaleraDatabase(Database):
@@ -165,6 +173,7 @@ DATABASES: dict[str, Callable[[], Database]] = {
     "galera": GaleraDatabase,
     "mariadb": partial(MysqlDatabase, MariaDbServer),
     "mysql": partial(MysqlDatabase, MySqlServer),
+    "oceanbase": lambda: SingleServer(OceanBaseServer()),
 }
 
 

@@ -86,6 +86,8 @@ PYTEST_PARTS = {
     "connection-tests": PytestPart(["tests/system/connections"], workers=2),
     # Each worker would build the images again.
     "deploy-tests": PytestPart(["tests/system/deploy"], workers=1),
+    # Each worker would start a server with 2 GB of memory.
+    "oceanbase-tests": PytestPart(["tests/system/oceanbase"], workers=1),
     "other-tests": PytestPart(["tests"], workers=2),
 }
 # In the order of docs/reliability.md.
