@@ -63,7 +63,7 @@ if [ "${1:-}" = --soak ]; then
     install_from_conda python python python=3.14 pip
 fi
 
-# OceanBase publishes its engine for a single node in a wheel, of which the tests use only the server.
+# OceanBase publishes its engine for a single node in a wheel. The tests use only its server.
 seekdb=1.4.0.post1
 if [ "${1:-}" = --soak ] && ! [ -d "$cache/seekdb/pylibseekdb-$seekdb.dist-info" ]; then
     echo "==> installing pylibseekdb $seekdb in $cache/seekdb (pip)" >&2
