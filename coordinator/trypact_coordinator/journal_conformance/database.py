@@ -86,8 +86,10 @@ class ScratchDatabase:
         statements = []
         # In this order, because the triggers of the tables use the functions.
         for kind in sorted({kind for kind, _ in self._own}, reverse=True):
-            names = ", ".join(name for each, name in self._own if each == kind)
-            statements.append(f"DROP {kind} IF EXISTS {names}")
+            names = [name for each, name in self._own if each == kind]
+            # OceanBase ends a DROP after 9 s, which all tables can exceed on a busy server.
+            lists = names if "OceanBase" in self.version else [", ".join(names)]
+            statements += [f"DROP {kind} IF EXISTS {each}" for each in lists]
         try:
             asyncio.run(_execute(url, *statements))
         except JournalUnavailable as error:
