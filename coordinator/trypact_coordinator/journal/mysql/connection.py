@@ -48,8 +48,8 @@ _NO_LEASE = 1242
 _ROW_LOCKED = (1205, 3572)
 # KILL of a session that has ended.
 _NO_SESSION = 1094
-# A Galera node without a quorum, a shutdown, a killed or idle session, and errors of the client.
-_SERVER_GONE = (0, 1047, 1053, 1927, 4031, *range(2000, 2100))
+# An aborted connection, errors of the network, and those of ProxySQL for its backends.
+_NOT_REJECTIONS = (1152, *range(1158, 1162), *range(9000, 9100))
 
 _ResultT = TypeVar("_ResultT")
 
@@ -71,6 +71,8 @@ class MysqlConnection(Connection):
 
     # NULL, a number out of range, an invalid or a long text, and CHECK in MySQL and in MariaDB.
     invalid_data_codes = frozenset({1048, 1264, 1366, 1406, 3819, 4025})
+    # A Galera node without a quorum, a shutdown, a killed or idle session, and the client's errors.
+    server_gone_codes = frozenset({0, 1047, 1053, 1927, 4031, *range(2000, 2100)})
     # A SET statement that only this kind of server needs.
     further_settings = b""
 
@@ -239,10 +241,11 @@ class MysqlConnection(Connection):
                 raise NoLease from error
             if code in _ROW_LOCKED:
                 raise RowLocked(f"MySQL: {message}") from error
+            is_gone = code in self.server_gone_codes
             if code != _NO_SESSION:
-                self._is_broken = code in _SERVER_GONE
+                self._is_broken = is_gone
                 await self.close()
-            kind = JournalUnavailable if code in _SERVER_GONE else StatementRejected
+            kind = JournalUnavailable if is_gone or code in _NOT_REJECTIONS else StatementRejected
             raise kind(f"MySQL: {message}") from error
         except BaseException as error:
             self._is_closed = self._is_broken = True

@@ -146,6 +146,9 @@ class MysqlDatabase(Database):
                     raise
                 found = ()
             self._require_journal(host, found)
+            if connection.server != self._server:
+                # A promoted standby has settings of its own.
+                await connection.require_safe_settings()
         self._move_to(connection)
 
     async def _open(self, host: str, application_name: str) -> MysqlConnection:

@@ -62,6 +62,8 @@ class OceanBaseConnection(MysqlConnection):
 
     # MariaDB's code for a violated CHECK is in the range of OceanBase's internal errors.
     invalid_data_codes = MysqlConnection.invalid_data_codes - {4025}
+    # After a change of leaders or roles: not the leader, a standby, and a forced rollback.
+    server_gone_codes = MysqlConnection.server_gone_codes | {4038, 4688, 6002}
     further_settings = _SESSION
 
     @property
