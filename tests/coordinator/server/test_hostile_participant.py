@@ -185,7 +185,7 @@ async def repeated_reports(attacker: Attacker) -> None:
         server.on("b", "Confirm", refuses("no"))
         await attacker.register(server.endpoint)
         await attacker.execute()
-        while not (await attacker.shown("x")).transaction.branches[0].stuck:
+        while (await attacker.shown("x")).transaction.branches[0].reason != "no":
             pass
     report = initiator_pb2.ReportBranchRequest(
         xid="x",
