@@ -72,7 +72,8 @@ func work(tx *sql.Tx, call trypact.Call[order]) (any, error) {
 	case "raise":
 		return nil, errors.New("a private text")
 	case "misuse":
-		regexp.MustCompile("(a private text") //lint:ignore SA1000 It must panic.
+		//lint:ignore SA1000 The library must panic.
+		regexp.MustCompile("(a private text")
 	case "later":
 		return nil, trypact.RetryLater(time.Second)
 	case "sleep":
