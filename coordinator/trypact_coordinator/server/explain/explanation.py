@@ -73,7 +73,7 @@ _PENDING_IS_NO_RETRY = (
 )
 _NOTHING = "Nothing; it continues automatically."
 # After these failures, the calls are retried as soon as an instance registers.
-_OUTAGES = (Failure.NO_INSTANCE, Failure.UNREACHABLE)
+_DISCONNECTED = (Failure.NO_INSTANCE, Failure.UNREACHABLE)
 _COMMAND_KINDS = {
     "retry": admin_pb2.COMMAND_KIND_RETRY,
     "resume": admin_pb2.COMMAND_KIND_RESUME,
@@ -538,7 +538,7 @@ def _repair(branch: Branch, over_http: Container[str]) -> str:
 
 def _action_failing(tx: Transaction, branch: Branch, repair: str) -> Recommendation:
     participant = branch.spec.participant
-    if branch.failure in _OUTAGES:
+    if branch.failure in _DISCONNECTED:
         return Recommendation(
             text=f"{repair} The call is retried when {participant} is back. A ping checks that.",
             command_line=f"trypact participant ping {participant}",
@@ -558,10 +558,10 @@ def _alternative(tx: Transaction, branch: Branch | None) -> str:
             f"If the initiator has stopped, {cancel} Do not confirm it: without a Commit, some of "
             "its branches may be missing."
         )
-    if tx.pivot_sent and (pivot := _pivot(tx)).stuck and pivot.failure in _OUTAGES:
+    if tx.pivot_sent and (pivot := _pivot(tx)).stuck and pivot.failure in _DISCONNECTED:
         return _decision_for_pivot(tx, pivot)
     if tx.decided and branch and branch.stuck and not branch.pending:
-        if branch.failure in _OUTAGES:
+        if branch.failure in _DISCONNECTED:
             return _retirement(branch.spec.participant)
         skip = _command(tx, "skip-branch", branch.spec.id)
         return (
