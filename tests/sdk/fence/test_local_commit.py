@@ -465,8 +465,13 @@ async def test_unsupported_session_is_rejected_before_any_request(
 async def test_django_needs_a_function_outside_of_atomic(orders: Orders) -> None:
     place = partial(orders.sync_client.execute, "order", [PAY], xid="x")
 
+    async def asave() -> None: ...
+
     def check() -> None:
         alias = orders.store.alias
+        for unfinished in (asave, partial(asave), lambda: asyncio.to_thread(print)):
+            with pytest.raises(errors.ParticipantError, match="never awaited"):
+                place(commit=unfinished)
         for wrong in (connections[alias], transaction.atomic(alias), None, scoped_session(Session)):
             with pytest.raises(errors.InvalidRequest, match="a function"):
                 place(commit=wrong)
