@@ -643,7 +643,7 @@ def test_goose_format_encloses_each_routine(dialect: str) -> None:
 
 
 def test_walk_through_of_the_guide_gives_its_answers(postgres_url: str) -> None:
-    section = sections("docs/how-to/another-language.md")["Without a library"]
+    section = sections("docs/how-to/http-participants.md")["Without a library"]
     blocks = [block.text for block in section if block.language == "sql"]
     run_client(postgres_url, routines.script("postgresql"))
     run_client(postgres_url, "CREATE TABLE stock AS SELECT 10 AS sellable, 0 AS reserved")
