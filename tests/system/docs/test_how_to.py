@@ -105,7 +105,7 @@ async def test_participants_page_approval_example_prints_the_shown_output(
 def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: str) -> None:
     page = sections("docs/how-to/several-coordinators.md")
     (start,), (workers,), (list_, shown) = (
-        page[title] for title in ("Start", "Several cores of one machine", "State")
+        page[title] for title in ("Several coordinators", "Several cores of one machine", "State")
     )
     addresses = []
     for block in (start, workers):
@@ -122,10 +122,10 @@ def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: 
 
 
 @pytest.mark.soak
-def test_mysql_page_starts_a_coordinator_with_the_shown_privileges(
+def test_deploy_page_starts_a_coordinator_with_the_shown_mysql_privileges(
     sandbox: Sandbox, mysql_server: MySqlServer
 ) -> None:
-    grants, start = sections("docs/how-to/mysql.md")["Start"]
+    grants, start = sections("docs/how-to/deploy.md")["MySQL or MariaDB"]
     for statement in grants.text.strip().splitlines():
         mysql_server.execute(statement)
     command = start.text.strip().replace("@db/", f"@127.0.0.1:{mysql_server.port}/")

@@ -55,7 +55,7 @@ def server() -> Iterator[OceanBaseServer]:
 
 @pytest.fixture
 def url(server: OceanBaseServer) -> str:
-    """An empty database, for a user with the privileges of docs/how-to/mysql.md."""
+    """An empty database, for a user with the privileges of docs/how-to/deploy.md."""
     url = server.create_database()
     privileges = "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, INDEX, DROP"
     server.execute(f"GRANT {privileges} ON {url.rpartition('/')[2]}.* TO trypact")
