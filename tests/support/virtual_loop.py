@@ -105,14 +105,18 @@ class SameLoopBridge:
         self.loop = loop
         loop.before_event = before_event
 
-    async def run_in_virtual_time(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    async def run_in_virtual_time(
+        self, work: Coroutine[Any, Any, ResultT], held_lock: object = None
+    ) -> ResultT:
         """Run a coroutine and return its result."""
         return await work
 
     async def wait_idle(self) -> None:
         """Return: callbacks that are due now run before the next timer."""
 
-    async def run_in_real_time(self, name: str, work: Work[ResultT]) -> ResultT:
+    async def run_in_real_time(
+        self, name: str, work: Work[ResultT], needed_lock: object = None
+    ) -> ResultT:
         """Make a call, and return its result."""
         return await work()
 

@@ -1,7 +1,8 @@
 """The pivot that stands for an initiator's local commit; see `_client/local_commit.py`."""
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from trypact._call import IncomingCall
@@ -18,6 +19,10 @@ from trypact.v1 import initiator_pb2
 
 if TYPE_CHECKING:
     from trypact.fence._sql.local_commit import CommittingFence
+
+# The fence whose whole database the current initiator has locked, as it does on SQLite. The testing
+# kit runs one call at a time, and must not make the initiator wait for a call of this fence.
+locked_fence: ContextVar[object] = ContextVar("locked_fence", default=None)
 
 
 def can_commit(fence: object) -> bool:
@@ -71,13 +76,19 @@ class LocalCommitAction:
         last = [branch.id for branch in tried if branch.id not in earlier]
         return saga(self._action, self._database(begin), id=LOCAL_COMMIT, after=last, pivot=True)
 
+    @contextmanager
     def claim(
         self, commit: object, xid: str, pivot: Branch, timeout_s: float
-    ) -> AbstractContextManager[ClaimedTransaction]:
+    ) -> Iterator[ClaimedTransaction]:
         """Lock the pivot's row in the initiator's local transaction."""
         fence = cast("CommittingFence", self._databases.fence(decode(pivot.payload, str)))
         call = self._try(xid)._replace(timeout_ms=round(timeout_s * 1_000))
-        return fence.claim_for_initiator(commit, call)
+        with fence.claim_for_initiator(commit, call) as claimed:
+            token = locked_fence.set(fence if self._databases.first.dialect == "sqlite" else None)
+            try:
+                yield claimed
+            finally:
+                locked_fence.reset(token)
 
     def _problem(self, branch: Branch) -> str:
         if branch.pivot:

@@ -47,6 +47,7 @@ from trypact._enums import Operation
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import ContextFactory
 from trypact._participant.handlers.classes import METHODS
+from trypact._participant.local_commit import locked_fence
 from trypact._participant.local_instances import LocalInstance, local_instances
 from trypact._participant.participant import Participant
 from trypact._participant.registration import registration_request
@@ -493,9 +494,11 @@ class Environment(Client):
                 return await probed.call(call, send)
             return await send(rehearsal=crash)
 
+        host = self._hosts[call.branch.participant]
         # In one step, so that no other handler runs between the readings of a probe.
-        work = partial(self._hosts[call.branch.participant].run, deliver)
-        answer = await self._bridge.run_in_real_time(describe_call(call), work)
+        work = partial(host.run, deliver)
+        fence = host.runner.databases.fences.get(call.database)
+        answer = await self._bridge.run_in_real_time(describe_call(call), work, needed_lock=fence)
         if isinstance(answer, Ok) and answer.expires_at_us:
             answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
         self.history.record_answer(self._bridge.loop.now_us, call, answer)
@@ -547,7 +550,7 @@ class Environment(Client):
     async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         self._require_open()
         self._add_joining()
-        return await self._bridge.run_in_virtual_time(super()._run(steps))
+        return await self._bridge.run_in_virtual_time(super()._run(steps), locked_fence.get())
 
     async def _send(self, send: SendRequest) -> Any:
         await self._register_changes()

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -238,6 +239,44 @@ async def test_concurrent_requests_commit_once_each(site: Site) -> None:
         await assert_atomic(env)
     assert (site.store.stock()[2], site.bank.account) == (2, (80, 0))
     await site.engine.dispose()
+
+
+@on(["sqlite"])
+@pytest.mark.parametrize("is_call_running", [False, True])
+async def test_call_that_waits_for_sqlites_lock_does_not_stop_its_holder(
+    site: Site, is_call_running: bool
+) -> None:
+    """A delivery begins before or after the request of the initiator that holds the write lock."""
+    site.own = trypact.Participant("shop", fence=site.store.fence)
+    site.own.message("note")(lambda call, connection: None)
+    has_begun = threading.Event()
+
+    @contextmanager
+    def announced() -> Iterator[None]:
+        has_begun.set()
+        yield
+
+    site.own.handler_context = announced
+
+    def blocking_part() -> None:
+        with (
+            trypact.SyncClient(site.server, participant=site.own) as client,
+            site.environment() as env,
+            site.store.engine.connect() as connection,
+            ThreadPoolExecutor() as threads,
+        ):
+            env.execute("note", [trypact.message("shop.note", delay=1)])
+            env.faults("bank.freeze", "try").delay(2)
+            execute(connection, SELL)
+            if is_call_running:
+                threads.submit(env.advance, seconds=1.5)
+                assert has_begun.wait(30)
+            client.execute("order", branches(10), commit=connection)
+            assert not env.run_until_idle()
+            assert "returned an error" not in env.timeline()
+
+    await asyncio.to_thread(blocking_part)
+    assert (site.store.stock()[2], site.bank.account) == (1, (90, 0))
 
 
 @on(["sqlite", "postgresql"])
