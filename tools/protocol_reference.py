@@ -31,7 +31,8 @@ HEAD = f"""\
 The gRPC services of coordinators and participants, from the files in
 [`proto/{PACKAGE}`](../../proto/{PACKAGE}). See also the
 [errors](../../coordinator/trypact_coordinator/cli/error_help.md), the
-[limits](limits.md), and [your own gRPC server](../how-to/http-participants.md#your-own-grpc-server).
+[limits](limits.md), and
+[your own gRPC server](../how-to/http-participants.md#your-own-grpc-server).
 """
 
 # A path in google.protobuf.SourceCodeInfo.
