@@ -235,20 +235,45 @@ async def test_branches_page_fragment_takes_the_second_choice(
 
 
 @pytest.mark.parametrize("form", ["one-shot", "interactive"])
+@pytest.mark.parametrize(
+    ("failing", "failure", "compensated"),
+    [
+        ("insurance", trypact.Refuse, []),
+        ("car", trypact.Refuse, ["insurance"]),
+        ("seat", trypact.Refuse, ["car", "insurance"]),
+        ("insurance", LookupError, []),
+        ("car", LookupError, ["insurance"]),
+        ("seat", LookupError, ["car", "insurance"]),
+        # The Try has an effect but no result before the deadline, so it is compensated too.
+        ("insurance", None, ["insurance"]),
+        ("car", None, ["car", "insurance"]),
+        ("seat", None, ["car", "insurance"]),
+    ],
+)
 async def test_branches_page_fragment_sends_notice_after_compensations(
-    rows: SqlAlchemyFence, form: str
+    rows: SqlAlchemyFence,
+    form: str,
+    failing: str,
+    failure: type[Exception] | None,
+    compensated: list[str],
 ) -> None:
-    listing, block = fragments("docs/how-to/branches.md", "A notice after the compensations")
-    trip, seen, names = trypact.Participant("trip", fence=rows), [], dict(NAMES)
+    listing, begin, block = fragments("docs/how-to/branches.md", "A notice after the compensations")
+    trip = trypact.Participant("trip", fence=rows)
+    names = {**NAMES, "trip": trip}
+    seen: list[str] = []
 
     class Step:
-        def try_(self, call: Call[Any], connection: Connection) -> None:
-            if call.branch_id == "seat":
-                raise trypact.Refuse("no_flight")
+        def try_(self, call: Call[Any], connection: Connection) -> object:
+            if call.branch_id != failing:
+                return None
+            if failure:
+                raise failure("unavailable")
+            return trypact.PENDING
 
         def cancel(self, call: Call[Any], connection: Connection) -> None:
+            # The tcc branch takes longer than both saga steps together.
             if call.attempt < 3:
-                raise trypact.RetryLater(5.0)
+                raise trypact.RetryLater(30.0 if call.branch_id == "seat" else 5.0)
             seen.append(call.branch_id)
 
     trip.saga("insure")(Step)
@@ -256,16 +281,18 @@ async def test_branches_page_fragment_sends_notice_after_compensations(
     trip.tcc("hold")(SimpleNamespace(try_=Step().try_, confirm=Step().try_, cancel=Step().cancel))
     trip.notice("text")(lambda call, connection: seen.append("text"))
     await run(listing, names)
+    await run(begin, names)
+    booking = block if form == "interactive" else 'await client.execute("trip.book", branches)'
+    cancelled = (trypact.BranchRefused, trypact.TransactionCancelled)
 
     async with Environment([trip]) as env:
-        if form == "interactive":
-            with pytest.raises(trypact.BranchRefused):
-                await run(block, {**NAMES, "client": env})
-        else:
-            with pytest.raises(trypact.TransactionCancelled):
-                await env.execute("trip.book", names["branches"])
+        with pytest.raises(cancelled if failure else (*cancelled, trypact.OutcomeUnknown)):
+            await run(booking, {**names, "client": env})
         await env.run_until_idle()
-    assert seen == ["car", "insurance", "text"]
+
+    assert [each for each in seen if each != "seat"] == [*compensated, "text"]
+    if failing == "seat" and not failure:
+        assert seen[-2:] == (["seat", "text"] if form == "one-shot" else ["text", "seat"])
 
 
 async def test_branches_page_message_fragments_run(
