@@ -23,6 +23,7 @@ from trypact import errors
 from trypact._clock import now_us
 from trypact._enums import Kind
 from trypact._participant.registration import Registration, registration_request
+from trypact._protocol.limits import EXCEPTION_MESSAGE_BYTES_MAX
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
@@ -196,6 +197,25 @@ async def test_handler_exception_message_is_not_in_the_text_for_initiators(
     assert "4711" not in error.message
     assert error.exception.message == "card 4711"
     assert "inventory.reserve try of x failed" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("ending", "sent_ending"),
+    [("abcd", "abcd"), ("abcde", "a…"), ("éé", "éé"), ("ééa", "…")],
+    ids=["at the limit", "one byte more", "wide characters at the limit", "cut in a character"],
+)
+async def test_handler_exception_message_is_shortened_to_its_limit(
+    call_participant: Call, scripted: Scripted, ending: str, sent_ending: str
+) -> None:
+    beginning = "m" * (EXCEPTION_MESSAGE_BYTES_MAX - 4)
+
+    def fail() -> Any:
+        raise LookupError(beginning + ending)
+
+    scripted.behaviour = fail
+    error = (await call_participant("Try")).error
+
+    assert error.exception.message == beginning + sent_ending
 
 
 async def test_unavailable_database_is_answered_with_its_code(
