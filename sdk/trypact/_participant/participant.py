@@ -483,18 +483,15 @@ class Participant(Generic[HandleT]):
         Takes the same arguments as `serve`. `loop_factory` creates the event loop, for example
         `uvloop.new_event_loop`. Exits with an error message if the server cannot start.
         """
-        from trypact._participant.grpc.server import ParticipantServer, run
+        from trypact._participant.grpc.server import run
 
-        self._check_actions()
-        server = ParticipantServer(
-            self.runner,
+        server = self.serve(
             listen,
-            coordinator,
-            instance,
-            advertise,
-            grace,
-            services,
-            self.handler_context,
+            coordinator=coordinator,
+            instance=instance,
+            advertise=advertise,
+            grace=grace,
+            services=services,
         )
         run(server, loop_factory)
 
