@@ -99,13 +99,13 @@ def execute(
         wait_until=initiator_pb2.WAIT_UNTIL_PIVOT_SENT,
         xid_is_new=xid_is_new,
     )
-    calls = _Calls(rpc_client, request)
+    coordinator = _CoordinatorRequests(rpc_client, request)
     commit_error = None
     with commits.claim(commit, begin.xid, pivot, rpc_client.request_timeout) as local:
         expected = local.stored_decision
         is_repeated = expected is not Decision.UNDECIDED
         # Even a Confirm forbids the commit: it is that of a request whose row cleanup has deleted.
-        if not is_repeated and run(calls.start()).decision is Decision.UNDECIDED:
+        if not is_repeated and run(coordinator.start()).decision is Decision.UNDECIDED:
             try:
                 local.commit()
                 expected = Decision.CONFIRM
@@ -114,8 +114,8 @@ def execute(
                 logger.warning("the local commit of %s has raised", begin.xid, exc_info=error)
                 commit_error = error
     if is_repeated:
-        run(calls.repeat(has_row=expected is not Decision.UNKNOWN))
-    outcome = run(calls.wait(until))
+        run(coordinator.repeat(has_row=expected is not Decision.UNKNOWN))
+    outcome = run(coordinator.wait(until))
     if expected not in (Decision.UNDECIDED, Decision.UNKNOWN, outcome.decision):
         raise _contradiction(outcome)
     if outcome.cancelled:
@@ -123,7 +123,7 @@ def execute(
     return outcome
 
 
-class _Calls:
+class _CoordinatorRequests:
     """The requests of one `execute`, which share its request timeout."""
 
     def __init__(self, rpc_client: RpcClient, request: initiator_pb2.ExecuteRequest) -> None:

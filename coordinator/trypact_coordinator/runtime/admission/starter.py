@@ -78,7 +78,7 @@ class Starter:
         # Requests that wait for a transaction in the journal.
         self._joins: dict[StartRequest, asyncio.Task[None]] = {}
         # Requests that wait for an exchange of registrations.
-        self._repeating: set[asyncio.Task[None]] = set()
+        self._awaiting_exchange: set[asyncio.Task[None]] = set()
 
     def submit(self, requests: Sequence[StartRequest]) -> None:
         """Start, join or reject the transaction of each request.
@@ -90,9 +90,9 @@ class Starter:
         if self._journal.cluster:
             unregistered = [each for each, error in rejections if isinstance(error, NOT_REGISTERED)]
             if unregistered:
-                task = asyncio.create_task(self._repeat(unregistered))
-                self._repeating.add(task)
-                task.add_done_callback(self._repeating.discard)
+                task = asyncio.create_task(self._retry_after_exchange(unregistered))
+                self._awaiting_exchange.add(task)
+                task.add_done_callback(self._awaiting_exchange.discard)
                 rejections = [
                     each for each in rejections if not isinstance(each[1], NOT_REGISTERED)
                 ]
@@ -138,7 +138,7 @@ class Starter:
                 rejections.append((request, error))
         return rejections
 
-    async def _repeat(self, requests: list[StartRequest]) -> None:
+    async def _retry_after_exchange(self, requests: list[StartRequest]) -> None:
         """Repeat requests whose participants may have registered with another coordinator."""
         try:
             await self._registry_exchange.next()

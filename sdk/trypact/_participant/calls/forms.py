@@ -231,7 +231,7 @@ class StatementForm(Form):
             if not fence.groups_calls:
                 return [RUN_INDIVIDUALLY] * len(calls)
             if len(calls) == 1:
-                result = self._run_lone(calls[0], cast("SqlFence[Any]", fence))
+                result = self._run_in_one_round_trip(calls[0], cast("SqlFence[Any]", fence))
                 if result is not None:
                     return [result]
         except Exception as error:
@@ -261,7 +261,9 @@ class StatementForm(Form):
                 size += len(call.payload)
         return min(size, STATEMENT_PAYLOAD_BYTES_MAX) // _BYTES_PER_LOCK_WAIT_MS
 
-    def _run_lone(self, incoming: IncomingCall, fence: "SqlFence[Any]") -> CallResult | None:
+    def _run_in_one_round_trip(
+        self, incoming: IncomingCall, fence: "SqlFence[Any]"
+    ) -> CallResult | None:
         """Answer a call in one round trip; return None if its statement needs more."""
         handler = self._actions.handler_of(incoming)
         sql = cast("SqlAction", handler.sql)
@@ -382,7 +384,7 @@ class Forms:
     def _shared_commit(self) -> Form:
         return SharedCommitForm(self._actions, self._running)
 
-    def _is_marked(self, handler: BoundHandler) -> bool:
+    def _shares_commit(self, handler: BoundHandler) -> bool:
         return isinstance(self.of(handler), SharedCommitForm)
 
     def _choose(self, handler: BoundHandler) -> Form:
@@ -397,7 +399,7 @@ class Forms:
     def marked_operations(self, action: str, kind: Kind) -> list[Operation]:
         """Return the operations of an action whose handlers have `shares_commit`."""
         handlers = self._actions.handlers.get((action.partition(".")[2], kind), {})
-        return [key for key, each in handlers.items() if self._is_marked(each)]
+        return [key for key, each in handlers.items() if self._shares_commit(each)]
 
     def check_marks(self, fence: Fence, batch_size: int) -> None:
         """Raise TypeError if a fence can never share commits; warn if this setup shares none.
@@ -407,7 +409,7 @@ class Forms:
         names = {
             f"{self._actions.participant}.{verb}"
             for (verb, _), handlers in self._actions.handlers.items()
-            if any(map(self._is_marked, handlers.values()))
+            if any(map(self._shares_commit, handlers.values()))
         }
         if not (marked := ", ".join(sorted(names))):
             return

@@ -91,7 +91,7 @@ class Runner:
             return [self._choose_database(first)]
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
-        calls = list(map(BoundHandler.amend, handlers, calls))
+        calls = list(map(BoundHandler.with_no_cancel, handlers, calls))
         form = self.forms.of(handlers[0])
         return form.run_batch(calls, fence) if is_batch else form.run_alone(calls[0], fence)
 

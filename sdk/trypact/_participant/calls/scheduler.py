@@ -182,7 +182,7 @@ class Scheduler:
         self.actions = runner.actions
         self._runner = runner
         self._loop = loop
-        self._has_long_waits = not runner.databases.first.has_short_lock_waits
+        self._has_long_lock_waits = not runner.databases.first.has_short_lock_waits
         self._name = runner.actions.participant
         self._spare_workers = runner.workers // 2
         size = runner.databases.threads(runner.workers + self._spare_workers)
@@ -197,11 +197,11 @@ class Scheduler:
         self._removal = threading.Lock()
         # The results of worker threads, and whether the event loop is about to collect them.
         self._finished: deque[_Finished] = deque()
-        self._collects = False
+        self._collect_scheduled = False
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
         # The running batches that have an `on_hanging`, by their `id`.
-        self._watched: dict[int, tuple[_Batch, Callable[[IncomingCall], None]]] = {}
+        self._batches_that_may_hang: dict[int, tuple[_Batch, Callable[[IncomingCall], None]]] = {}
         self._timeout_check: TimerHandle | None = None
         # Running local transactions.
         self._running = 0
@@ -256,21 +256,21 @@ class Scheduler:
         else:
             self._branches[key] = deque()
             # On MySQL, a batch with a new waiter would keep its other rows locked for a second.
-            alone = is_waiter or (now < lock_waits.short_until and self._has_long_waits)
+            alone = is_waiter or (now < lock_waits.short_until and self._has_long_lock_waits)
             batch_key = None if alone else self._runner.batch_key(queued.call)
             self._queue_for(queued, batch_key).calls.append(queued)
 
-    def _end(self, queued: _QueuedCall) -> list[_QueuedCall]:
+    def _release_branch(self, queued: _QueuedCall) -> list[_QueuedCall]:
         """Return the calls that the result of a call answers: it and its repetitions."""
         answered = [queued]
         for other in self._branches.pop(key_of(queued.call)):
-            if _operation_of(other) == _operation_of(queued):
+            if _repetition_key(other) == _repetition_key(queued):
                 answered.append(other)
             else:
                 self._add(other)
         return answered
 
-    def _drop(self, queued: _QueuedCall) -> None:
+    def _reject_as_overloaded(self, queued: _QueuedCall) -> None:
         """Return a queued call to the coordinator, because it has waited too long."""
         for other in self._branches.pop(key_of(queued.call)):
             self._add(other)
@@ -339,7 +339,7 @@ class Scheduler:
         now = self._loop.time()
         for queued in first:
             if queued.start_before <= now:
-                self._drop(queued)
+                self._reject_as_overloaded(queued)
         taken = [queued for queued in first if queued.start_before > now]
         # Several calls together have a limit of their own.
         return [self._limit_waits(taken[0], now)] if len(taken) == 1 else taken
@@ -358,7 +358,7 @@ class Scheduler:
         if key.sorts_payloads:
             batch.queued.sort(key=lambda one: one.call.payload)
         if key.on_hanging and len(batch.queued) > 1:
-            self._watched[id(batch)] = batch, key.on_hanging
+            self._batches_that_may_hang[id(batch)] = batch, key.on_hanging
         wait_s = key.duration_s + BATCH_WAIT_MAX_S
         timer = self._loop.call_later(wait_s, self._on_slow_batch, batch.queue)
         self._start_worker(self._run_batch, batch, timer)
@@ -390,8 +390,8 @@ class Scheduler:
             self._finished += self._run([queued], is_batch=False)
             # A task would pass its context variables on to the next call.
             queued = None if self._runner.is_async else self._next_individual(queue)
-            if queued is not None and not self._collects:
-                self._collects = True
+            if queued is not None and not self._collect_scheduled:
+                self._collect_scheduled = True
                 loop = self._loop
                 loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, None)
         self._on_loop(self._collect, queue)
@@ -428,24 +428,24 @@ class Scheduler:
 
     def _collect(self, ended: _Queue | None) -> None:
         if ended is None:
-            self._collects = False
+            self._collect_scheduled = False
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
         self._on_results(finished, ended)
 
     def _on_batch_done(self, batch: _Batch, timer: TimerHandle, finished: list[_Finished]) -> None:
         timer.cancel()
         queue, queued, started_at = batch
-        self._watched.pop(id(batch), None)
+        self._batches_that_may_hang.pop(id(batch), None)
         if len(queued) < len(finished):
             finished = [(one, result) for one, result in finished if one is queued[0]]
         has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
-        if has_failed and self._has_long_waits:
+        if has_failed and self._has_long_lock_waits:
             queue.database.lock_waits.note_failed_batch(started_at, self._loop.time())
         if queue.blocking is batch:
             queue.blocking = None
-            accumulates = self._runner.batch_delay and not self._closed
+            may_delay = self._runner.batch_delay and not self._closed
             # With concurrent transactions, more calls arrive soon.
-            if accumulates and len({one.call.xid for one in queued}) > 1:
+            if may_delay and len({one.call.xid for one in queued}) > 1:
                 # A long batch shows a high load.
                 delay_s = min(self._loop.time() - started_at, self._runner.batch_delay)
                 queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
@@ -489,7 +489,7 @@ class Scheduler:
                 database.lock_waits.note_timeout(queued.call, now)
                 if not isinstance(result, RetryLater):
                     answer = retry_of_waiter(queued.call.attempt)
-            answers += [(answered, answer) for answered in self._end(queued)]
+            answers += [(answered, answer) for answered in self._release_branch(queued)]
         self._queue_first(left_over)
         # The next calls run while the answers are sent.
         self._start()
@@ -522,17 +522,17 @@ class Scheduler:
             with self._removal:
                 late = _remove_late(queue.calls, now)
             for queued in late:
-                self._drop(queued)
+                self._reject_as_overloaded(queued)
         self._start()
         if self._branches:
             self._schedule_timeout_check()
 
     def _leave_hanging_batches(self) -> None:
         """Queue the calls that share a batch with a hanging handler again, as individual calls."""
-        if not self._watched:
+        if not self._batches_that_may_hang:
             return
         hanging = self._runner.running.running_for(_HANGING_S)
-        for batch, on_hanging in list(self._watched.values()):
+        for batch, on_hanging in list(self._batches_that_may_hang.values()):
             cause = next((one for one in batch.queued if key_of(one.call) in hanging), None)
             if cause is None:
                 continue
@@ -541,7 +541,7 @@ class Scheduler:
                 if queued is not cause:
                     self._queue_for(queued, None).calls.append(queued)
             batch.queued[:] = [cause]
-            del self._watched[id(batch)]
+            del self._batches_that_may_hang[id(batch)]
 
 
 def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
@@ -554,7 +554,7 @@ def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
     return late
 
 
-def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str]:
+def _repetition_key(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str]:
     call = queued.call
     return call.action, call.kind, call.operation, call.rehearsal, call.database
 

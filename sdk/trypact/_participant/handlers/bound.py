@@ -85,8 +85,8 @@ class BoundHandler:
         modules = [getattr(each, "__module__", "") for each in self.declared_by]
         return raising_place(error, [self._declared_at.module, *modules]) or self._declared_at
 
-    def amend(self, call: IncomingCall) -> IncomingCall:
-        """Add the facts that the fence stores when it claims a call."""
+    def with_no_cancel(self, call: IncomingCall) -> IncomingCall:
+        """Mark the call of an action without a compensation, because its claim stores that."""
         return call._replace(no_cancel=True) if self._no_cancel else call
 
     def decode(self, claim: Claim, handle: Any) -> Call[object]:
@@ -106,13 +106,15 @@ class BoundHandler:
     def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
         """Do the same as `decode` without the checks of statements."""
         # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
-        places = call.operation in WITH_RESULT
+        is_new_payload = call.operation in WITH_RESULT
         try:
-            request = decode(call.payload, self._request, strict=self._strict, places=places)
+            request = decode(
+                call.payload, self._request, strict=self._strict, places=is_new_payload
+            )
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
-        if places and (on_new_payload := getattr(self._request, ON_NEW_PAYLOAD, None)):
+        if is_new_payload and (on_new_payload := getattr(self._request, ON_NEW_PAYLOAD, None)):
             on_new_payload(call.payload)
         return Call(
             xid=call.xid,
