@@ -1,1 +1,1 @@
-"""Participants: actions, their handlers, the gRPC server and its registration."""
+"""Participants: actions, their handlers, the gRPC server, the HTTP route and registration."""

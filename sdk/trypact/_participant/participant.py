@@ -10,7 +10,8 @@
 
     inventory.run("127.0.0.1:7010", coordinator="127.0.0.1:7000")
 
-Instead of `run`, `asgi`, `wsgi` and `django_view` serve the same handlers inside a web application.
+In a web application, the integration for FastAPI, Flask or Django takes the place of `run`. If the
+coordinator can reach only a URL, `asgi`, `wsgi` and `django_view` serve the handlers as a route.
 
 A handler is a function of the call, with its decoded request, and the open connection of the
 fence's local transaction, or an ORM session if it is annotated so. Its writes are committed
@@ -20,8 +21,8 @@ the coordinator retries the call. A Try without a retry budget is given up at it
 not counting the temporary errors that the guide "Write a participant" lists. Handlers run on
 threads. With an async fence, they are `async def` and run on the event loop.
 
-Each call of such a handler has a local transaction of its own. A handler marked with
-`@batch_handler` receives many calls at once. `statement` makes a handler of one SQL statement.
+Each call of such a handler has a local transaction of its own. Counters, statements and handlers
+with `@shares_commit` or `@batch_handler` can share a local transaction; see `calls/forms.py`.
 """
 
 import re
@@ -151,7 +152,7 @@ class Participant(Generic[HandleT]):
         if not isinstance(batch_delay, int | float) or not 0 <= batch_delay <= BATCH_DELAY_MAX_S:
             raise ValueError(f"batch_delay: {batch_delay!r}; allowed: 0 to 1 second")
         self.name = name
-        # The first one, if there are several.
+        # With a database for each tenant, this is the first of their fences.
         self.fence = databases.first
         # Surrounds the handlers. A `wsgi` route or the integration of a web framework sets it.
         self.handler_context: Callable[[], AbstractContextManager[object]] = nullcontext

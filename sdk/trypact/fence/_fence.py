@@ -4,8 +4,9 @@ Every call takes the steps of `Fence._attempt`, in one local transaction: claim 
 branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a batch
 of one. A `RowStore` adapts these steps to a database, and contains no rules.
 
-Only `sql/one_round_trip.py` bypasses these steps, for a first Try that is in time, a first Deliver,
-and the Confirm or Cancel of a branch in TRIED.
+Two modules bypass these steps. `_sql/one_round_trip.py` answers a first Try that is in time, a
+first Deliver, and the Confirm or Cancel of a branch in TRIED. `_sql/local_commit.py` claims the row
+of a pivot in a local transaction that the initiator commits.
 """
 
 import logging
@@ -84,7 +85,7 @@ class Fence(Generic[HandleT]):
     is_async = False
     # Whether the calls of a batch handler can share a local transaction.
     runs_batch_handlers = False
-    # Whether calls that are written for a local transaction of their own can share one.
+    # Whether statements, counters and handlers with `shares_commit` can share a local transaction.
     groups_calls = False
     # Whether a batch can give up a locked row within a fraction of a second.
     has_short_lock_waits = True
@@ -126,7 +127,7 @@ class Fence(Generic[HandleT]):
         return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
 
     def check_isolation(self) -> None:
-        """End `groups_calls` with a warning if the isolation level does not allow it.
+        """Set `groups_calls` to False, with a warning, if the isolation level forbids sharing.
 
         Only the first call reads the level. Raises FenceUnavailable.
         """
@@ -185,7 +186,7 @@ class Fence(Generic[HandleT]):
     def fail_batch(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception
     ) -> list[CallResult]:
-        """Report the error of a batch, and return its results."""
+        """Report the error of a batch, and return RUN_INDIVIDUALLY for each of its calls."""
         first = calls[0]
         if is_lock_wait(error):
             work.on_lock_wait(first._replace(xid="") if len(calls) > 1 else first)

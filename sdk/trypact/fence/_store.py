@@ -96,9 +96,9 @@ class Work(NamedTuple, Generic[HandleT]):
     ] = run_guarded
     # Returns the transaction's limits for the calls' timeout. The store sets the wait for locks.
     limits: Callable[[int], TimeLimits] = user_code_limits
-    # Whether further calls wait for these. They then have one attempt, with short waits for locks.
+    # A batch has one attempt and short waits for locks, because the next batch waits for it.
     is_batch: bool = False
-    # Replaces the short wait of a batch if it is longer.
+    # How long a batch may wait for a lock, if that exceeds the store's short wait.
     batch_lock_wait_ms: int = 0
     # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
@@ -130,7 +130,7 @@ class RowStore(Protocol[HandleT]):
         """Return the rows to check among the `limit` rows that follow the xid `after`.
 
         The range also includes the remaining rows of its last xid. A row to check is in
-        `inspection.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
+        `_inspection.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
         """
         ...
 

@@ -532,7 +532,10 @@ class Dispatcher:
         call: Call,
         answer: Answer | LateAnswer,
     ) -> None:
-        """Process the answer of a call that was sent."""
+        """Process the answer of a call that was sent.
+
+        `position` is the instance's number of calls in flight at `sent_at`, including this call.
+        """
         participant = instance.queue.participant
         if isinstance(answer, LateAnswer):
             # The call is not in flight any more, so `instance` may not be marked as removed.

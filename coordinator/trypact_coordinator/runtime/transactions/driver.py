@@ -172,7 +172,7 @@ class Driver:
     async def request(self, xid: str, event: Event) -> Transaction:
         """Process a request's event; return the transaction when the step is durable.
 
-        Raises UnknownTransaction, what `step` raises, or JournalError.
+        Raises UnknownTransaction, the errors of `step`, or JournalError.
         """
         loaded = None if xid in self._transactions else await self._journal.load(xid)
         future: asyncio.Future[Transaction] = self._loop.create_future()
@@ -472,10 +472,10 @@ class Driver:
         active.tx = active.last_recorded = transaction
         self._update_bytes(active, transaction)
         # Some steps write no record, such as sending a Try again. So the journal may be older than
-        # the transaction was, also within an epoch, unless it is decided and no call is in flight.
+        # the transaction was, even within an epoch, unless it is decided and no call is in flight.
         has_calls = any(branch.in_flight for branch in transaction.branches)
         may_be_older = transaction.epoch != self.epoch or has_calls or not transaction.decided
-        # Before the events in the inbox.
+        # The events in the inbox must find the recovered state, so this event precedes them.
         active.inbox.appendleft((Recovered(self.epoch) if may_be_older else TimerFired(), None))
         self._process_inbox(active)
         if active.tx is not None and active.watchers:

@@ -78,7 +78,7 @@ class GroupCommit:
         self._observe = observe
         self._records_in_batch_max = settings.records_in_batch_max
         self._bytes_in_batch_max = settings.bytes_in_batch_max
-        # After an outage, a much longer back-off than that of others would look like a fault.
+        # A writer that resumes much later than the other coordinators would appear to be faulty.
         self._retry_seconds_max = settings.lease_ms / 1000 / 3
         self._stats = stats
         self._load = load

@@ -1,1 +1,1 @@
-"""Takes a call from either front to its answer: the scheduler, then the runner, then the fence."""
+"""Takes a call from gRPC or HTTP to its answer, through scheduler, runner, form and fence."""

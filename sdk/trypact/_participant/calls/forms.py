@@ -80,7 +80,7 @@ class BatchKey:
     duration_s: float = 0.0
     # Whether the calls run in the order of their payloads, instead of the order of their arrival.
     sorts_payloads: bool = False
-    # If it is set, the other calls leave the batch of a call that hangs, which this receives.
+    # Receives a call that hangs in its batch. If it is set, the other calls then run individually.
     on_hanging: Callable[[IncomingCall], None] | None = None
 
 
@@ -110,7 +110,7 @@ class Form:
 
     def run_batch(self, calls: Sequence[IncomingCall], fence: Fence) -> list[CallResult]:
         """Answer calls with one batch key. Raises the errors of `Fence.run`."""
-        # The lone call of a function has no neighbours to protect, and need not run twice.
+        # A failed batch is repeated call by call, which would run a single call's function twice.
         if len(calls) == 1:
             return self.run_alone(calls[0], fence)
         return self._run_together(calls, fence)
@@ -292,6 +292,7 @@ def _execution_of(job: Job, handle: Any) -> "Execution":
 def _run_unguarded(
     transaction: LocalTransaction[Any], handler: ClaimHandler[Any], claims: Sequence[Claim]
 ) -> Sequence[HandlerResult]:
+    """Run statements without the guard, which only the user's functions need."""
     return handler(claims, cast("SqlRows[Any]", transaction).transaction)
 
 
@@ -342,7 +343,7 @@ class SharedCommitForm(Form):
         fence.check_isolation()
 
     def run_alone(self, call: IncomingCall, fence: Fence) -> list[CallResult]:
-        """Check the database first, because a participant in a web application has no start."""
+        """Check the database first, because an HTTP route never runs `check_database`."""
         fence.check_isolation()
         return super().run_alone(call, fence)
 

@@ -1,7 +1,7 @@
 """Runs a participant's calls on a limited number of workers.
 
 A worker is a thread, or for async handlers a greenlet in a task of the event loop. So no code below
-the scheduler is async. It owns the tasks, and a client that disconnects cancels none of them.
+the scheduler is async. The scheduler owns the tasks, so a client that disconnects cancels none.
 
 Calls of one branch run one after another. A repeated call joins the running one and gets its
 answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
@@ -64,7 +64,7 @@ COLLECT_INTERVAL_S = 0.005
 TIMEOUT_CHECK_INTERVAL_S = 0.5
 # A database has stalled if it has running calls, and none has succeeded for this long.
 STALL_S = 0.5
-# A queue has stalled if none of its running calls has ended for this part of that time.
+# A queue has stalled if none of its running calls has ended for this share of `STALL_S`.
 _QUEUE_STALL_SHARE = 0.2
 # A handler that still runs in its batch after this time hangs. A wait for a lock ends earlier.
 _HANGING_S = 1.25 * TURN_MAX_MS / 1_000
@@ -261,7 +261,7 @@ class Scheduler:
             self._queue_for(queued, batch_key).calls.append(queued)
 
     def _release_branch(self, queued: _QueuedCall) -> list[_QueuedCall]:
-        """Return the calls that the result of a call answers: it and its repetitions."""
+        """Return a finished call with its repetitions, and queue the other calls of its branch."""
         answered = [queued]
         for other in self._branches.pop(key_of(queued.call)):
             if _repetition_key(other) == _repetition_key(queued):
@@ -333,7 +333,7 @@ class Scheduler:
         return queue.delay is None or queue.has_full_batch()
 
     def _take(self, queue: _Queue) -> list[_QueuedCall]:
-        """Remove and return the first calls of a queue; drop those that have waited too long."""
+        """Remove and return the first calls of a queue; reject those that waited too long."""
         with self._removal:
             first = [queue.calls.popleft() for _ in range(queue.next_size())]
         now = self._loop.time()
@@ -427,6 +427,7 @@ class Scheduler:
     # ------------------------------------------------------------ on the event loop
 
     def _collect(self, ended: _Queue | None) -> None:
+        """Answer the finished calls. `ended` is the queue of a worker that is now free."""
         if ended is None:
             self._collect_scheduled = False
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
@@ -437,6 +438,7 @@ class Scheduler:
         queue, queued, started_at = batch
         self._batches_that_may_hang.pop(id(batch), None)
         if len(queued) < len(finished):
+            # `_leave_hanging_batches` has queued all calls again, except for the hanging call.
             finished = [(one, result) for one, result in finished if one is queued[0]]
         has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
         if has_failed and self._has_long_lock_waits:
@@ -506,7 +508,7 @@ class Scheduler:
             )
 
     def _check_timeouts(self) -> None:
-        """Drop the calls that have waited too long, and report overdue handlers."""
+        """Reject the calls that have waited too long, and report overdue handlers."""
         self._timeout_check = None
         self._runner.running.report_overdue()
         self._leave_hanging_batches()

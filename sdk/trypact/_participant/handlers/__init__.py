@@ -1,1 +1,1 @@
-"""The user's functions and statements, in the one form in which the fence runs them."""
+"""The user's functions and statements, behind the interface through which the fence runs them."""

@@ -104,7 +104,7 @@ class BoundHandler:
         return cast("SqlConnection", running_transaction() if self.function else handle)
 
     def argument(self, call: IncomingCall, try_result: bytes = b"") -> Call[object]:
-        """Do the same as `decode` without the checks of statements."""
+        """Return the handler's argument, without comparing it with the columns of statements."""
         # Confirm and Cancel have to finish whatever a Try has accepted, even with other `Places`.
         is_new_payload = call.operation in WITH_RESULT
         try:

@@ -2,7 +2,7 @@
 
 Both pass through three stages:
 
-* The **declaration** is what the user has written. It is immutable, and knows no database.
+* The **declaration** holds the user's arguments. It is immutable, and independent of any database.
 * A **plan** is one operation of a declaration, compared with the catalog of one database. A
   statement gets its plan from its parsed SQL, and a counter from its declared names.
   `columns.Planner` keeps the plans, and renews them because of migrations.

@@ -92,7 +92,7 @@ class SqlRows(Generic[HandleT]):
         self.transaction = transaction
         self._sql = sql
         self._limits = limits
-        # The claimed rows, as this transaction has written them; None for a marked row.
+        # The claimed rows, as this transaction has written them; None for a row with _WITHOUT_TRY.
         self._written: dict[Key, Row | None] = {}
         self._claimed_at = 0
 

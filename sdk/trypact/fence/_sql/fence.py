@@ -64,7 +64,7 @@ class SqlFence(Fence[HandleT]):
         return run_in_one_round_trip(self._rows, call, statement, self.now())
 
     def check_isolation(self) -> None:
-        """Require READ COMMITTED. At a stricter level, a group shares a snapshot and gap locks."""
+        """Require READ COMMITTED. At a stricter level, a batch shares a snapshot and gap locks."""
         if self._has_checked_level or not self.groups_calls:
             return
         shown = self.read(lambda connection: connection.send(connection.backend.show_isolation))
