@@ -4,10 +4,8 @@ A fragment is not a complete program: it uses objects of the reader, such as an 
 The test provides these objects, runs the unchanged fragment and checks its effect.
 """
 
-import ast
 import asyncio
 import contextlib
-import inspect
 import json
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -34,9 +32,8 @@ from redis.asyncio import Redis as AsyncRedis
 from requests import Session as RequestsSession
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import make_url
-from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
-from trypact import Call, fence, inbox, outbox
+from trypact import Call, fence, outbox
 from trypact._call import IncomingCall, Ok
 from trypact.contrib.interceptors import ClientInterceptor
 from trypact.fence import SqlAlchemyFence
@@ -46,47 +43,12 @@ from trypact_coordinator.settings import Settings
 
 from tests.support.calls import answer_one, run_call
 from tests.support.django_stock import add_database, configure
-from tests.support.pages import Block, files, sections, shown
+from tests.support.pages import sections, shown
 from tests.support.sandbox import SHOWN, Sandbox
 from tests.support.servers.mongodb import ReplicaSet
 from tests.support.servers.redis import RedisCluster, RedisServer
 from tests.system.docs import inventory as generated
-
-
-def exported(module: Any) -> dict[str, Any]:
-    return {name: getattr(module, name) for name in module.__all__}
-
-
-NAMES = {
-    **exported(trypact),
-    **exported(fence),
-    **exported(inbox),
-    **exported(outbox),
-    "trypact": trypact,
-    "grpc": grpc,
-    "logging": logging,
-    "structlog": structlog,
-    "MetaData": sa.MetaData,
-    "Connection": Connection,
-    "AsyncConnection": AsyncConnection,
-}
-
-
-def fragments(page: str, heading: str) -> list[str]:
-    """Return the Python fragments below a heading of a page."""
-    return [block.text for block in sections(page)[heading] if is_fragment(block)]
-
-
-def is_fragment(block: Block) -> bool:
-    return block.language == "python" and not files([block])
-
-
-async def run(fragment: str, names: dict[str, Any]) -> None:
-    """Run a fragment with these global names. It may contain `await`."""
-    flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-    waiting = eval(compile(fragment, "<fragment>", "exec", flags, dont_inherit=True), names)
-    if inspect.iscoroutine(waiting):
-        await waiting
+from tests.system.docs.fragments import NAMES, fragments, is_fragment, run
 
 
 @dataclass
@@ -185,10 +147,11 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
 @pytest.mark.reads_repository
 def test_fragments_of_all_pages_are_run() -> None:
     others = (
-        "fence/test_application_sessions.py",
-        "fence/test_locks_and_caches.py",
+        "sdk/fence/test_application_sessions.py",
+        "sdk/fence/test_locks_and_caches.py",
+        "system/docs/test_branches_page.py",
     )
-    modules = (Path(__file__), *(Path(__file__).parents[2] / "sdk" / each for each in others))
+    modules = (Path(__file__), *(Path(__file__).parents[2] / each for each in others))
     used = " ".join(word for module in modules for word in module.read_text().split())
     # The README contains a complete program, which has its own test. Excerpts of programs are
     # compared with their code.
@@ -215,106 +178,6 @@ def test_fragments_of_all_pages_are_run() -> None:
 
 
 # ---------------------------------------------------------------- initiators
-
-
-@pytest.mark.parametrize(("car", "booked"), [("none", ["train"]), ({"plate": 7}, [])])
-async def test_branches_page_fragment_takes_the_second_choice(
-    rows: SqlAlchemyFence, car: object, booked: list[str]
-) -> None:
-    (choosing,) = fragments("docs/how-to/branches.md", "A second choice")
-    cars, trains = (trypact.Participant(name, fence=rows) for name in ("cars", "trains"))
-    seen: list[str] = []
-    cars.saga("rent", compensation=False)(lambda call, connection: car)
-    trains.saga("book", compensation=False)(lambda call, connection: seen.append("train"))
-
-    async with Environment([cars, trains]) as env:
-        await run(choosing, {**NAMES, "client": env})
-
-        assert (await env.get("trip-17")).confirmed
-    assert seen == booked
-
-
-@pytest.mark.parametrize("form", ["one-shot", "interactive"])
-@pytest.mark.parametrize(
-    ("failing", "failure", "compensated"),
-    [
-        ("insurance", trypact.Refuse, []),
-        ("car", trypact.Refuse, ["insurance"]),
-        ("seat", trypact.Refuse, ["car", "insurance"]),
-        ("insurance", LookupError, []),
-        ("car", LookupError, ["insurance"]),
-        ("seat", LookupError, ["car", "insurance"]),
-        # The Try has an effect but no result before the deadline, so it is compensated too.
-        ("insurance", None, ["insurance"]),
-        ("car", None, ["car", "insurance"]),
-        ("seat", None, ["car", "insurance"]),
-    ],
-)
-async def test_branches_page_fragment_sends_notice_after_compensations(
-    rows: SqlAlchemyFence,
-    form: str,
-    failing: str,
-    failure: type[Exception] | None,
-    compensated: list[str],
-) -> None:
-    listing, begin, block = fragments("docs/how-to/branches.md", "A notice after the compensations")
-    trip = trypact.Participant("trip", fence=rows)
-    names = {**NAMES, "trip": trip}
-    seen: list[str] = []
-
-    class Step:
-        def try_(self, call: Call[Any], connection: Connection) -> object:
-            if call.branch_id != failing:
-                return None
-            if failure:
-                raise failure("unavailable")
-            return trypact.PENDING
-
-        def cancel(self, call: Call[Any], connection: Connection) -> None:
-            # The tcc branch takes longer than both saga steps together.
-            if call.attempt < 3:
-                raise trypact.RetryLater(30.0 if call.branch_id == "seat" else 5.0)
-            seen.append(call.branch_id)
-
-    trip.saga("insure")(Step)
-    trip.saga("rent")(Step)
-    trip.tcc("hold")(SimpleNamespace(try_=Step().try_, confirm=Step().try_, cancel=Step().cancel))
-    trip.notice("text")(lambda call, connection: seen.append("text"))
-    await run(listing, names)
-    await run(begin, names)
-    booking = block if form == "interactive" else 'await client.execute("trip.book", branches)'
-    cancelled = (trypact.BranchRefused, trypact.TransactionCancelled)
-
-    async with Environment([trip]) as env:
-        with pytest.raises(cancelled if failure else (*cancelled, trypact.OutcomeUnknown)):
-            await run(booking, {**names, "client": env})
-        await env.run_until_idle()
-
-    assert [each for each in seen if each != "seat"] == [*compensated, "text"]
-    if failing == "seat" and not failure:
-        assert seen[-2:] == (["seat", "text"] if form == "one-shot" else ["text", "seat"])
-
-
-async def test_branches_page_message_fragments_run(
-    rows: SqlAlchemyFence,
-) -> None:
-    (subscribing,) = fragments("docs/how-to/branches.md", "Messages to a topic")
-    (closing,) = fragments("docs/how-to/branches.md", "Delayed messages as timers")
-    points, order = (trypact.Participant(name, fence=rows) for name in ("points", "order"))
-    closed: list[Any] = []
-    order.message("close_unless_paid")(lambda call, connection: closed.append(call.request))
-    names = {**NAMES, "points": points}
-    await run(subscribing, names)
-    await run(f"closing = {closing}", names)
-
-    async with Environment([points, order]) as env:
-        paid = trypact.message(topic="order.paid")
-        outcome = await env.execute("order", [paid, names["closing"]])
-        assert outcome.branches[0].action == "points.add_points"
-        await env.advance(minutes=29)
-        assert closed == []
-        await env.advance(minutes=2)
-    assert closed == [{"order": "17"}]
 
 
 async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence) -> None:

@@ -1,0 +1,125 @@
+"""Runs the code fragments of the guide "Choose the kind of each branch"."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import Connection
+from trypact import Call, fence
+from trypact.fence import SqlAlchemyFence
+from trypact.testing import Environment
+
+from tests.system.docs.fragments import NAMES, fragments, run
+
+
+@pytest.fixture
+def rows(tmp_path: Path) -> Iterator[SqlAlchemyFence]:
+    """A fence in an empty database."""
+    engine = fence.sqlite_engine(str(tmp_path / "trip.db"))
+    made = SqlAlchemyFence(engine)
+    made.create_tables()
+    yield made
+    engine.dispose()
+
+
+@pytest.mark.parametrize(("car", "booked"), [("none", ["train"]), ({"plate": 7}, [])])
+async def test_branches_page_fragment_takes_the_second_choice(
+    rows: SqlAlchemyFence, car: object, booked: list[str]
+) -> None:
+    (choosing,) = fragments("docs/how-to/branches.md", "A second choice")
+    cars, trains = (trypact.Participant(name, fence=rows) for name in ("cars", "trains"))
+    seen: list[str] = []
+    cars.saga("rent", compensation=False)(lambda call, connection: car)
+    trains.saga("book", compensation=False)(lambda call, connection: seen.append("train"))
+
+    async with Environment([cars, trains]) as env:
+        await run(choosing, {**NAMES, "client": env})
+
+        assert (await env.get("trip-17")).confirmed
+    assert seen == booked
+
+
+@pytest.mark.parametrize("form", ["one-shot", "interactive"])
+@pytest.mark.parametrize(
+    ("failing", "failure", "compensated"),
+    [
+        ("insurance", trypact.Refuse, []),
+        ("car", trypact.Refuse, ["insurance"]),
+        ("seat", trypact.Refuse, ["car", "insurance"]),
+        ("insurance", LookupError, []),
+        ("car", LookupError, ["insurance"]),
+        ("seat", LookupError, ["car", "insurance"]),
+        # The Try has an effect but no result before the deadline, so it is compensated too.
+        ("insurance", None, ["insurance"]),
+        ("car", None, ["car", "insurance"]),
+        ("seat", None, ["car", "insurance"]),
+    ],
+)
+async def test_branches_page_fragment_sends_notice_after_compensations(
+    rows: SqlAlchemyFence,
+    form: str,
+    failing: str,
+    failure: type[Exception] | None,
+    compensated: list[str],
+) -> None:
+    listing, begin, block = fragments("docs/how-to/branches.md", "A notice after the compensations")
+    trip = trypact.Participant("trip", fence=rows)
+    names = {**NAMES, "trip": trip}
+    seen: list[str] = []
+
+    class Step:
+        def try_(self, call: Call[Any], connection: Connection) -> object:
+            if call.branch_id != failing:
+                return None
+            if failure:
+                raise failure("unavailable")
+            return trypact.PENDING
+
+        def cancel(self, call: Call[Any], connection: Connection) -> None:
+            # The tcc branch takes longer than both saga steps together.
+            if call.attempt < 3:
+                raise trypact.RetryLater(30.0 if call.branch_id == "seat" else 5.0)
+            seen.append(call.branch_id)
+
+    trip.saga("insure")(Step)
+    trip.saga("rent")(Step)
+    trip.tcc("hold")(SimpleNamespace(try_=Step().try_, confirm=Step().try_, cancel=Step().cancel))
+    trip.notice("text")(lambda call, connection: seen.append("text"))
+    await run(listing, names)
+    await run(begin, names)
+    booking = block if form == "interactive" else 'await client.execute("trip.book", branches)'
+    cancelled = (trypact.BranchRefused, trypact.TransactionCancelled)
+
+    async with Environment([trip]) as env:
+        with pytest.raises(cancelled if failure else (*cancelled, trypact.OutcomeUnknown)):
+            await run(booking, {**names, "client": env})
+        await env.run_until_idle()
+
+    assert [each for each in seen if each != "seat"] == [*compensated, "text"]
+    if failing == "seat" and not failure:
+        assert seen[-2:] == (["seat", "text"] if form == "one-shot" else ["text", "seat"])
+
+
+async def test_branches_page_message_fragments_run(
+    rows: SqlAlchemyFence,
+) -> None:
+    (subscribing,) = fragments("docs/how-to/branches.md", "Messages to a topic")
+    (closing,) = fragments("docs/how-to/branches.md", "Delayed messages as timers")
+    points, order = (trypact.Participant(name, fence=rows) for name in ("points", "order"))
+    closed: list[Any] = []
+    order.message("close_unless_paid")(lambda call, connection: closed.append(call.request))
+    names = {**NAMES, "points": points}
+    await run(subscribing, names)
+    await run(f"closing = {closing}", names)
+
+    async with Environment([points, order]) as env:
+        paid = trypact.message(topic="order.paid")
+        outcome = await env.execute("order", [paid, names["closing"]])
+        assert outcome.branches[0].action == "points.add_points"
+        await env.advance(minutes=29)
+        assert closed == []
+        await env.advance(minutes=2)
+    assert closed == [{"order": "17"}]
