@@ -47,14 +47,17 @@ def other(tmp_path: Path) -> Path:
     """A copy of the working tree, which takes the place of a release."""
     for folder in ("coordinator", "sdk/trypact"):
         shutil.copytree(ROOT / folder, tmp_path / "other" / folder)
-    shutil.copy(ROOT / "README.md", tmp_path / "other")
+    (tmp_path / "other/examples").mkdir()
+    shutil.copy(ROOT / "examples/tcc.py", tmp_path / "other/examples")
     return tmp_path / "other"
 
 
-def run_python(tree: Path, script: Path, folder: Path, stdin: bytes = b"") -> bytes:
+def run_python(
+    tree: Path, script: Path, folder: Path, *arguments: str, stdin: bytes = b""
+) -> bytes:
     """Run a script with the packages of a tree, and return its output."""
     done = subprocess.run(
-        [sys.executable, script],
+        [sys.executable, script, *arguments],
         input=stdin,
         cwd=folder,
         env={**os.environ, **environment_of(tree)},
@@ -72,7 +75,7 @@ def reencode_transaction(release: Path) -> None:
     tx = full_transaction()
     rows = msgspec.msgpack.encode([(tx.xid, encode_spec(tx), encode_progress(tx))])
 
-    assert run_python(release, Path(__file__).with_name("reencode.py"), release, rows) == rows
+    assert run_python(release, Path(__file__).with_name("reencode.py"), release, stdin=rows) == rows
 
 
 def test_release_keeps_every_field_of_a_transaction(release: Path) -> None:
@@ -93,32 +96,31 @@ def test_reencoding_fails_when_the_release_has_other_fields(other: Path) -> None
 # ---------------------------------------------------------------- the SDK
 
 
-def run_quick_start(release: Path, sdk: Path, folder: Path) -> None:
-    """Run the quick start of a release with an SDK, against the working tree's coordinator."""
-    readme = (release / "README.md").read_text().partition("## Quick start")[2]
-    program, output = (
-        re.findall(rf"(?s)```{kind}\n(.*?)```", readme)[0] for kind in ("python", "text")
-    )
+def run_example(release: Path, folder: Path) -> None:
+    """Run an example of a release with its SDK, against the working tree's coordinator."""
+    program = (release / "examples/tcc.py").read_text()
+    confirmed, cancelled = re.findall(r"\$ python tcc.py (\d+)\n +(.*\n)", program)
     coordinator, address = start_coordinator(f"sqlite:///{folder}/journal.db")
     try:
-        (script := folder / "quickstart.py").write_text(program.replace(SHOWN, address))
-        assert run_python(sdk, script, folder).decode() == output
+        (script := folder / "tcc.py").write_text(program.replace(SHOWN, address))
+        for quantity, output in (confirmed, cancelled):
+            assert run_python(release, script, folder, quantity).decode() == output
     finally:
         coordinator.kill()
 
 
 def test_released_sdk_works_with_the_new_coordinator(release: Path, tmp_path: Path) -> None:
-    run_quick_start(release, release, tmp_path)
+    run_example(release, tmp_path)
 
 
 @pytest.mark.soak
-def test_quick_start_fails_when_the_sdk_calls_a_removed_method(other: Path, tmp_path: Path) -> None:
+def test_example_fails_when_the_sdk_calls_a_removed_method(other: Path, tmp_path: Path) -> None:
     for file in ("v1/initiator_pb2_grpc.py", "_client/execute_stream.py"):
         path = other / "sdk/trypact" / file
         path.write_text(path.read_text().replace("Service/Execute", "Service/Run"))
 
     with pytest.raises(AssertionError, match="UNIMPLEMENTED"):
-        run_quick_start(other, other, tmp_path)
+        run_example(other, tmp_path)
 
 
 # ---------------------------------------------------------------- the guide to upgrades
