@@ -28,11 +28,8 @@ compare() {
 }
 
 quick_start() {
-    awk '/^## Quick start/ {section = 1} /^```$/ && found {exit} found;
-        section && /^```python$/ {found = 1}' "$root/README.md" >quickstart.py
     venv/bin/trypact dev >coordinator.log 2>&1 &
-    venv/bin/python quickstart.py |
-        diff - <(grep -E '^[0-9]+ pieces for ' "$root/README.md")
+    "$root/tools/try_quick_start.sh" "$PWD/venv/bin"
     # The console must find its templates.
     venv/bin/python -c 'import urllib.request as r; r.urlopen("http://127.0.0.1:7090")'
     # This fails if the coordinator has stopped, for example because its port was in use.
@@ -51,7 +48,7 @@ venv/bin/pytest -q application_tests.py
 
 for file in "$trypact_wheel" "$trypact_archive"; do
     info "${file##*/}: the README's quick start"
-    install "${file}[server,sqlalchemy]"
+    install "${file}[server,sqlalchemy]" fastapi uvicorn
     compare sdk/trypact coordinator/trypact_coordinator
     quick_start
 done

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tests.support.pages import Block, files
 from tests.support.servers.process import BIN, MINIMAL_ENVIRONMENT, ServerProcess, free_address
+from tests.support.servers.programs import require
 from tests.support.waiting import NEVER_STUCK_ATTEMPTS
 
 # The coordinator's address in the pages. The tests use a free port instead.
@@ -33,10 +34,15 @@ class Sandbox:
             text = re.sub(r"127\.0\.0\.1:70[12]\d", "127.0.0.1:0", text)
             (self.folder / name).write_text(text.replace(SHOWN, self.address))
 
-    def terminal(self, line: str, ready: str) -> ServerProcess:
-        """Start a command and wait until its output matches `ready`."""
+    def start(self, line: str) -> ServerProcess:
+        """Start a command in the background."""
         process = ServerProcess(self._words(line), self._environment(), self.folder)
         self._processes.append(process)
+        return process
+
+    def terminal(self, line: str, ready: str) -> ServerProcess:
+        """Start a command and wait until its output matches `ready`."""
+        process = self.start(line)
         process.wait_for(ready)
         return process
 
@@ -77,7 +83,8 @@ class Sandbox:
 
     def _words(self, line: str) -> list[str]:
         words = shlex.split(line.replace(SHOWN, self.address).replace("\\\n", ""))
-        return [str(BIN / words[0]), *words[1:]]
+        program = require(words[0])[0] if words[0] in ("curl", "sqlite3") else BIN / words[0]
+        return [str(program), *words[1:]]
 
     def _environment(self) -> dict[str, str]:
         return {"TRYPACT_SERVER": self.address, **self.environment}

@@ -160,15 +160,11 @@ def compose(podman: Podman) -> Iterator[ShopCompose]:
 def test_compose_coordinator_runs_the_quick_start_with_its_token(
     coordinator: Compose, podman: Podman
 ) -> None:
-    readme = (ROOT / "README.md").read_text().partition("\n## Quick start")[2]
-    program = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[0]
-    printed = re.findall(r"```text\n(.*?)```", readme, re.DOTALL)[0]
-    (podman.folder / "quickstart.py").write_text(program)
     token = coordinator.variables["TRYPACT_TOKEN"]
     coordinator.up()
 
     with_token = ("env", f"TRYPACT_TOKEN={token}")
-    assert podman.run(*with_token, sys.executable, "quickstart.py") == printed
+    podman.run(*with_token, ROOT / "tools/try_quick_start.sh", TRYPACT.parent)
 
     anonymous = podman.attempt(TRYPACT, "tx", "list")
     assert "UNAUTHENTICATED" in anonymous.stderr
@@ -187,7 +183,7 @@ def test_compose_coordinator_runs_the_quick_start_with_its_token(
     create = ("trypact", "token", "create", "ada", "--scope=viewer")
     viewer = coordinator.run("exec", "coordinator", *create).strip()
     xids = podman.run("env", f"TRYPACT_TOKEN={viewer}", TRYPACT, "tx", "list", "-o", "ids").split()
-    assert len(xids) == len(printed.splitlines())
+    assert sorted(xids) == ["order-1", "order-2"]
     coordinator.submit("http://127.0.0.1:7090/sign-in", secret=token)
     assert xids[0] in coordinator.browse("http://127.0.0.1:7090/transactions")
 

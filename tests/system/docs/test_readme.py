@@ -1,91 +1,156 @@
-"""The programs of the README run and print the output that it shows."""
+"""The programs and commands of the README run and print the output that it shows."""
 
-import sqlite3
-import textwrap
-from contextlib import closing
+import re
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
-
-from tests.support.pages import sections
-from tests.support.sandbox import SHOWN, Sandbox
-from tests.support.waiting import wait_until
-
-# Runs the first example with the services of the quick start, and then tries invalid amounts.
-FIRST_EXAMPLE = """
 import trypact
 
+from tests.support.pages import sections
+from tests.support.sandbox import Sandbox
+from tests.support.servers.process import ServerProcess, free_port
+from tests.support.waiting import wait_until
 
-async def first_example():
-    global ROW
-    ROW = "tea"
-    stock = serve("stock", "reserve", sqlite_engine("stock.db"), 10)
-    ROW = "ada"
-    wallet = serve("wallet", "pay", sqlite_engine("wallet.db"), 500)
-    async with stock, wallet, Client("127.0.0.1:7000") as client:
-        await asyncio.gather(stock.wait_registered(), wallet.wait_registered())
-{example}
-        for n in (-5, 0.4, "2", True, 99):
-            try:
-                invalid = tcc("stock.reserve", {{"id": "tea", "n": n}})
-                print(await client.execute("order", [invalid]))
-            except TransactionCancelled:
-                pass
+pytestmark = [pytest.mark.curl, pytest.mark.sqlite3, pytest.mark.timeout(300)]
 
-asyncio.run(first_example())
-"""
-# Ends the process when the fences have committed a number of calls, before it answers the last.
-KILL = """
+README = sections("README.md")
+*SET_UP, ORDERS, RESPONSES, QUERIES, ROWS = README["Quick start"]
+FIRST_ORDER, _, REFUSED_ORDER = ORDERS.text.splitlines()
+
+# Ends a participant when its fence has committed a number of calls, before it answers the last.
+EXIT_AFTER_CALLS = """
 import itertools, os
 from trypact.fence import SqlAlchemyFence
 
 def run(*arguments, run=SqlAlchemyFence.run, calls=itertools.count(1)):
     results = run(*arguments)
-    if next(calls) == {calls}:
+    if next(calls) == {}:
         os._exit(9)
     return results
 
 SqlAlchemyFence.run = run
 """
-# The pieces and cents that are left after the first orders of the quick start.
-CONSISTENT = {(10, 500), (8, 300), (5, 0)}
+# Ends the order service at an event of its session.
+EXIT_AT_EVENT = """
+import os, sqlalchemy.orm
+sqlalchemy.event.listen(sqlalchemy.orm.Session, "{}", lambda session: os._exit(9))
+"""
 
 
-@pytest.mark.processes
-def test_readme_programs_print_shown_output(sandbox: Sandbox) -> None:
-    readme = sections("README.md")
-    _, start, program, run, output = readme["Quick start"]
-    assert start.text == "trypact dev\n"
-    sandbox.start_coordinator()
-    example = textwrap.indent(readme[""][0].text, " " * 8)
-    text = program.text + FIRST_EXAMPLE.format(example=example)
-    (sandbox.folder / "quickstart.py").write_text(text.replace(SHOWN, sandbox.address))
+class QuickStart:
+    """The four processes of the quick start, on free ports."""
 
-    assert sandbox.run(run.text) == output.text
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.processes: dict[str, ServerProcess] = {}
+        self._sandbox = sandbox
+        self._port = str(free_port())
+
+    def start(self) -> None:
+        commands = "".join(block.text for block in SET_UP).replace("8081", self._port)
+        dev, stock, wallet, orders = re.findall(r"(?m)^(.*) &$", commands)
+        assert dev == "trypact dev"
+        self.processes = {
+            "coordinator": self._sandbox.start_coordinator(),
+            "stock": self._sandbox.start(stock),
+            "wallet": self._sandbox.start(wallet),
+            "orders": self._sandbox.terminal(orders, "Uvicorn running"),
+        }
+        for name in ("stock", "wallet", "orders"):
+            self.processes["coordinator"].wait_for(f'"register endpoint", "target": "{name}"')
+
+    def kill(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+
+    def run(self, commands: str) -> str:
+        return "".join(map(self._sandbox.run, commands.replace("8081", self._port).splitlines()))
+
+    def stock_sql(self, statement: str) -> str:
+        return self.run(f'sqlite3 -cmd ".timeout 5000" stock.db "{statement}"')
+
+    def wait_until_closed(self) -> None:
+        wait_until(lambda: not self.run("trypact tx list --open -o ids"))
+
+    def check_output(self) -> None:
+        assert self.run(ORDERS.text) == RESPONSES.text
+        self.wait_until_closed()
+        assert self.run(QUERIES.text) == ROWS.text
+
+    @contextmanager
+    def in_background(self, order: str) -> Iterator[None]:
+        """Place an order, which may fail, while the block runs."""
+        with ThreadPoolExecutor() as threads:
+            threads.submit(self.run, order)
+            yield
+
+    @contextmanager
+    def between_tries(self, order: str) -> Iterator[None]:
+        """Run the block while an order holds its tea and waits for the wallet."""
+        self.processes["wallet"].signal(signal.SIGSTOP)
+        with self.in_background(order):
+            wait_until(lambda: int(self.stock_sql("SELECT held FROM products")))
+            yield
+            self.processes["wallet"].signal(signal.SIGCONT)
 
 
-@pytest.mark.processes
+def without_times(output: str) -> list[str]:
+    return re.sub(r"\d+ (ms|second|minute|attempt)s?", "N", " ".join(output.split())).split()
+
+
+def test_readme_prints_shown_output_before_and_after_a_kill(sandbox: Sandbox) -> None:
+    sandbox.save(SET_UP)
+    quick_start = QuickStart(sandbox)
+    quick_start.start()
+    quick_start.check_output()
+
+    with quick_start.between_tries(REFUSED_ORDER):
+        quick_start.kill()
+    quick_start.start()
+    quick_start.wait_until_closed()
+    quick_start.check_output()
+
+    explain, explanation, retry, retried = README["When a transaction is stuck"]
+    with quick_start.between_tries(FIRST_ORDER.replace("/orders/1", "/orders/3")):
+        quick_start.stock_sql("UPDATE products SET sku = 'green-tea'")
+    assert "order-3" in sandbox.run("trypact tx stuck")
+    wait_until(lambda: without_times(sandbox.run(explain.text)) == without_times(explanation.text))
+    quick_start.stock_sql("UPDATE products SET sku = 'tea'")
+    assert sandbox.run(retry.text) == retried.text
+    wait_until(lambda: quick_start.run(QUERIES.text) == "ada|2\nada|2\nada|4000\ntea|96|0\n")
+
+    first_example = README[""][0]
+    with trypact.SyncClient(sandbox.address) as client:
+        exec(first_example.text, {"client": client, "tcc": trypact.tcc})
+    assert quick_start.run(QUERIES.text).endswith("ada|3500\ntea|94|0\n")
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize(
-    "kills",
-    [[1], pytest.param(range(2, 12), marks=pytest.mark.soak)],
-    ids=["first call", "later calls"],
+    ("service", "fault"),
+    [
+        pytest.param("wallet", EXIT_AFTER_CALLS.format(1), id="after a Try"),
+        pytest.param("orders", EXIT_AT_EVENT.format("before_commit"), id="before the commit"),
+        pytest.param("orders", EXIT_AT_EVENT.format("after_commit"), id="after the commit"),
+        pytest.param("stock", EXIT_AFTER_CALLS.format(2), id="after a Confirm"),
+    ],
 )
-def test_quick_start_prints_the_same_after_a_kill(sandbox: Sandbox, kills: list[int]) -> None:
-    _, _, program, _, output = sections("README.md")["Quick start"]
-    sandbox.start_coordinator()
-    text = program.text.replace(SHOWN, sandbox.address)
-    (sandbox.folder / "quickstart.py").write_text(text)
+def test_quick_start_prints_shown_output_when_its_first_order_was_interrupted(
+    sandbox: Sandbox, service: str, fault: str
+) -> None:
+    sandbox.save(SET_UP)
+    program = sandbox.folder / f"{service}.py"
+    program.write_text(fault + program.read_text())
+    quick_start = QuickStart(sandbox)
+    quick_start.start()
+    with quick_start.in_background(FIRST_ORDER):
+        assert quick_start.processes[service].wait() == 9
+        quick_start.kill()
 
-    def free(name: str) -> list[int]:
-        with closing(sqlite3.connect(sandbox.folder / f"{name}.db")) as database:
-            return [n for (n,) in database.execute("SELECT free FROM pool ORDER BY rowid")]
+    sandbox.save(SET_UP)
+    quick_start.start()
+    quick_start.wait_until_closed()
 
-    for calls in kills:
-        (sandbox.folder / "killed.py").write_text(KILL.format(calls=calls) + text)
-        assert sandbox.run_unchecked("python killed.py").returncode == 9
-        assert sandbox.run("python quickstart.py") == output.text
-
-    # The interrupted orders finish as soon as the services run for long enough.
-    waits = "print('up', flush=True); await asyncio.Future()\n        for pieces,"
-    (sandbox.folder / "serving.py").write_text(text.replace("for pieces,", waits))
-    sandbox.terminal("python serving.py", "up")
-    wait_until(lambda: set(zip(free("stock"), free("wallet"), strict=True)) <= CONSISTENT)
+    quick_start.check_output()

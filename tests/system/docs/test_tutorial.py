@@ -10,19 +10,21 @@ from tests.support.pages import Block, sections
 from tests.support.repository import ROOT
 from tests.support.sandbox import Sandbox
 from tests.support.tutorials import check_commands
+from tests.support.waiting import wait_until
 
 REGISTERED = "is registered with the coordinator"
 # Starlette warns about the httpx of this repository; the tutorial installs httpx2.
 WITH_HTTPX = {"PYTEST_ADDOPTS": "-W 'ignore:Using `httpx`'"}
 
 
+@pytest.mark.sqlite3
 async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/tutorial/first-transaction.md")
     coordinator = sandbox.start_coordinator()
 
     *_, start, list_participants = page["A participant"]
     sandbox.save(page["A participant"])
-    stock, account = (sandbox.terminal(line, REGISTERED) for line in start.text.splitlines())
+    _, account = (sandbox.terminal(line, REGISTERED) for line in start.text.splitlines())
     participants = sandbox.run(list_participants.text)
     assert "stock" in participants
     assert "account" in participants
@@ -32,11 +34,10 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     for command, output in zip(blocks[1::2], blocks[2::2], strict=True):
         assert sandbox.run(command.text) == output.text
 
-    inspect, explain = page["Inspect transactions"]
+    (inspect,) = page["Inspect transactions"]
     list_transactions, show = inspect.text.splitlines()
     assert "order-1" in sandbox.run(list_transactions)
     assert "insufficient_funds" in sandbox.run(show)
-    assert "order-1" in sandbox.run(explain.text)
 
     order, inspect, order_again, confirmed, count, counted = page["Crash and recovery"]
     account.kill()
@@ -46,17 +47,26 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     sandbox.run(list_stuck)
     coordinator.kill()
     sandbox.start_coordinator()
-    sandbox.terminal(start.text.splitlines()[1], REGISTERED)
+    account = sandbox.terminal(start.text.splitlines()[1], REGISTERED)
 
     assert await waiting == confirmed.text
     assert sandbox.run(order_again.text) == confirmed.text
     assert sandbox.run(count.text) == counted.text
 
-    again, conformance, report = page["Test a participant"]
-    stock.kill()
-    stock = sandbox.terminal(again.text, "is served at")
-    address = stock.wait_for(r"stock-1 is served at (\S+)")[1]
-    assert sandbox.run(conformance.text.replace("127.0.0.1:7020", address)).endswith(report.text)
+    order, damage, confirming, inspect, repair, count, counted = page["A stuck transaction"]
+    account.kill()
+    waiting = asyncio.create_task(asyncio.to_thread(sandbox.run, order.text))
+    await asyncio.to_thread(wait_until, lambda: sandbox.run(count.text) == "tea|6|1\n")
+    rename, start_account = damage.text.splitlines()
+    sandbox.run(rename)
+    sandbox.terminal(start_account, REGISTERED)
+    assert await waiting == confirming.text
+    list_stuck, explain_order = inspect.text.splitlines()
+    assert "order-4" in sandbox.run(list_stuck)
+    assert "An operator is needed" in sandbox.run(explain_order)
+    for line in repair.text.splitlines():
+        sandbox.run(line)
+    wait_until(lambda: sandbox.run(count.text) == counted.text)
 
 
 @pytest.mark.curl
