@@ -35,7 +35,7 @@ factor of two, so trust only large ratios.
 
 DTM used gRPC and its barrier, and wrote results in the background. Seata 2.2.0 used its fence and
 a warm JVM; its sagas were not measured. The rows marked *prototype* are a trial of
-[`shares_commit`](../how-to/shared-commits.md) on top of 0.3.0, and not a release. The released
+[`shares_commit`](../how-to/choose-a-handler.md) on top of 0.3.0, and not a release. The released
 form has more checks, and [its own table](#counters-and-shared-commits).
 
 | as TCC, with four local transactions | 64 clients | 1 client |

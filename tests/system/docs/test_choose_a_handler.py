@@ -1,4 +1,4 @@
-"""Each form of the guide "Choose a handler" serves the same orders, judged by the rows."""
+"""Each form of handler that the guides show serves the same orders, judged by the rows."""
 
 import asyncio
 import logging
@@ -10,9 +10,10 @@ import pytest
 import trypact
 from sqlalchemy import Engine
 from trypact._call import IncomingCall, Ok, Refused
-from trypact.fence import SqlAlchemyFence, postgresql_engine
+from trypact.fence import postgresql_engine
 from trypact.fence._rules import RUN_INDIVIDUALLY
 
+from tests.sdk.fence.marked import remove_time_limits
 from tests.support.calls import answer_many, answer_one
 from tests.support.pages import sections
 from tests.support.servers.process import start_coordinator
@@ -20,8 +21,17 @@ from tests.support.servers.process import start_coordinator
 pytestmark = pytest.mark.processes
 
 PAGE = sections("docs/how-to/choose-a-handler.md")
-FORMS = ("A counter", "Statements", "Functions", "Functions that share a commit", "Batch handlers")
-TABLE, IMPORTS = PAGE["The example"]
+FASTER_FORMS = ("Statements", "Functions that share a commit", "Batch handlers")
+BLOCKS = {
+    heading: sections(page)[heading]
+    for page, heading in (
+        ("docs/how-to/participants.md", "The example"),
+        ("docs/how-to/participants.md", "A counter"),
+        ("docs/how-to/participants.md", "Functions"),
+    )
+} | PAGE
+FORMS = ("A counter", "Functions", *FASTER_FORMS)
+TABLE, SET_UP = BLOCKS["The example"]
 
 
 @pytest.fixture(scope="module")
@@ -41,16 +51,14 @@ def engine(postgres_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def participant_of(form: str, name: str, engine: Engine) -> trypact.Participant:
-    """Run the code of a form. The later forms use the SQL of the statements."""
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    names: dict[str, Any] = {"__name__": __name__}
-    exec(IMPORTS.text, names)
-    for heading in ("Statements", form):
-        shop = names["shop"] = trypact.Participant(name, fence=fence)
-        (block,) = PAGE[heading]
-        exec(block.text, names)
+def participant_of(form: str, name: str, engine: Engine, **sql: str) -> trypact.Participant:
+    """Run the code of a form. It uses the SQL of the functions, unless `sql` replaces that."""
+    names: dict[str, Any] = {"__name__": __name__, "engine": engine}
+    exec(SET_UP.text, names)
+    exec(BLOCKS["Functions"][0].text, names)
+    names |= sql
+    shop = names["shop"] = trypact.Participant(name, fence=names["fence"])
+    exec(BLOCKS[form][0].text, names)
     return shop
 
 
@@ -59,8 +67,18 @@ def stock(engine: Engine) -> list[tuple[str, int, int]]:
         return list(map(tuple, connection.exec_driver_sql("SELECT * FROM stock ORDER BY sku")))
 
 
+def tries_of_tea(*amounts: int) -> list[IncomingCall]:
+    trying = ("shop.reserve", trypact.Kind.TCC, trypact.Operation.TRY)
+    return [
+        IncomingCall(f"order-{n}", "tea", *trying, payload=b'{"sku": "tea", "n": %d}' % n)
+        for n in amounts
+    ]
+
+
 def test_all_code_of_the_page_is_run() -> None:
-    assert [heading for heading in PAGE if PAGE[heading]] == ["The example", *FORMS]
+    headings = [heading for heading in PAGE for block in PAGE[heading] if block.language != "text"]
+
+    assert headings == list(FASTER_FORMS)
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -95,14 +113,27 @@ def test_raised_refusal_of_a_batch_refuses_only_the_short_call_and_logs_no_warni
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop = participant_of("Batch handlers", "shop", engine)
-    trying = ("shop.reserve", trypact.Kind.TCC, trypact.Operation.TRY)
-    calls = [
-        IncomingCall(f"order-{n}", "tea", *trying, payload=b'{"sku": "tea", "n": %d}' % n)
-        for n in (20, 6, 5)
-    ]
+    calls = tries_of_tea(20, 6, 5)
 
     assert answer_many(shop, calls) == [RUN_INDIVIDUALLY] * 3
     assert stock(engine) == [("cup", 100, 0), ("tea", 25, 0)]
     assert [type(answer_one(shop, call)) for call in calls] == [Ok, Refused, Ok]
     assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
     assert [one.message for one in caplog.records if one.levelno >= logging.WARNING] == []
+
+
+def test_shared_commit_refuses_only_the_short_call_and_a_setting_logs_the_shown_warning(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    remove_time_limits(monkeypatch)
+    form = "Functions that share a commit"
+    _, warning = PAGE[form]
+    shop = participant_of(form, "shop", engine)
+    with_setting = participant_of(form, "shop", engine, HOLD="SET LOCAL app.tenant = 'north'")
+
+    answers = answer_many(shop, tries_of_tea(20, 30, 5))
+    answer_many(with_setting, tries_of_tea(1, 2))
+
+    assert answers == [Ok(), Refused("out_of_stock"), Ok()]
+    assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
+    assert caplog.messages == [warning.text.strip()]

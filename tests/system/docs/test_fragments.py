@@ -150,6 +150,7 @@ def test_fragments_of_all_pages_are_run() -> None:
         "sdk/fence/test_application_sessions.py",
         "sdk/fence/test_locks_and_caches.py",
         "system/docs/test_branches_page.py",
+        "system/docs/test_choose_a_handler.py",
     )
     modules = (Path(__file__), *(Path(__file__).parents[2] / each for each in others))
     used = " ".join(word for module in modules for word in module.read_text().split())
@@ -162,7 +163,6 @@ def test_fragments_of_all_pages_are_run() -> None:
         "docs/how-to/choose-a-handler.md",
         "docs/how-to/counters.md",
         "docs/how-to/pay-through-a-provider.md",
-        "docs/how-to/shared-commits.md",
         "docs/reference/brokers.md",
         "docs/tutorial/fastapi.md",
     }
@@ -181,12 +181,13 @@ def test_fragments_of_all_pages_are_run() -> None:
 
 
 async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence) -> None:
-    (trying,) = fragments("docs/how-to/payloads.md", "")
+    serving, trying = fragments("docs/how-to/payloads.md", "Typed actions")
     inventory = trypact.Participant("inventory", fence=rows)
-    inventory.tcc("reserve")(Handlers)
+    names = {**NAMES, "inventory": inventory, "Reserve": Reserve, "Held": Held}
+    names["Reservations"] = Handlers
+    await run(serving, names)
 
-    async with Environment([inventory]) as env, env.transaction("order") as tx:
-        names = {**NAMES, "tx": tx, "Reserve": Reserve, "Held": Held}
+    async with Environment([inventory]) as env, env.transaction("order") as names["tx"]:
         await run(trying, names)
     assert names["held"] == Held("sku-1", 2)
 
@@ -194,8 +195,8 @@ async def test_payloads_page_fragment_returns_typed_result(rows: SqlAlchemyFence
 async def test_payload_page_fragments_accept_and_reject_unknown_fields(
     rows: SqlAlchemyFence,
 ) -> None:
-    (added,) = fragments("docs/how-to/change-a-payload.md", "")
-    (strict,) = fragments("docs/how-to/change-a-payload.md", "Payloads that do not fit")
+    (added,) = fragments("docs/how-to/change-a-payload.md", "Add a field")
+    (strict,) = fragments("docs/how-to/payloads.md", "Invalid payloads")
     inventory, strict_inventory = (
         trypact.Participant(name, fence=rows) for name in ("inventory", "strict_inventory")
     )
@@ -257,7 +258,7 @@ async def test_frameworks_page_set_ups_are_accepted(rows: SqlAlchemyFence) -> No
     from fastapi import FastAPI
     from flask import Flask
 
-    (traces,) = fragments("docs/how-to/frameworks.md", "Logs and traces")
+    (traces,) = fragments("docs/how-to/frameworks.md", "Tracing")
     (for_fastapi,) = fragments("docs/how-to/frameworks.md", "FastAPI and Starlette")
     (for_flask,) = fragments("docs/how-to/frameworks.md", "Flask")
     for set_up, app in ((for_fastapi, FastAPI()), (for_flask, Flask(__name__))):
@@ -341,9 +342,8 @@ async def test_production_page_celery_task_uses_its_id_as_xid(
 # ---------------------------------------------------------------- participants
 
 
-async def test_async_handlers_page_participant_runs(engine: Engine) -> None:
-    (serving,) = fragments("docs/how-to/async-handlers.md", "Async handlers")
-    (traces,) = fragments("docs/how-to/async-handlers.md", "Tracing")
+async def test_participants_page_async_participant_runs(engine: Engine) -> None:
+    (serving,) = fragments("docs/how-to/participants.md", "Async handlers")
     names = {**NAMES, "Hold": make_dataclass("Hold", [("cents", int)])}
     await run(serving, names)
     await names["fence"].create_tables()
@@ -353,14 +353,13 @@ async def test_async_handlers_page_participant_runs(engine: Engine) -> None:
     async with Environment([names["purse"]]) as env:
         outcome = await env.execute("order", [trypact.tcc("purse.hold", {"cents": 5})])
     assert outcome.state is trypact.State.CONFIRMED
-    await run(traces, names)
     await names["engine"].dispose()
 
 
-async def test_async_handlers_page_log_format_includes_transaction(
+async def test_frameworks_page_log_format_includes_transaction(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    logs, structured = fragments("docs/how-to/async-handlers.md", "Logging")
+    logs, structured = fragments("docs/how-to/frameworks.md", "Logging")
     context = trypact.instrumentation.Context(
         "order-17", "hold", "purse.hold", trypact.Operation.TRY
     )
@@ -373,22 +372,6 @@ async def test_async_handlers_page_log_format_includes_transaction(
         structlog.get_logger().info("message")
     structlog.reset_defaults()
     assert json.loads(capsys.readouterr().out)["xid"] == "order-17"
-
-
-async def test_participants_page_action_fragments_run(rows: SqlAlchemyFence) -> None:
-    (action,) = fragments("docs/how-to/participants.md", "Typed actions")
-    loans = trypact.Participant("loans", fence=rows)
-    names = {**NAMES, "loans": loans}
-
-    # The page shows no handlers here.
-    action = action.replace("class Lend: ...", "class Lend(Handlers): ...")
-    action = action.replace('LoanRequest("Ada", 5_000)', 'LoanRequest("Ada")')
-    names |= {"Handlers": Handlers, "LoanRequest": Reserve, "Offer": Held}
-    serving, trying = action.split("offer =")
-    await run(serving, names)
-    async with Environment([loans]) as env, env.transaction("loan") as names["tx"]:
-        await run(f"offer ={trying}", names)
-    assert names["offer"] == Held("Ada", 2)
 
 
 async def test_participants_page_fragment_sets_call_timeout(rows: SqlAlchemyFence) -> None:

@@ -58,11 +58,7 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
     _, start = page[""]
     hotel = sandbox.terminal(start.text, REGISTERED)
 
-    _, *runs = page["Interactive transactions"]
-    assert runs
-    for command, output in zip(runs[::2], runs[1::2], strict=True):
-        assert sandbox.run(command.text) == output.text
-    _, reserve, reserved = page["SyncClient"]
+    _, reserve, reserved = page["Execute"]
     assert sandbox.run(reserve.text) == reserved.text
 
     again, unknown, _, get, confirmed, cancel, cancelled = page["Unknown outcomes"]
@@ -72,12 +68,17 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
     assert sandbox.run(get.text) == confirmed.text
     assert "".join(map(sandbox.run, cancel.text.splitlines())) == cancelled.text
 
+    _, *runs = page["Interactive transactions"]
+    assert runs
+    for command, output in zip(runs[::2], runs[1::2], strict=True):
+        assert sandbox.run(command.text) == output.text
+
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-async def test_participants_page_approval_example_prints_the_shown_output(
+async def test_provider_page_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
 ) -> None:
-    blocks = sections("docs/how-to/participants.md")["Long-running operations"]
+    blocks = sections("docs/how-to/pay-through-a-provider.md")["Long-running operations"]
     if database == "postgresql":
         url = request.getfixturevalue("postgres_url")
         sandbox.environment["LOANS_DATABASE"] = url.replace(

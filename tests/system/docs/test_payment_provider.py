@@ -23,7 +23,7 @@ PROGRAMS = ROOT / "examples/payment"
 @pytest.mark.reads_repository
 def test_payment_page_quotes_its_program() -> None:
     lines = (PROGRAMS / "shop.py").read_text()
-    blocks = [block for blocks in sections(PAGE).values() for block in blocks]
+    blocks = sections(PAGE)["A payment provider"]
     quoted = [block.text for block in blocks if block.language == "python"]
 
     assert quoted
@@ -39,7 +39,7 @@ def test_payment_page_cases_end_with_the_shown_rows(sandbox: Sandbox) -> None:
     for program in PROGRAMS.glob("*.py"):
         shutil.copy(program, sandbox.folder)
     sandbox.start_coordinator()
-    commands = sections(PAGE)["Run it"][0].text.splitlines()
+    commands = sections(PAGE)["Run the payment example"][0].text.splitlines()
     *_, shop_process = [
         sandbox.terminal(re.sub(r"800\d", url.rpartition(":")[2], line), "Uvicorn running")
         for line, url in zip(commands, (provider, shop), strict=True)

@@ -1,4 +1,4 @@
-"""Runs the examples of the pages about conformance tests and fault injection."""
+"""Runs the examples of the page about conformance tests and fault injection."""
 
 import re
 
@@ -8,7 +8,6 @@ from tests.support.pages import Block, sections
 from tests.support.sandbox import Sandbox
 
 CONFORMANCE_PAGE = "docs/how-to/test-your-participant.md"
-SIMULATION_PAGE = "docs/how-to/fault-injection.md"
 
 
 def without_durations(text: str) -> str:
@@ -60,10 +59,10 @@ def with_actual_port(sandbox: Sandbox, start: Block, command: Block) -> str:
 
 
 @pytest.mark.soak
-def test_fault_injection_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:
-    sandbox.save(sections(CONFORMANCE_PAGE)[""])
-    page = sections(SIMULATION_PAGE)
-    run_as_shown(sandbox, page["Run 30 seeds"])
+def test_conformance_page_shows_the_output_of_its_simulations(sandbox: Sandbox) -> None:
+    page = sections(CONFORMANCE_PAGE)
+    sandbox.save(page[""])
+    run_as_shown(sandbox, page["Random fault injection"])
 
     script, command, reproduction = page["Replay a seed"]
     sandbox.save([script])

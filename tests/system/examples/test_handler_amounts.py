@@ -89,7 +89,12 @@ EXAMPLES = [
     Example("hotel.py", "hold", '{"nights": %s}', page="how-to/client.md"),
     Example("hotel.py", "charge", '{"cents": %s}', page="how-to/client.md"),
     Example("stock.py", "reserve", '{"n": %s}', page="how-to/http-initiators.md"),
-    Example("loans.py", "lend", '{"borrower": "ada", "cents": %s}', page="how-to/participants.md"),
+    Example(
+        "loans.py",
+        "lend",
+        '{"borrower": "ada", "cents": %s}',
+        page="how-to/pay-through-a-provider.md",
+    ),
     Example("warehouse.py", "reserve", '{"pieces": %s}', page="how-to/test-your-participant.md"),
 ]
 

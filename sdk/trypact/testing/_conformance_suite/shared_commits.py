@@ -48,7 +48,7 @@ DEPENDS_ON_BATCH = (
     "Calls that shared a local transaction did not end as they do alone. The handler, or a trigger "
     "of its tables, depends on something that the calls of a batch share: `now()` on PostgreSQL, a "
     "setting of the connection, or a cache of the thread. Remove `shares_commit` from the handler, "
-    "or remove that dependency; see docs/how-to/shared-commits.md#what-the-calls-do-share."
+    "or remove that dependency; see docs/how-to/choose-a-handler.md#what-the-calls-do-share."
 )
 _NO_BATCH = (
     "supply calls that share a commit, which needs PostgreSQL, MySQL or MariaDB at READ "
