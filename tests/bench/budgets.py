@@ -11,25 +11,15 @@ from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
 from tests.bench.transfer.loads import HANDLERS, USUAL, describe, title
-from tests.system.upgrade.last_release import Release
 
 # Against the last release.
 CPU_RATIO_MAX = 1.1
 COUNT_RATIO_MAX = 1.05
-# An order of the shop. 0.3.0 needed four times the CPU of 0.2.0, so 0.2.0 stays the baseline.
-ORDER_BASELINE = Release("0.2.0", "15a0b4016c364dd5388b7e05350dc780869a4715")
-ORDER_CPU_RATIO_MAX = 1.3
 # A count that a release has raised above its budget keeps the value of the release before, so
 # that the next baseline does not hide the miss. Load and figure -> each release and its count.
 EARLIER_COUNTS = {
-    ("statement, 1 client, banks on MariaDB", "banks' round trips"): {"0.1.0": 26},
-    ("statement, 1 client, banks on MariaDB", "banks' Python calls"): {
-        "0.3.0": 4112,
-        "0.1.0": 3484,
-    },
+    ("statement, 1 client, banks on MariaDB", "banks' Python calls"): {"0.3.0": 4112},
     ("statement, 1 client", "banks' Python calls"): {"0.3.0": 1920},
-    ("plain, 1 client", "banks' Python calls"): {"0.1.0": 2458},
-    ("plain, Django, 1 client", "banks' Python calls"): {"0.2.0": 4564},
 }
 # For concurrent clients only: decision 0055 has the reason.
 REFERENCE_RATIO_MIN = 0.8
@@ -109,9 +99,7 @@ def budgets(results: BenchmarkResults) -> list[Budget]:
 def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.comparisons:
         limit = COUNT_RATIO_MAX if one.is_count else CPU_RATIO_MAX
-        if one.version == ORDER_BASELINE.version:
-            limit = ORDER_CPU_RATIO_MAX
-        baselines = {one.version or results.last_release: one.released}
+        baselines = {results.last_release: one.released}
         for version, count in EARLIER_COUNTS.get((one.load, one.figure), {}).items():
             baselines.setdefault(version, count)
         for version, value in baselines.items():

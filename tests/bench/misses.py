@@ -16,22 +16,9 @@ REASONS = {
         "Each Try now checks that no column would alter its values, which takes about half of the "
         "300 further calls. With 64 clients, the CPU is within its budget."
     ),
-    r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.1": (
-        "A lone statement runs as a batch of one. That added over 600 calls before 0.4.0: a third "
-        "are PyMySQL's for more columns and values, and most others are in the scheduler and the "
-        "batch."
-    ),
-    r"plain, 1 client: banks' Python calls / in 0\.1": (
-        "The scheduler keeps a slow handler from blocking the others, which costs 100 of the 320 "
-        "further calls. 0.4.0 has added 90, a third of them to track who holds a connection."
-    ),
     r"plain, async, 64 clients: CPU in ms / in 0\.3": (
         "Turns differ by more than this budget. Twenty further pairs of turns gave 0.74 to 1.37 x, "
         "with a median of 1.04 x, and the Python calls have grown by 3 %."
-    ),
-    r"plain, Django, 1 client: banks' Python calls / in 0\.2": (
-        "Of the 480 further calls, psycopg needs 150, mostly to describe the columns of the "
-        "fence's row, and the scheduler 70. The CPU is within its budget."
     ),
     r"statement, 64 clients, journal on MySQL": (
         "MySQL needs more CPU than PostgreSQL, and takes it from the same two cores. Twenty "

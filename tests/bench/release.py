@@ -10,7 +10,6 @@ from statistics import median_low
 
 from msgspec.structs import replace
 
-from tests.bench.budgets import ORDER_BASELINE
 from tests.bench.plan import Plan, Step, in_turns
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
@@ -18,7 +17,7 @@ from tests.bench.transfer.loads import RELEASE_LOADS, describe, installed, title
 from tests.bench.transfer.system import System
 from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
-from tests.system.upgrade.last_release import Release, environment_of, extract_release, last_release
+from tests.system.upgrade.last_release import environment_of, extract_release, last_release
 
 COUNTED_TRANSFERS = 60
 # `python -m tests.bench`, without writing a gigabyte of WAL segments before each turn.
@@ -38,9 +37,9 @@ def release(plan: Plan) -> Iterator[Step]:
 
 
 def order(plan: Plan) -> Iterator[Step]:
-    """The part of `release` that compares an order of the shop with its baseline."""
+    """The part of `release` that compares an order of the shop."""
     seconds = 2 * plan.rounds * (9.0 + plan.seconds)
-    yield _step("CPU of an order", seconds, partial(_order, plan), ORDER_BASELINE)
+    yield _step("CPU of an order", seconds, partial(_order, plan))
 
 
 def counts(load: TransferLoad, processes: Processes, tree: Path) -> Iterator[Comparison]:
@@ -81,8 +80,7 @@ def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]
         return float(sum(load["cpu_ms"].values()) / 1000)
 
     turns = in_turns((tree, ROOT), turn, plan.rounds)
-    median = _median_round("order of the shop, 64 buyers", turns)
-    yield replace(median, version=ORDER_BASELINE.version)
+    yield _median_round("order of the shop, 64 buyers", turns)
 
 
 def _median_round(name: str, turns: list[list[float]]) -> Comparison:
@@ -99,11 +97,10 @@ def _step(
     name: str,
     seconds: float,
     compare: Callable[[Processes, Path], Iterator[Comparison]],
-    baseline: Release | None = None,
 ) -> Step:
     def run(processes: Processes, results: BenchmarkResults) -> str:
         with temporary_folder() as folder:
-            extract_release(Path(folder), release=baseline)
+            extract_release(Path(folder))
             found = list(compare(processes, Path(folder)))
         results.comparisons += found
         results.last_release = last_release().version

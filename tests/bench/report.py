@@ -100,8 +100,7 @@ def _release_table(results: BenchmarkResults) -> Table:
     cells: dict[str, dict[str, str]] = defaultdict(dict)
     for one in results.comparisons:
         values = (f"{value:,.{0 if one.is_count else 2}f}" for value in (one.released, one.now))
-        load = f"{one.load} (in {one.version} → now)" if one.version else one.load
-        cells[load][one.figure] = " → ".join(values)
+        cells[one.load][one.figure] = " → ".join(values)
     figures = list(dict.fromkeys(figure for row in cells.values() for figure in row))
     loads = sorted(cells, key=lambda load: len(cells[load]) > 1)
     rows = [[load, *(cells[load].get(figure, "-") for figure in figures)] for load in loads]

@@ -116,8 +116,6 @@ class Comparison(msgspec.Struct, frozen=True):
     now: float
     # Whether it is a count, which hardly depends on the machine, or CPU time.
     is_count: bool = False
-    # The version of `released`, if it is not the last release.
-    version: str = ""
 
 
 class Load(msgspec.Struct, frozen=True):

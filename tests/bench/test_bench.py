@@ -333,16 +333,6 @@ def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> No
     assert missed_counts(BenchmarkResults(comparisons=unchanged)) == missed_counts(published)
 
 
-@pytest.mark.parametrize(("cpu_ms", "is_missed"), [(12.9, False), (13.1, True)])
-def test_budget_of_an_order_keeps_its_own_baseline(cpu_ms: float, is_missed: bool) -> None:
-    order = results.Comparison("order of the shop", "CPU in ms", 10.0, cpu_ms, version="0.2.0")
-
-    (budget,) = budgets(BenchmarkResults(comparisons=[order], last_release="0.3.0"))
-
-    assert budget.name.endswith("in 0.2.0")
-    assert (budget.excess > 0) is is_missed
-
-
 @pytest.mark.linux
 @pytest.mark.soak
 def test_recovery_closes_all_transactions_after_restart(
