@@ -126,8 +126,11 @@ def plan_for(options: argparse.Namespace) -> Plan:
 
 
 def run(cases: tuple[str, ...], plan: Plan, console: Console) -> BenchmarkResults:
-    """Run the cases in order. A failed step is reported, and the next one runs."""
-    steps = [step for name in cases for step in CASES[name](plan)]
+    """Run the cases in order. A failed step is reported, and the next one runs.
+
+    The case of a failed step is missing from `runs`, so that the page keeps its earlier figures.
+    """
+    steps = [(case, step) for case in cases for step in CASES[case](plan)]
     machine = describe_host()
     conditions = f"{time.strftime('%Y-%m-%d', time.gmtime())}, {machine.describe()}."
     conditions += BUSY_NOTE if machine.load > machine.cores / 2 else ""
@@ -140,14 +143,15 @@ def run(cases: tuple[str, ...], plan: Plan, console: Console) -> BenchmarkResult
         TimeRemainingColumn(),
     )
     with Processes() as processes, Progress(*columns, console=console) as progress:
-        bar = progress.add_task("starting", total=sum(step.seconds for step in steps))
-        for step in steps:
+        bar = progress.add_task("starting", total=sum(step.seconds for _, step in steps))
+        for case, step in steps:
             progress.update(bar, description=step.name)
             try:
                 progress.print(f"{step.name}: {step.run(processes, results)}")
             except Exception as error:
                 console.print_exception()
                 results.failed.append(f"{step.name}: {type(error).__name__}")
+                results.runs.pop(case, None)
             progress.advance(bar, step.seconds)
     return results
 
@@ -157,7 +161,8 @@ def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
     saved = page.with_suffix(".json")
     earlier = results_file.load(saved) if saved.exists() else results
     fields = {field: getattr(results, field) for case in results.runs for field in PUBLISHED[case]}
-    return replace(earlier, runs=earlier.runs | results.runs, **fields)
+    rounds = earlier.rounds | {case: results.rounds.get(case, {}) for case in results.runs}
+    return replace(earlier, runs=earlier.runs | results.runs, rounds=rounds, **fields)
 
 
 def write(results: BenchmarkResults, page: Path) -> None:
@@ -196,9 +201,9 @@ def main() -> int:
         terminal.print(rich_table(table))
     if options.out:
         write(results, options.out)
-    elif plan == DEFAULT_PLAN and PUBLISHED.keys() >= set(cases) and not results.failed:
+    elif plan == DEFAULT_PLAN and PUBLISHED.keys() >= set(cases) and results.runs:
         write(with_other_cases(results, PAGE), PAGE)
-        console.print(f"written to {PAGE}", style="dim")
+        console.print(f"{', '.join(results.runs)}: written to {PAGE}", style="dim")
     crept = [one for one in budgets(results) if one.is_count and one.is_unexplained]
     for one in crept:
         console.print(f"over budget: {one.name}", style="red")

@@ -1,8 +1,8 @@
 """Performance budgets, compared with the results of a run."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -65,35 +65,65 @@ class Budget(NamedTuple):
     """One budget and its measured value."""
 
     name: str
-    budget: str
-    measured: str
-    # The relative deviation from the budget; 0 or less if it is met.
-    excess: float
+    bound: Literal["at most", "at least"]
+    limit: float
+    value: float
+    # The format of the limit and of the values.
+    form: str
     # A count hardly depends on the machine, so the run fails at a miss without a reason.
     is_count: bool = False
+    # The value in each round; empty if the results have no rounds for this figure.
+    rounds: Sequence[float] = ()
+
+    @property
+    def target(self) -> str:
+        return f"{self.bound} {self.form.format(self.limit)}"
+
+    @property
+    def measured(self) -> str:
+        return self.form.format(self.value)
+
+    @property
+    def verdict(self) -> Literal["met", "missed", "inconclusive"]:
+        if is_inconclusive(self.value, self.limit, self.rounds):
+            return "inconclusive"
+        is_met = self.value <= self.limit if self.bound == "at most" else self.value >= self.limit
+        return "met" if is_met else "missed"
 
     @property
     def is_unexplained(self) -> bool:
-        return self.excess > 0 and not reason_for(self.name)
+        return self.verdict == "missed" and not reason_for(self.name)
+
+
+def is_inconclusive(value: float, limit: float, rounds: Sequence[float]) -> bool:
+    """Return whether the rounds differ by more than the margin between a value and its limit."""
+    return bool(rounds) and max(rounds) - min(rounds) > abs(value - limit)
 
 
 def at_most(name: str, measured: float, limit: float, form: str) -> Budget:
-    """Return an upper limit; `form` is the format of both values."""
-    return Budget(
-        name, f"at most {form.format(limit)}", form.format(measured), measured / limit - 1
-    )
+    return Budget(name, "at most", limit, measured, form)
 
 
 def at_least(name: str, measured: float, limit: float, form: str) -> Budget:
-    """Return a lower limit."""
-    return Budget(
-        name, f"at least {form.format(limit)}", form.format(measured), 1 - measured / limit
-    )
+    return Budget(name, "at least", limit, measured, form)
 
 
 def budgets(results: BenchmarkResults) -> list[Budget]:
     """Return every budget for which the run has results."""
-    return [*release_budgets(results), *other_budgets(results)]
+    rounds = {name: values for case in results.rounds.values() for name, values in case.items()}
+    found = (budget for check in _ALL for budget in check(results))
+    return [budget._replace(rounds=rounds.get(budget.name, ())) for budget in found]
+
+
+def record_rounds(results: BenchmarkResults, case: str, rounds: Iterable[BenchmarkResults]) -> None:
+    """Add the value that each budget of a case has in each round to the results.
+
+    A round has the form of a whole run, so that one formula gives a budget's value in both.
+    """
+    values = results.rounds.setdefault(case, {})
+    for each in rounds:
+        for budget in budgets(each):
+            values.setdefault(budget.name, []).append(budget.value)
 
 
 def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
@@ -105,10 +135,6 @@ def release_budgets(results: BenchmarkResults) -> Iterator[Budget]:
         for version, value in baselines.items():
             name = f"{one.load}: {one.figure} / in {version}"
             yield at_most(name, one.now / value, limit, "{:.2f} x")._replace(is_count=one.is_count)
-
-
-def other_budgets(results: BenchmarkResults) -> list[Budget]:
-    return [budget for check in _ALL for budget in check(results)]
 
 
 def _tcc(results: BenchmarkResults, system: str, clients: int) -> Load | None:
@@ -257,6 +283,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
+    release_budgets,
     _transfers,
     _handlers,
     _baskets,

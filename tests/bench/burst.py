@@ -5,15 +5,15 @@ so much that the coordinator is idle while the client waits to retry.
 """
 
 import asyncio
-import statistics
 import time
 from collections.abc import Iterator
 
 import trypact
 from trypact_coordinator.bootstrap import run
 
+from tests.bench.budgets import record_rounds
 from tests.bench.closed_loop_client import BRANCHES
-from tests.bench.plan import STARTUP_SECONDS, Plan, Step
+from tests.bench.plan import STARTUP_SECONDS, Plan, Step, median_turn
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Burst
 
@@ -28,22 +28,26 @@ def burst(plan: Plan) -> Iterator[Step]:
     def step(journal: str) -> Step:
         def measure(processes: Processes, results: BenchmarkResults) -> str:
             with processes.journal(journal) as url, processes.coordinator(url) as (_, address):
-                rates = run(median_rates(address))
-            results.bursts += [Burst(journal, size, rate) for size, rate in rates.items()]
-            return ", ".join(f"{size:,} at {rate:,.0f} tx/s" for size, rate in rates.items())
+                rounds = run(_rounds(journal, address))
+            bursts = [median_turn(turns) for turns in zip(*rounds, strict=True)]
+            results.bursts += bursts
+            record_rounds(results, "burst", (BenchmarkResults(bursts=each) for each in rounds))
+            return ", ".join(f"{one.size:,} at {one.rate:,.0f} tx/s" for one in bursts)
 
         return Step(f"bursts on {journal}", STARTUP_SECONDS + 1.5 * TURNS, measure)
 
     return map(step, plan.journals)
 
 
-async def median_rates(address: str) -> dict[int, float]:
-    """Return the transactions per second by the size of the burst."""
+async def _rounds(journal: str, address: str) -> list[list[Burst]]:
+    """Return a burst of each size for each round."""
     async with trypact.Client(address) as client:
         # Warms up the connections.
         await _rate(client, SIZES[0])
-        turns = [{size: await _rate(client, size) for size in SIZES} for _ in range(TURNS)]
-    return {size: statistics.median(turn[size] for turn in turns) for size in SIZES}
+        return [
+            [Burst(journal, size, await _rate(client, size)) for size in SIZES]
+            for _ in range(TURNS)
+        ]
 
 
 async def _rate(client: trypact.Client, size: int) -> float:

@@ -2,7 +2,8 @@
 
 import re
 
-# A pattern for the start of a budget's name -> the reason. Delete an entry when its budget is met.
+# A pattern for the start of a budget's name -> the reason. Delete an entry when its budget is met
+# or inconclusive.
 REASONS = {
     r"Spring over HTTP, interactive, 64 clients: rate": (
         "Each of the block's two further requests costs about 0.6 ms in the coordinator, and as "

@@ -1,6 +1,6 @@
 """The parameters and the steps of a benchmark run."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import TypeVar
@@ -61,6 +61,19 @@ def in_turns(
         # A turn affects the next one.
         order.reverse()
     return turns
+
+
+def by_round(turns: Iterable[Sequence[_ResultT]]) -> list[list[_ResultT]]:
+    """Regroup the turns of each cell into the turns of each round."""
+    return [list(each) for each in zip(*turns, strict=True)]
+
+
+def single_rounds(turns: Mapping[_CellT, Sequence[_ResultT]]) -> list[dict[_CellT, list[_ResultT]]]:
+    """Split the turns of each cell into measurements that have one round each."""
+    return [
+        {cell: [turn] for cell, turn in zip(turns, each, strict=True)}
+        for each in by_round(turns.values())
+    ]
 
 
 def median_turns(

@@ -18,10 +18,11 @@ from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2_grpc import AdminServiceStub
 from trypact_coordinator.bootstrap import run as run_async
 
+from tests.bench.budgets import record_rounds
 from tests.bench.client import LoadSpec
 from tests.bench.closed_loop_client import PARTICIPANTS, register
 from tests.bench.open_loop_client import capacity_of
-from tests.bench.plan import Plan, Step, median_turns
+from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, start_module
 from tests.bench.resource_usage import resident_mib
 from tests.bench.results import BenchmarkResults, Recovery
@@ -45,10 +46,11 @@ def recovery(plan: Plan) -> Iterator[Step]:
     cells = [(journal, count) for journal in plan.journals for count in plan.in_flight]
 
     def run(processes: Processes, results: BenchmarkResults) -> str:
-        found = median_turns(
-            cells, lambda cell: _turn(processes, plan, *cell), plan.rounds, "closed_s"
-        )
+        turns = in_turns(cells, lambda cell: _turn(processes, plan, *cell), plan.rounds)
+        found = [median_turn(each, "closed_s") for each in turns]
         results.recoveries += found
+        each_round = (BenchmarkResults(recoveries=each) for each in by_round(turns))
+        record_rounds(results, "recovery", each_round)
         return f"all closed after at most {max(one.closed_s for one in found):.2f} s"
 
     yield Step("recovery", plan.rounds * sum(6.0 + count / 1000 for _, count in cells), run)

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from statistics import median_low
 
 from msgspec.structs import replace
 
-from tests.bench.plan import Plan, Step, in_turns
+from tests.bench.budgets import record_rounds
+from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
 from tests.bench.transfer.loads import RELEASE_LOADS, describe, installed, title
@@ -65,7 +65,7 @@ def _cpu(plan: Plan, load: TransferLoad, processes: Processes, tree: Path) -> It
         for system in systems:
             system.prepare(load, plan.warm_up_seconds)
         turns = in_turns(systems, turn, 2 * plan.rounds - 1)
-    yield _median_round(_name(load), turns)
+    yield from _cpu_rounds(_name(load), turns)
 
 
 def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]:
@@ -80,13 +80,11 @@ def _order(plan: Plan, processes: Processes, tree: Path) -> Iterator[Comparison]
         return float(sum(load["cpu_ms"].values()) / 1000)
 
     turns = in_turns((tree, ROOT), turn, plan.rounds)
-    yield _median_round("order of the shop, 64 buyers", turns)
+    yield from _cpu_rounds("order of the shop, 64 buyers", turns)
 
 
-def _median_round(name: str, turns: list[list[float]]) -> Comparison:
-    rounds = zip(*turns, strict=True)
-    _, released, now = median_low((now / released, released, now) for released, now in rounds)
-    return Comparison(name, "CPU in ms", released, now)
+def _cpu_rounds(name: str, turns: list[list[float]]) -> list[Comparison]:
+    return [Comparison(name, "CPU in ms", released, now) for released, now in by_round(turns)]
 
 
 def _name(load: TransferLoad) -> str:
@@ -98,12 +96,20 @@ def _step(
     seconds: float,
     compare: Callable[[Processes, Path], Iterator[Comparison]],
 ) -> Step:
+    """Return a step for `compare`, which yields either several counts or the CPU of each round."""
+
     def run(processes: Processes, results: BenchmarkResults) -> str:
         with temporary_folder() as folder:
             extract_release(Path(folder))
             found = list(compare(processes, Path(folder)))
+        version = results.last_release = last_release().version
+        if not found[0].is_count:
+            each_round = (
+                BenchmarkResults(comparisons=[one], last_release=version) for one in found
+            )
+            record_rounds(results, "release", each_round)
+            found = [median_turn(found, "ratio")]
         results.comparisons += found
-        results.last_release = last_release().version
         return ", ".join(f"{one.released:.5g} -> {one.now:.5g}" for one in found)
 
     return Step(name, seconds, run)

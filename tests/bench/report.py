@@ -1,10 +1,10 @@
 """Writes the benchmark page and its tables from the results of a run."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from tests.bench import coordinators
-from tests.bench.budgets import budgets, other_budgets
+from tests.bench.budgets import Budget, budgets, release_budgets
 from tests.bench.misses import reason_for
 from tests.bench.participant_isolation import CLIENTS, RATE, SLOW_PARTICIPANTS
 from tests.bench.peers.tables import alternatives
@@ -15,6 +15,13 @@ from tests.bench.transfer.loads import DATABASES
 _ABOUT_TCC = """\
 TCC of 4 branches at participants that do no work. CPU is in microseconds per transaction, and
 SQLite runs in the coordinator. *bytes* counts PostgreSQL's WAL or SQLite's pages."""
+_ABOUT_INCONCLUSIVE = """\
+The rounds of each figure differ by more than [its margin](../how-to/benchmark.md#budgets), so the
+run shows neither that the budget is met nor that it is missed."""
+_ABOUT_NO_ROUNDS = """\
+*none stored* means that the figure was measured once, or that its run kept only the median. Such a
+verdict rests on one value, and rounds might show that it is
+[inconclusive](../how-to/benchmark.md#budgets)."""
 # Case -> the title and the description of its table.
 LOAD_TABLES = {
     "tcc": ("One coordinator", _ABOUT_TCC),
@@ -84,16 +91,37 @@ def page(results: BenchmarkResults) -> str:
 
 
 def _budget_tables(results: BenchmarkResults) -> Iterator[Table]:
-    columns = ["figure", "budget", "measured"]
-    if met := [[*one[:3]] for one in other_budgets(results) if one.excess <= 0]:
-        about = "The figures of [the last release](#last-release) are not repeated here."
-        yield Table("Budgets that are met", about, columns, met)
-    if missed := [one for one in budgets(results) if one.excess > 0]:
+    by_verdict = defaultdict(list)
+    for one in budgets(results):
+        by_verdict[one.verdict].append(one)
+    if missed := by_verdict["missed"]:
         reasons = "\n".join(
             f"* **{one.name}.** {reason_for(one.name) or 'Not examined.'}" for one in missed
         )
-        rows = [list(one[:3]) for one in missed]
-        yield Table("Budgets that are missed", "", columns, rows, f"The reasons:\n\n{reasons}")
+        yield _budget_table(missed, "", f"The reasons:\n\n{reasons}")
+    if inconclusive := by_verdict["inconclusive"]:
+        yield _budget_table(inconclusive, _ABOUT_INCONCLUSIVE)
+    shown = {one.name for one in release_budgets(results) if one.is_count}
+    if met := [one for one in by_verdict["met"] if one.name not in shown]:
+        about = "The counts of [the last release](#last-release) are not repeated here."
+        yield _budget_table(met, about if shown else "")
+
+
+def _budget_table(found: Sequence[Budget], about: str, notes: str = "") -> Table:
+    """Return the table of budgets that have the same verdict."""
+    rows = [[one.name, one.target, one.measured, _range_of_rounds(one)] for one in found]
+    if any(not one.rounds and not one.is_count for one in found):
+        about = f"{about}\n{_ABOUT_NO_ROUNDS}".strip()
+    columns = ["figure", "budget", "measured", "rounds"]
+    return Table(f"Budgets that are {found[0].verdict}", about, columns, rows, notes)
+
+
+def _range_of_rounds(budget: Budget) -> str:
+    if not budget.rounds:
+        return "a count" if budget.is_count else "none stored"
+    if len(budget.rounds) == 1:
+        return "only one"
+    return " to ".join(map(budget.form.format, (min(budget.rounds), max(budget.rounds))))
 
 
 def _release_table(results: BenchmarkResults) -> Table:

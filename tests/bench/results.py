@@ -117,6 +117,10 @@ class Comparison(msgspec.Struct, frozen=True):
     # Whether it is a count, which hardly depends on the machine, or CPU time.
     is_count: bool = False
 
+    @property
+    def ratio(self) -> float:
+        return self.now / self.released
+
 
 class Load(msgspec.Struct, frozen=True):
     """The result of a closed-loop load: each client runs one transaction at a time."""
@@ -264,6 +268,8 @@ class BenchmarkResults(msgspec.Struct):
     isolation: list[Isolation] = []
     recoveries: list[Recovery] = []
     soaks: list[Soak] = []
+    # Case -> the name of a budget -> its value in each round.
+    rounds: dict[str, dict[str, list[float]]] = {}
     # Steps that failed, with the error.
     failed: list[str] = []
 

@@ -2,8 +2,9 @@
 
 from collections.abc import Iterator
 
+from tests.bench.budgets import record_rounds
 from tests.bench.client import LoadSpec
-from tests.bench.plan import Plan, Step, median_turns
+from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, load_result, pids_of
 from tests.bench.results import BenchmarkResults, Load
 
@@ -13,8 +14,10 @@ def tcc(plan: Plan) -> Iterator[Step]:
     cells = [(journal, clients) for journal in plan.journals for clients in plan.clients]
 
     def run(processes: Processes, results: BenchmarkResults) -> str:
-        loads = median_turns(cells, lambda cell: _turn(processes, plan, *cell), plan.rounds)
+        turns = in_turns(cells, lambda cell: _turn(processes, plan, *cell), plan.rounds)
+        loads = [median_turn(each) for each in turns]
         results.loads += loads
+        record_rounds(results, "tcc", (BenchmarkResults(loads=each) for each in by_round(turns)))
         return f"up to {max(load.rate for load in loads):,.0f} tx/s"
 
     yield Step("tcc", len(cells) * plan.rounds * plan.load_seconds, run)

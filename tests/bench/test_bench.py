@@ -9,19 +9,37 @@ from pathlib import Path
 import msgspec
 import psycopg
 import pytest
+from rich.console import Console
 from trypact._client.branches import write_branch
 from trypact.v1 import initiator_pb2, transaction_pb2
 
-from tests.bench import burst, coordinators, misses, plots, release, report, results
+from tests.bench import (
+    burst,
+    coordinators,
+    misses,
+    participant_isolation,
+    plots,
+    release,
+    report,
+    results,
+)
 from tests.bench import processes as processes_module
-from tests.bench.__main__ import PAGE, with_other_cases
+from tests.bench.__main__ import CASES, PAGE, with_other_cases
+from tests.bench.__main__ import run as run_cases
 from tests.bench.basket import case as basket_case
 from tests.bench.basket import loads as basket_loads
-from tests.bench.budgets import COUNT_RATIO_MAX, EARLIER_COUNTS, budgets
+from tests.bench.budgets import (
+    COUNT_RATIO_MAX,
+    EARLIER_COUNTS,
+    at_least,
+    at_most,
+    budgets,
+    record_rounds,
+)
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
-from tests.bench.plan import Plan, in_turns
+from tests.bench.plan import Plan, Step, by_round, in_turns, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery, split
 from tests.bench.results import BenchmarkResults
@@ -135,6 +153,7 @@ def test_transfer_measures_and_audits_every_load(
 
     assert [one.load for one in collected.transfers] == loads
     assert all(one.rate > 0 and one.cpu_ms["participant"] > 0 for one in collected.transfers)
+    assert _budgets_without_rounds(collected) == []
     ((_, updates),) = processes.server("mariadb").execute("SHOW GLOBAL STATUS LIKE 'Com_update'")
     assert int(str(updates)) >= 4 * 64
 
@@ -154,6 +173,7 @@ def test_handlers_compares_and_audits_every_load(
     assert len(collected.handlers) == 2 * len(COMPARED_LOADS)
     assert len(collected.ratios) == 14
     assert len(budgets(collected)) == 10
+    assert _budgets_without_rounds(collected) == []
 
 
 @pytest.mark.linux
@@ -170,6 +190,7 @@ def test_block_of_spring_needs_the_same_requests_and_statements_as_that_of_pytho
 
     assert [(one.requests, one.statements) for one in collected.blocks] == [(1, 3), (3, 4)] * 2
     assert [one.load.handler for one in collected.block_ratios] == ["spring", "plain"]
+    assert _budgets_without_rounds(collected) == []
 
 
 @pytest.mark.linux
@@ -187,6 +208,7 @@ def test_basket_measures_and_audits_every_load(
     assert [one.load for one in collected.baskets] == basket_loads.LOADS
     assert all(one.round_trips > 0 and one.cpu_ms > 0 for one in collected.baskets)
     assert len(budgets(collected)) == 16
+    assert _budgets_without_rounds(collected) == []
 
 
 def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> None:
@@ -199,7 +221,7 @@ def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> N
 
     run = BenchmarkResults(baskets=list(basket_case.medians(turns)))
 
-    assert [(one.name, one.measured) for one in budgets(run) if one.excess > 0] == [
+    assert [(one.name, one.measured) for one in budgets(run) if one.verdict == "missed"] == [
         ("basket, counter, 50 % refused: round trips", "6.40"),
         ("basket, counter, 50 % refused: CPU / without refusals", "6.00 x"),
         ("basket, counter: CPU per line with 20 / 5 lines", "4.00 x"),
@@ -218,7 +240,7 @@ def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:
         block_ratios=[results.Ratio(block, one_shot, 0.79, 1.3)],
     )
 
-    assert {one.name: one.is_count for one in budgets(run) if one.excess > 0} == {
+    assert {one.name: one.is_count for one in budgets(run) if one.verdict == "missed"} == {
         "Spring over HTTP, interactive, 64 clients: rate / one-shot": False,
         "Spring over HTTP, interactive: requests, compared with Python": True,
     }
@@ -241,7 +263,7 @@ def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:
 
 
 def test_handler_budgets_cover_counters_and_marked_functions() -> None:
-    found = {one.name: (one.budget, one.excess <= 0) for one in budgets(EXAMPLE)}
+    found = {one.name: (one.target, one.verdict == "met") for one in budgets(EXAMPLE)}
 
     rate = "`shares_commit`, 64 clients: rate / without the mark"
     assert found[f"plain, {rate}"] == ("at least 2.50 x", False)
@@ -282,6 +304,39 @@ def test_counts_detect_added_calls_of_the_coordinator(
     assert found["coordinator's round trips"].now >= found["coordinator's commits"].now >= 2
 
 
+@pytest.mark.linux
+@pytest.mark.postgres
+@pytest.mark.redis
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_release_compares_a_transfer_and_an_order_with_the_last_release(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    monkeypatch.setattr(release, "COUNTED_TRANSFERS", 10)
+    monkeypatch.setattr(release, "RELEASE_LOADS", [USUAL])
+    for step in release.release(TINY):
+        step.run(processes, collected)
+
+    assert [(one.name, one.target) for one in budgets(collected) if one.rounds] == [
+        (f"{load}: CPU in ms / in {collected.last_release}", "at most 1.10 x")
+        for load in ("statement, 64 clients", "order of the shop, 64 buyers")
+    ]
+
+
+@pytest.mark.linux
+@pytest.mark.soak
+@pytest.mark.real_time
+def test_isolation_records_the_rounds_of_its_budgets(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(participant_isolation, "SETTLE_SECONDS", 0.0)
+    for step in participant_isolation.isolation(replace(TINY, seconds=1.0)):
+        step.run(processes, collected)
+
+    assert [len(one.rounds) for one in budgets(collected)] == [1, 1]
+
+
 def test_transfer_audit_detects_misplaced_and_held_money(postgres_url: str) -> None:
     accounts.create_tables(postgres_url)
     with psycopg.connect(postgres_url, autocommit=True) as connection:
@@ -301,8 +356,35 @@ def test_transfer_run_keeps_the_saved_results_of_other_cases(tmp_path: Path) -> 
     merged = with_other_cases(new, tmp_path / "latest.md")
 
     assert merged == msgspec.structs.replace(
-        EXAMPLE, runs=EXAMPLE.runs | new.runs, transfers=new.transfers
+        EXAMPLE, runs=EXAMPLE.runs | new.runs, transfers=new.transfers, rounds={"transfer": {}}
     )
+
+
+@pytest.mark.linux
+def test_run_replaces_the_figures_and_rounds_of_only_its_successful_cases(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def succeed(_: Processes, run: BenchmarkResults) -> str:
+        run.bursts = _bursts(950.0)
+        run.rounds["burst"] = {"new": [2.0]}
+        return ""
+
+    def fail(_: Processes, run: BenchmarkResults) -> str:
+        run.rounds["tcc"] = {"new": [2.0]}
+        raise TimeoutError
+
+    monkeypatch.setitem(CASES, "tcc", lambda _: iter([Step("first", 1.0, fail)]))
+    monkeypatch.setitem(CASES, "burst", lambda _: iter([Step("second", 1.0, succeed)]))
+    rounds = {"tcc": {"old": [1.0]}, "burst": {"old": [1.0]}}
+    results.save(msgspec.structs.replace(EXAMPLE, rounds=rounds), tmp_path / "latest.json")
+
+    new = run_cases(("tcc", "burst"), TINY, Console(quiet=True))
+    merged = with_other_cases(new, tmp_path / "latest.md")
+
+    assert new.failed == ["first: TimeoutError"]
+    assert (merged.loads, merged.runs["tcc"]) == (EXAMPLE.loads, EXAMPLE.runs["tcc"])
+    assert merged.bursts == _bursts(950.0)
+    assert merged.rounds == {"tcc": {"old": [1.0]}, "burst": {"new": [2.0]}}
 
 
 @pytest.mark.parametrize("name", transfer_tables.PAGES)
@@ -315,7 +397,11 @@ def test_pages_show_the_saved_transfer_results(name: str) -> None:
 
 def test_published_page_has_a_reason_for_each_miss_and_no_other() -> None:
     published = results.load(PAGE.with_suffix(".json"))
-    missed = {one.name: misses.reason_for(one.name) for one in budgets(published) if one.excess > 0}
+    missed = {
+        one.name: misses.reason_for(one.name)
+        for one in budgets(published)
+        if one.verdict == "missed"
+    }
 
     assert [name for name, reason in missed.items() if not reason] == []
     assert set(missed.values()) == set(misses.REASONS.values())
@@ -325,7 +411,7 @@ def test_published_page_has_a_reason_for_each_miss_and_no_other() -> None:
 
 def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:
     def missed_counts(run: BenchmarkResults) -> set[str]:
-        return {one.name for one in budgets(run) if one.is_count and one.excess > 0}
+        return {one.name for one in budgets(run) if one.is_count and one.verdict == "missed"}
 
     published = results.load(ROOT / "docs/benchmarks/latest.json")
     unchanged = [msgspec.structs.replace(one, released=one.now) for one in published.comparisons]
@@ -338,10 +424,11 @@ def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> No
 def test_recovery_closes_all_transactions_after_restart(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
-    for step in recovery(TINY):
+    for step in recovery(replace(TINY, in_flight=(10, 20))):
         step.run(processes, collected)
 
-    (one,) = collected.recoveries
+    assert [len(one.rounds) for one in budgets(collected)] == [1]
+    _, one = collected.recoveries
     assert one.in_flight == 20
     assert 0 < one.serving_s <= one.closed_s
     assert one.idle_mib > 0
@@ -410,10 +497,11 @@ def test_burst_measures_each_size(
         step.run(processes, collected)
 
     assert [(one.size, one.rate > 0) for one in collected.bursts] == [(2, True), (8, True)]
+    assert [len(one.rounds) for one in budgets(collected)] == [burst.TURNS]
 
 
 def test_budgets_are_ratios_within_the_run() -> None:
-    found = {one.name: (one.measured, one.excess <= 0) for one in budgets(EXAMPLE)}
+    found = {one.name: (one.measured, one.verdict == "met") for one in budgets(EXAMPLE)}
 
     assert found["burst of 2,000 / burst of 500, sqlite"] == ("72%", False)
     where = "coordinator, 30 s at three times its capacity"
@@ -424,6 +512,56 @@ def test_budgets_are_ratios_within_the_run() -> None:
     two = "64 clients, 100 accounts, 2 instances / 1 instance"
     assert found[f"batch handler, {two}"] == ("60%", True)
     assert found[f"plain, {two}"] == ("60%", False)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "as_upper_limit", "as_lower_limit"),
+    [
+        ((85, 90, 95), "met", "missed"),
+        ((85, 90, 96), "inconclusive", "inconclusive"),
+        ((105, 110, 115), "missed", "met"),
+        ((99, 110, 110), "inconclusive", "inconclusive"),
+        ((100, 100, 100), "met", "met"),
+    ],
+)
+def test_budget_is_inconclusive_when_its_rounds_differ_by_more_than_its_margin(
+    rounds: tuple[int, ...], as_upper_limit: str, as_lower_limit: str
+) -> None:
+    for bound, verdict in ((at_most, as_upper_limit), (at_least, as_lower_limit)):
+        budget = bound("a figure", rounds[1], 100, "{}")._replace(rounds=rounds)
+
+        assert budget.verdict == verdict
+        assert budget.is_unexplained is (verdict == "missed")
+
+
+@pytest.mark.parametrize(
+    ("rates", "verdict", "cell"),
+    [
+        ((790.0, 800.0, 820.0), "missed", "79% to 82%"),
+        ((950.0, 800.0, 700.0), "inconclusive", "70% to 95%"),
+        ((800.0,), "missed", "only one"),
+        ((), "missed", "none stored"),
+    ],
+)
+def test_page_lists_a_budget_under_the_verdict_of_its_saved_rounds(
+    rates: tuple[float, ...], verdict: str, cell: str, tmp_path: Path
+) -> None:
+    run = BenchmarkResults(bursts=_bursts(800.0))
+    record_rounds(run, "burst", (BenchmarkResults(bursts=_bursts(rate)) for rate in rates))
+    results.save(run, tmp_path / "latest.json")
+
+    _, section = report.page(results.load(tmp_path / "latest.json")).split("## Budgets that are ")
+
+    assert section.startswith(verdict)
+    assert f"| at least 90% | 80% | {cell} |" in section
+    assert ("*none stored* means" in section) is (not rates)
+
+
+def test_round_has_one_turn_of_each_cell() -> None:
+    turns = {"a": [0, 3], "b": [1, 2]}
+
+    assert by_round(turns.values()) == [[0, 1], [3, 2]]
+    assert single_rounds(turns) == [{"a": [0], "b": [1]}, {"a": [3], "b": [2]}]
 
 
 def test_recovery_splits_transactions_over_clients() -> None:
@@ -488,6 +626,14 @@ def test_plots_without_results_are_not_drawn(tmp_path: Path) -> None:
     assert plots.draw(msgspec.structs.replace(EXAMPLE, sagas=[]), tmp_path) == ["overload.svg"]
 
 
+def _budgets_without_rounds(run: BenchmarkResults) -> list[str]:
+    return [one.name for one in budgets(run) if not one.is_count and not one.rounds]
+
+
+def _bursts(large_rate: float) -> list[results.Burst]:
+    return [results.Burst("sqlite", 500, 1000.0), results.Burst("sqlite", 2000, large_rate)]
+
+
 def _load(system: str, clients: int, rate: float) -> results.Load:
     cpu = {"coordinator": 100.0, "client": 30.0, "participant": 20.0, "database": 40.0}
     return results.Load("tcc", system, clients, rate, 2.0, 4.0, cpu, 0.5, 3.0, 900.0)
@@ -515,7 +661,7 @@ EXAMPLE = BenchmarkResults(
             "coordinator", 4000.0, 3.0, 30.0, 3800.0, 0, 20.0, 31.0, 9.0, (100.0, 120.0, 132.0)
         ),
     ],
-    bursts=[results.Burst("sqlite", 500, 1000.0), results.Burst("sqlite", 2000, 720.0)],
+    bursts=_bursts(720.0),
     isolation=[
         results.Isolation("two fast", 30.0, 2.0, 3.0, 100.0),
         results.Isolation("one hung", 30.0, 3.0, 4.0, 90.0),

@@ -12,7 +12,8 @@ from statistics import median
 import trypact
 
 from tests.bench.basket.loads import CLIENTS, INSTANCES, LOADS, SOLD_OUT, baseline, orders
-from tests.bench.plan import Plan, Step, in_turns
+from tests.bench.budgets import record_rounds
+from tests.bench.plan import Plan, Step, in_turns, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.results import Basket, BasketLoad, BenchmarkResults
 from tests.bench.transfer import accounts
@@ -35,7 +36,12 @@ def basket(plan: Plan) -> Iterator[Step]:
                 if baseline(load) is None:
                     shop.prepare(load, plan.warm_up_seconds)
             turns = in_turns(loads, partial(shop.turn, seconds=seconds), plan.rounds)
-        results.baskets += medians(dict(zip(loads, turns, strict=True)))
+        by_load = dict(zip(loads, turns, strict=True))
+        results.baskets += medians(by_load)
+        each_round = (
+            BenchmarkResults(baskets=list(medians(each))) for each in single_rounds(by_load)
+        )
+        record_rounds(results, "basket", each_round)
         return f"{len(loads)} loads, all audited"
 
     yield Step("basket", len(loads) * (2 + plan.rounds * (seconds + 1)), run)

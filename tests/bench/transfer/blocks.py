@@ -6,7 +6,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from tests.bench.plan import Plan, Step, in_turns, median_turn
+from tests.bench.budgets import record_rounds
+from tests.bench.plan import Plan, Step, in_turns, median_turn, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, CountedTransfer, TransferLoad
 from tests.bench.transfer.handlers import ratios
@@ -36,7 +37,12 @@ def blocks(plan: Plan) -> Iterator[Step]:
             system = System(processes, stack, counted=True)
             for load, each in zip(loads, turns, strict=True):
                 results.blocks.append(CountedTransfer(median_turn(each), *_counts(system, load)))
-        results.block_ratios += ratios(dict(zip(loads, turns, strict=True)))
+        by_load = dict(zip(loads, turns, strict=True))
+        results.block_ratios += ratios(by_load)
+        each_round = (
+            BenchmarkResults(block_ratios=list(ratios(each))) for each in single_rounds(by_load)
+        )
+        record_rounds(results, "blocks", each_round)
         return f"{len(loads)} loads, all audited"
 
     yield Step("blocks", _PREPARATION_SECONDS + len(loads) * seconds * rounds, run)

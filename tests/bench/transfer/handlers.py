@@ -7,7 +7,8 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from tests.bench.plan import Plan, Step, in_turns, median_turn
+from tests.bench.budgets import record_rounds
+from tests.bench.plan import Plan, Step, in_turns, median_turn, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Ratio, Transfer, TransferLoad
 from tests.bench.transfer.loads import COMPARED_LOADS, baseline, installed
@@ -32,7 +33,12 @@ def handlers(plan: Plan) -> Iterator[Step]:
             for loads, seconds, rounds in groups:
                 turns = in_turns(loads, partial(system.turn, seconds=seconds), rounds)
                 results.handlers += map(median_turn, turns)
-                results.ratios += ratios(dict(zip(loads, turns, strict=True)))
+                by_load = dict(zip(loads, turns, strict=True))
+                results.ratios += ratios(by_load)
+                each_round = (
+                    BenchmarkResults(ratios=list(ratios(each))) for each in single_rounds(by_load)
+                )
+                record_rounds(results, "handlers", each_round)
         return f"{len(results.handlers)} loads, all audited"
 
     measured = sum(len(loads) * seconds * rounds for loads, seconds, rounds in groups)
