@@ -7,7 +7,8 @@ from tests.bench import coordinators
 from tests.bench.budgets import Budget, budgets, release_budgets
 from tests.bench.misses import reason_for
 from tests.bench.participant_isolation import CLIENTS, RATE, SLOW_PARTICIPANTS
-from tests.bench.peers.tables import alternatives
+from tests.bench.peers.by_hand import dtm_and_seata
+from tests.bench.peers.tables import dbos_and_restate
 from tests.bench.results import PROCESSES, BenchmarkResults, Soak, Table
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.loads import DATABASES
@@ -30,29 +31,38 @@ LOAD_TABLES = {
 PAGE = """\
 # Benchmark
 
-[`make bench`](../how-to/benchmark.md) writes this page. Clients, coordinator, participants and
-databases share one machine, and all commits are durable. Each client waits until its
-transaction is settled before it starts the next one. Figures vary by machine and by day, so
-compare only within one table.
+This page begins with the speed of each [form of handler](../how-to/choose-a-handler.md), on a
+transfer and on a basket, and beside other systems. The later sections have the costs of each
+process, the coordinator's limits and the budgets.
 
-{runs}
+Clients, coordinator, participants and databases share [one machine](#dates-and-machines), and all
+commits are durable. Each client waits until its transaction is settled before it starts the next
+one. Figures vary by machine and by day, so compare only within one table.
 
 {tables}
+
+## Dates and machines
+
+[`make bench`](../how-to/benchmark.md) writes this page. Its cases were measured in these runs:
+
+{runs}
 """
 
 
 def tables(results: BenchmarkResults) -> Iterator[Table]:
-    """Return all results of a run as tables."""
-    if results.sagas:
-        yield alternatives(results.sagas)
+    """Return all results of a run as tables, beginning with those that help a user to choose."""
     if results.transfers:
         yield transfer_tables.handlers(results.transfers)
+    if results.baskets:
+        yield _basket_table(results)
+    if results.sagas:
+        yield dtm_and_seata()
+        yield dbos_and_restate(results.sagas)
+    if results.transfers:
         yield transfer_tables.costs(results.transfers)
         yield transfer_tables.references(results.transfers)
     if results.handlers:
         yield transfer_tables.ratios(results)
-    if results.baskets:
-        yield _basket_table(results)
     if results.blocks:
         yield transfer_tables.interactive_blocks(results)
     for case in dict.fromkeys(load.case for load in results.loads):
@@ -161,7 +171,7 @@ def _basket_table(results: BenchmarkResults) -> Table:
     about = (
         "[Orders with several lines](../how-to/benchmark.md#basket), from 64 clients to two "
         "instances. The round trips to the\nstock's database and the CPU of all processes are "
-        "those of one order."
+        "those of one order. Only counters and statements are measured."
     )
     columns = ["handler", "database", "lines", "refused", "per second", "round trips", "CPU ms"]
     rows = [

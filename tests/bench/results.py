@@ -233,9 +233,9 @@ class Table(msgspec.Struct, frozen=True):
 
     @property
     def numeric_columns(self) -> list[bool]:
-        """For each column, whether all its cells begin with a digit or a minus sign."""
+        """For each column, whether all its cells begin with a digit, "-" or "("."""
         return [
-            all(row[number][:1] in "0123456789-" for row in self.rows)
+            all(row[number][:1] in "0123456789-(" for row in self.rows)
             for number in range(len(self.columns))
         ]
 

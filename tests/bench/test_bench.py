@@ -1,6 +1,7 @@
 """The benchmark cases run and count records correctly; the page matches the results."""
 
 import itertools
+import re
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
@@ -39,6 +40,7 @@ from tests.bench.budgets import (
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
+from tests.bench.peers.by_hand import dtm_and_seata
 from tests.bench.plan import Plan, Step, by_round, in_turns, single_rounds
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery, split
@@ -407,6 +409,26 @@ def test_published_page_has_a_reason_for_each_miss_and_no_other() -> None:
     assert set(missed.values()) == set(misses.REASONS.values())
     assert {(one.load, one.figure) for one in published.comparisons} >= EARLIER_COUNTS.keys()
     assert PAGE.read_text() == report.page(published)
+
+
+def test_published_page_begins_with_the_forms_and_the_peers() -> None:
+    titles = re.findall(r"(?m)^## (.+)", PAGE.read_text())
+
+    assert titles[:4] == ["Transfer", "Basket", "DTM and Seata", "DBOS and Restate"]
+
+
+def test_ratio_to_a_peer_is_in_parentheses_when_it_is_inconclusive() -> None:
+    # The rounds are 0.52 to 0.95 times the faster peer's as TCC, and 0.61 to 0.74 on a hot row.
+    assert "| trypact, plain | (0.95) | 0.70 |" in dtm_and_seata().notes
+
+
+def test_readme_has_the_measured_rates_of_dtm_and_seata() -> None:
+    section = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
+    rows = re.findall(r"(?m)^\|.+", section)
+    measured = dtm_and_seata().markdown.splitlines()
+
+    assert set(rows) <= set(measured)
+    assert rows[-2:] == measured[-2:]
 
 
 def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:

@@ -28,7 +28,7 @@ def handlers(transfers: Sequence[Transfer]) -> Table:
     about = (
         "[A TCC transfer between two banks](../how-to/benchmark.md#transfer): the median latency "
         "of one client with\nbanks on PostgreSQL, and the throughput of 64 clients for each "
-        "database."
+        "database. A *plain* handler is a Python function."
     )
     plain, session, django = (
         found[replace(USUAL, handler=handler)].cpu_ms["participant"]
