@@ -4,6 +4,7 @@ import ast
 import re
 import shlex
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.support.repository import ROOT
 
@@ -35,9 +36,9 @@ def programs() -> list[str]:
     return sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
-def documented_session(program: str) -> list[Step]:
+def documented_session(program: str, examples: Path = EXAMPLES) -> list[Step]:
     """Return the session in the docstring of an example."""
-    docstring = ast.get_docstring(ast.parse((EXAMPLES / program).read_text())) or ""
+    docstring = ast.get_docstring(ast.parse((examples / program).read_text())) or ""
     return session(docstring)
 
 

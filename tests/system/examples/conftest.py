@@ -60,9 +60,18 @@ def coordinator(tmp_path_factory: pytest.TempPathFactory, processes: None) -> It
 
 
 @pytest.fixture
+def examples(tmp_path: Path) -> Path:
+    """A copy of the examples in Python."""
+    folder = tmp_path / "examples"
+    ignored = shutil.ignore_patterns("*.db*", "__pycache__", "go", "java", "typescript")
+    shutil.copytree(EXAMPLES, folder, ignore=ignored)
+    return folder
+
+
+@pytest.fixture
 def terminal(
     request: pytest.FixtureRequest,
-    tmp_path: Path,
+    examples: Path,
     coordinator: str,
     redis_server: RedisServer,
     nats_server: NatsServer,
@@ -71,9 +80,6 @@ def terminal(
     mariadb_server: MariaDbServer,
 ) -> Iterator[Terminal]:
     """A terminal in a copy of the examples."""
-    folder = tmp_path / "examples"
-    ignored = shutil.ignore_patterns("*.db*", "__pycache__", "go", "java", "typescript")
-    shutil.copytree(EXAMPLES, folder, ignore=ignored)
     mariadb_url = mariadb_server.create_database()
     servers = {
         REDIS_SHOWN: redis_server.url,
@@ -88,7 +94,7 @@ def terminal(
         servers[KAFKA_SHOWN] = kafka.address
     if request.node.get_closest_marker("mongodb"):
         servers[MONGODB_SHOWN] = request.getfixturevalue("mongodb_server").url("shop")
-    opened = Terminal(folder, coordinator, servers)
+    opened = Terminal(examples, coordinator, servers)
     yield opened
     opened.close()
     mariadb_server.drop_database(mariadb_url)

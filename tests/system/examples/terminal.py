@@ -1,10 +1,13 @@
 """Runs the commands of the examples with the addresses of the test's servers."""
 
+import doctest
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from tests.support.servers.process import BIN, MINIMAL_ENVIRONMENT, ServerProcess
+import pytest
+
+from tests.support.servers.process import BIN, MINIMAL_ENVIRONMENT, OutputNotFound, ServerProcess
 from tests.support.sessions import Step
 from tests.support.waiting import SECONDS_MAX
 
@@ -19,6 +22,20 @@ POSTGRES_SHOWN = "postgresql://postgres@127.0.0.1:5432/shop"
 STARTED = r"[Rr]unning on http://\S+:(\d+)|is registered with the coordinator"
 
 
+def program_case(program: str) -> object:
+    """Return a program as a parameter, with the markers of the servers that only it needs."""
+    servers = [name for name in ("kafka", "mongodb") if name in program]
+    return pytest.param(program, marks=[getattr(pytest.mark, name) for name in servers])
+
+
+class CommandFailed(Exception):
+    """A command has ended with an error, or has not started in the background."""
+
+    def __init__(self, message: str, stdout: str = "") -> None:
+        super().__init__(message)
+        self.stdout = stdout
+
+
 class Terminal:
     """Runs the commands of a session; commands that end in `&` run in the background."""
 
@@ -28,6 +45,15 @@ class Terminal:
         self._environment = {"TRYPACT_SERVER": coordinator}
         self._port = PORT_SHOWN
         self._background: list[ServerProcess] = []
+
+    def check(self, steps: list[Step]) -> None:
+        """Run commands, and compare the output of each. Raises CommandFailed."""
+        for step in steps:
+            printed = self.run(step)
+            # A web server's answer need not end its line.
+            got = printed.rstrip("\n") + "\n" if printed else ""
+            matches = doctest.OutputChecker().check_output(step.output, got, doctest.ELLIPSIS)
+            assert matches, f"{step}\nexpected:\n{step.output}printed:\n{printed}"
 
     def run(self, step: Step) -> str:
         """Run one command, which must succeed; return its stdout."""
@@ -44,21 +70,32 @@ class Terminal:
             timeout=SECONDS_MAX,
         )
         output = "".join(process.output for process in self._background)
-        assert done.returncode == 0, f"{step}: {done.stdout}{done.stderr}{output}"
+        if done.returncode != 0:
+            raise CommandFailed(f"{step}: {done.stdout}{done.stderr}{output}", done.stdout)
         return done.stdout
 
     def _start(self, words: tuple[str, ...]) -> None:
         free = ["0" if word == PORT_SHOWN else word for word in words]
         process = ServerProcess(self._local(free), self._environment, self._folder)
         self._background.append(process)
-        self._port = process.wait_for(STARTED)[1] or self._port
+        try:
+            self._port = process.wait_for(STARTED)[1] or self._port
+        except OutputNotFound as error:
+            raise CommandFailed(str(error)) from None
 
     def _local(self, words: "Iterator[str] | list[str]") -> list[str]:
         program, *rest = (self._servers.get(word, word) for word in words)
         return [str(BIN / program) if (BIN / program).exists() else program, *rest]
 
-    def close(self) -> None:
-        """Stop the background commands, and check that none has failed."""
+    def stop(self) -> str:
+        """Stop the background commands; return their output."""
         for process in self._background:
             process.stop()
-            assert "Traceback" not in process.output, process.output
+        output = "".join(process.output for process in self._background)
+        self._background.clear()
+        return output
+
+    def close(self) -> None:
+        """Stop the background commands, and check that none has failed."""
+        output = self.stop()
+        assert "Traceback" not in output, output

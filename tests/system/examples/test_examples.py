@@ -1,29 +1,15 @@
 """Runs each program in examples/ with the commands of its docstring and compares the output."""
 
-import doctest
-
 import pytest
 
 from tests.support.sessions import EXAMPLES, Step, documented_session, programs, session
-from tests.system.examples.terminal import Terminal
+from tests.system.examples.terminal import Terminal, program_case
 
 
-@pytest.mark.parametrize(
-    "program",
-    [
-        pytest.param(one, marks=[getattr(pytest.mark, n) for n in ("kafka", "mongodb") if n in one])
-        for one in programs()
-    ],
-)
+@pytest.mark.parametrize("program", [program_case(name) for name in programs()])
 @pytest.mark.curl
 def test_example_prints_the_output_in_its_docstring(program: str, terminal: Terminal) -> None:
-    for step in documented_session(program):
-        printed = terminal.run(step)
-
-        # A web server's answer need not end its line.
-        got = printed.rstrip("\n") + "\n" if printed else ""
-        matches = doctest.OutputChecker().check_output(step.output, got, doctest.ELLIPSIS)
-        assert matches, f"{program}: {step}\nexpected:\n{step.output}printed:\n{printed}"
+    terminal.check(documented_session(program))
 
 
 @pytest.mark.parametrize("program", programs())

@@ -1,0 +1,80 @@
+"""The examples of the last release, and the changes that they need for the working tree."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import msgspec
+
+from tests.support.repository import ROOT
+from tests.system.upgrade.last_release import last_release
+
+
+class Edit(msgspec.Struct, forbid_unknown_fields=True):
+    """A replacement in a file of the release, which the changelog must show.
+
+    An edit with `is_output` changes no code, but the expected wording of a report of trypact.
+    """
+
+    file: str
+    before: str
+    after: str
+    is_output: bool = False
+
+    def apply(self, tree: Path) -> None:
+        text = (tree / self.file).read_text()
+        assert self.before in text, f"{self.file} lacks {self.before!r}"
+        (tree / self.file).write_text(text.replace(self.before, self.after))
+
+
+class Break(msgspec.Struct, forbid_unknown_fields=True):
+    """The failure of an unchanged example, and its repair.
+
+    Attributes:
+        error: a part of the message of the compiler or of the library.
+        edits: the changes that the errors demand. Any further change could hide a line that
+            still runs, but with another meaning.
+        output: the whole output of a program's first command, or of `commands`.
+        commands: start a service or make its first call, and print the rows. Without them, a
+            service must fail to compile.
+        instead_of: the text of the service's page from which `commands` replace the rest, because
+            the page would wait for a service that has failed.
+    """
+
+    error: str
+    edits: list[Edit]
+    output: str = ""
+    commands: str = ""
+    instead_of: str = ""
+
+
+def _read_breaks() -> dict[str, Break]:
+    """Return the breaks by example. A release that has just been recorded has none."""
+    file = Path(__file__).with_name("breaks") / f"{last_release().version}.toml"
+    return msgspec.toml.decode(file.read_text(), type=dict[str, Break]) if file.exists() else {}
+
+
+BREAKS = _read_breaks()
+
+
+def released_programs() -> list[str]:
+    """Return the names of the release's Python programs, or none if the clone lacks its commit."""
+    if not shutil.which("git"):
+        return []
+    command = ["git", "ls-tree", "--name-only", f"{last_release().commit}:examples"]
+    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return [name for name in listed.stdout.split() if name.endswith(".py")]
+
+
+def copy_examples(release: Path, tree: Path) -> None:
+    """Put the examples and pages of the release beside the libraries of the working tree."""
+    for folder in ("examples", "docs/tutorial", "docs/how-to"):
+        shutil.copytree(release / folder, tree / folder)
+    (tree / "sdk").symlink_to(ROOT / "sdk")
+
+
+def repair(example: str, tree: Path) -> None:
+    """Apply the edits of an example's break, if it has a break."""
+    if example in BREAKS:
+        for edit in BREAKS[example].edits:
+            edit.apply(tree)

@@ -1,0 +1,156 @@
+"""Builds the services among the last release's examples, and returns the commands that run them."""
+
+import re
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+from tests.sdk.languages import builds, wallet
+from tests.support.pages import Block, sections
+
+# The guide for Dubbo shows no rows, and no page runs the example in TypeScript.
+DUBBO_COMMANDS = """
+service account 8083; service storage 8082; service order 8081
+buy() {
+  curl -sw '\\n' http://127.0.0.1:8081/orders \\
+    --json '{"id": '$1', "user": "ada", "item": "tea", "count": '$2'}'
+}
+show() {
+  while trypact tx list --open -o ids | grep -q .; do sleep 1; done
+  $mysql -BN dubbo_order -e "SELECT xid, status FROM orders ORDER BY xid"
+  $mysql -BN dubbo_storage -e "SELECT 'free', free, 'held', held FROM stock"
+  $mysql -BN dubbo_account -e "SELECT 'cents', cents FROM account"
+}
+buy 1 2; buy 2 50; show
+"""
+DUBBO_OUTPUT = """
+{"decision":"confirm","reason":""}
+{"decision":"cancel","reason":"no_money"}
+order-1 placed
+order-2 cancelled
+free 98 held 0
+cents 4000
+"""
+SEATS_COMMANDS = """
+POSTGRES=postgresql://postgres@127.0.0.1:5432
+psql -q $POSTGRES -c 'CREATE DATABASE seats'
+psql -q $POSTGRES/seats <$EXAMPLES/../sdk/go/sql/postgresql.sql >/dev/null
+trypact dev >coordinator.log 2>&1 &
+PORT=8081 DATABASE_URL=$POSTGRES/seats node $EXAMPLES/typescript/dist/seats.js >seats.log 2>&1 &
+until trypact participant list 2>/dev/null | grep -q seats; do kill -0 $!; sleep 1; done
+
+request() {
+  curl -s -o /dev/null -w '%{http_code} ' -X $1 $TRYPACT_URL/v1/transactions/$2 --json "$3"
+}
+seats() { echo '{"action": "seats.book", "payload": {"show": "hamlet", "count": '$1'}}'; }
+show() { psql -At $POSTGRES/seats -c 'SELECT free, held FROM shows'; }
+
+request PUT 'paid?until=settled' '{"name": "order", "branches": ['"$(seats 2)"']}'; show
+request PUT refused '{"name": "order", "timeout_ms": 600000}' >/dev/null
+request PUT refused/branches/few "$(seats 3)"; show
+request PUT refused/branches/many "$(seats 501)"
+while trypact tx list --open -o ids | grep -q .; do sleep 1; done; show
+"""
+SEATS_OUTPUT = """
+200 498|0
+200 495|3
+409 498|0
+"""
+
+
+@dataclass(frozen=True)
+class Example:
+    """One or more services, which run together.
+
+    Attributes:
+        folders: its projects in `examples`.
+        blocks: returns the commands and their outputs, from a tree with the release's pages.
+        markers: the programs that it needs, except for curl.
+        databases: those that its commands create.
+    """
+
+    folders: tuple[str, ...]
+    blocks: Callable[[Path], list[Block]]
+    markers: tuple[str, ...]
+    databases: tuple[str, ...] = ()
+
+    def build(self, tree: Path) -> None:
+        """Compile the projects against the libraries of the working tree."""
+        for folder in (tree / "examples" / name for name in self.folders):
+            if (folder / "pom.xml").exists():
+                _build_java(folder)
+            elif (folder / "go.mod").exists():
+                builds.go(folder, "build")
+            elif (folder / "package.json").exists():
+                builds.build_typescript()
+                (folder / "node_modules").symlink_to(builds.TS_EXAMPLE / "node_modules")
+                builds.npm(folder, "run", "build")
+            else:
+                shutil.copytree(folder, tree, dirs_exist_ok=True)
+
+
+def _build_java(folder: Path) -> None:
+    wallet.build()
+    version = ElementTree.parse(wallet.LIBRARY / "pom.xml").findtext("{*}version")
+    pom = folder / "pom.xml"
+    # Maven's local repository may still have the jar of the release.
+    dependency = r"(<artifactId>trypact</artifactId>\s*<version>)[^<]+"
+    text, count = re.subn(dependency, rf"\g<1>{version}", pom.read_text())
+    assert count == 1, pom
+    pom.write_text(text)
+    wallet.maven(folder, "package", "-Dmaven.test.skip")
+
+
+def with_ending(blocks: list[Block], instead_of: str, commands: str, output: str) -> list[Block]:
+    """Return the blocks up to a text in their commands, followed by other commands."""
+    for at, block in enumerate(blocks):
+        start, found, _ = block.text.partition(instead_of)
+        if found and block.language == "sh":
+            return [*blocks[:at], Block("sh", start + commands), Block("text", output)]
+    raise ValueError(f"no command contains {instead_of!r}")
+
+
+def _page(path: Path) -> list[Block]:
+    page = sections(str(path))
+    return [block for name in page if name not in ("Build", "Install") for block in page[name]]
+
+
+def _dubbo_blocks(tree: Path) -> list[Block]:
+    guide = _page(tree / "docs/how-to/dubbo.md")
+    return with_ending(guide, "service account", DUBBO_COMMANDS, DUBBO_OUTPUT)
+
+
+SERVICES = {
+    "file": Example(
+        folders=("file",),
+        blocks=lambda tree: _page(tree / "docs/tutorial/without-code.md"),
+        markers=("sqlite3",),
+    ),
+    "typescript": Example(
+        folders=("typescript",),
+        blocks=lambda _: [Block("sh", SEATS_COMMANDS), Block("text", SEATS_OUTPUT)],
+        markers=("node", "postgres"),
+        databases=("seats",),
+    ),
+    # The client `mysql` belongs to MariaDB.
+    "spring": Example(
+        folders=("java/shop",),
+        blocks=lambda tree: _page(tree / "docs/tutorial/spring.md"),
+        markers=("maven", "mysql", "mariadb"),
+        databases=("shop_order", "shop_storage", "shop_account"),
+    ),
+    "three-languages": Example(
+        folders=("java", "go"),
+        blocks=lambda tree: _page(tree / "docs/tutorial/three-languages.md"),
+        markers=("maven", "go", "postgres", "mysql", "mariadb"),
+        databases=("wallet", "limits"),
+    ),
+    "dubbo": Example(
+        folders=("java/dubbo",),
+        blocks=_dubbo_blocks,
+        markers=("maven", "mysql", "mariadb", "zookeeper"),
+        databases=("dubbo_order", "dubbo_storage", "dubbo_account"),
+    ),
+}

@@ -1,0 +1,182 @@
+"""The examples of the last release never run with another meaning on today's libraries.
+
+Each example prints the output and the rows that its release has documented. If it has a break in
+`breaks/VERSION.toml`, it must fail as declared there, and print all that after its repair. The
+second run matters most, because a loud break can hide a silent change in the same program.
+"""
+
+import re
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.sdk.languages.wallet import QUICK_JVM
+from tests.support.language_services import TOOL_SECONDS_MAX, execute
+from tests.support.pages import Block
+from tests.support.payment_example import check_payment_cases
+from tests.support.repository import read
+from tests.support.sandbox import Sandbox
+from tests.support.sessions import documented_session
+from tests.support.tutorials import check_commands
+from tests.system.examples.released import BREAKS, Edit, copy_examples, released_programs, repair
+from tests.system.examples.released_services import SERVICES, Example, with_ending
+from tests.system.examples.terminal import CommandFailed, Terminal, program_case
+
+
+@pytest.fixture
+def tree(release: Path, tmp_path: Path) -> Path:
+    """A folder with the examples and pages of the release, and with today's libraries."""
+    copy_examples(release, tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def examples(tree: Path) -> Path:
+    """Replaces the folder of the fixture `terminal`."""
+    return tree / "examples"
+
+
+def service_cases() -> list[object]:
+    """Return a case for each unchanged example, and a second case if it needs a repair."""
+    return [
+        pytest.param(name, state, marks=[getattr(pytest.mark, m) for m in SERVICES[name].markers])
+        for name in SERVICES
+        for state in (("unchanged", "repaired") if name in BREAKS else ("unchanged",))
+    ]
+
+
+def check_service(
+    example: Example, blocks: list[Block], tree: Path, request: pytest.FixtureRequest
+) -> None:
+    """Build an example, run commands on the servers that it needs, and compare their output."""
+    example.build(tree)
+    mysql_url, postgres_url = (
+        request.getfixturevalue(f"{server}_url") if server in example.markers else ""
+        for server in ("mysql", "postgres")
+    )
+    if "zookeeper" in example.markers:
+        port = request.getfixturevalue("zookeeper_server").port
+        blocks = [replace(block, text=block.text.replace(":2181", f":{port}")) for block in blocks]
+
+    def drop_databases() -> None:
+        for url in filter(None, (mysql_url, postgres_url)):
+            execute(url, *(f"DROP DATABASE IF EXISTS {name}" for name in example.databases))
+
+    # The tests of today's pages create databases with the same names.
+    drop_databases()
+    request.addfinalizer(drop_databases)
+    variables = {
+        "EXAMPLES": str(tree / "examples"),
+        # Dubbo locks the files of its caches, which are in the home folder.
+        "JAVA_TOOL_OPTIONS": " ".join([*QUICK_JVM, f"-Duser.home={tree}"]),
+    }
+    check_commands(blocks, mysql_url, postgres_url, tree, **variables)
+
+
+@pytest.mark.reads_repository
+def test_each_released_project_has_a_case(examples: Path) -> None:
+    folders = {path for path in examples.iterdir() if path.is_dir()}
+    folders |= {pom.parent for pom in examples.rglob("pom.xml")}
+    covered = {"payment", *(name for example in SERVICES.values() for name in example.folders)}
+
+    assert {str(folder.relative_to(examples)) for folder in folders} == covered
+    assert set(released_programs()) == {program.name for program in examples.glob("*.py")}
+    assert BREAKS.keys() <= {*SERVICES, *released_programs()}
+    for example in SERVICES.values():
+        assert {"sh", "text"} <= {block.language for block in example.blocks(examples.parent)}
+
+
+@pytest.mark.reads_repository
+def test_changelog_shows_each_repair_as_code_before_and_after() -> None:
+    newest = read("CHANGELOG.md").text.split("\n## ")[1]
+    diffs = "".join(re.findall(r"(?ms)^```diff\n(.*?)^```", newest)).splitlines()
+    before = "\n".join(line[1:] for line in diffs if not line.startswith("+"))
+    after = "\n".join(line[1:] for line in diffs if not line.startswith("-"))
+    edits = [edit for each in BREAKS.values() for edit in each.edits if not edit.is_output]
+
+    assert [edit for edit in edits if edit.before not in before or edit.after not in after] == []
+
+
+@pytest.mark.soak
+@pytest.mark.curl
+@pytest.mark.processes
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.parametrize(("name", "state"), service_cases())
+def test_released_service_keeps_its_meaning_or_fails_at_once(
+    name: str, state: str, tree: Path, request: pytest.FixtureRequest
+) -> None:
+    example = SERVICES[name]
+    known = BREAKS.get(name)
+
+    if known is None or state == "repaired":
+        repair(name, tree)
+        check_service(example, example.blocks(tree), tree, request)
+    elif known.commands:
+        blocks = with_ending(example.blocks(tree), known.instead_of, known.commands, known.output)
+        check_service(example, blocks, tree, request)
+        assert known.error in "".join(log.read_text() for log in tree.glob("*.log"))
+    else:
+        with pytest.raises(AssertionError, match=re.escape(known.error)):
+            example.build(tree)
+
+
+@pytest.mark.soak
+@pytest.mark.curl
+@pytest.mark.maven
+@pytest.mark.mysql
+@pytest.mark.mariadb
+@pytest.mark.processes
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_check_of_services_finds_a_paid_order_that_is_stored_as_cancelled(
+    tree: Path, request: pytest.FixtureRequest
+) -> None:
+    """This line of 0.3.0 still compiles, but has been false since the decision became an enum."""
+    repair("spring", tree)
+    Edit(
+        "examples/java/shop/src/main/java/shop/order/OrderService.java",
+        before="call.decision() == Decision.CONFIRM",
+        after='call.decision().equals("confirm")',
+    ).apply(tree)
+    first_order = with_ending(SERVICES["spring"].blocks(tree), "buy 2 ", "", "")
+
+    with pytest.raises(AssertionError, match=r'(?s)"confirm".*order-1\s+cancelled.*cents\s+4000'):
+        check_service(SERVICES["spring"], first_order, tree, request)
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_released_payment_example_keeps_its_meaning(tree: Path) -> None:
+    with closing(Sandbox(tree)) as sandbox:
+        check_payment_cases(sandbox, tree)
+
+
+def test_check_of_programs_finds_a_comparison_that_is_always_false(
+    tree: Path, examples: Path, coordinator: str
+) -> None:
+    repair("tcc.py", tree)
+    Edit("examples/tcc.py", before=".rowcount == 0", after='.rowcount == "0"').apply(tree)
+
+    with pytest.raises(AssertionError, match="confirmed: 10 free, -11 held"):
+        Terminal(examples, coordinator, {}).check(documented_session("tcc.py", examples))
+
+
+@pytest.mark.soak
+@pytest.mark.curl
+@pytest.mark.parametrize("program", [program_case(name) for name in released_programs()])
+def test_released_program_keeps_its_meaning_or_fails_at_once(
+    program: str, tree: Path, examples: Path, terminal: Terminal
+) -> None:
+    if known := BREAKS.get(program):
+        steps = documented_session(program, examples)
+        first_call = next(at for at, step in enumerate(steps) if not step.in_background)
+        with pytest.raises(CommandFailed, match=re.escape(known.error)) as failure:
+            terminal.check(steps[: first_call + 1])
+        assert failure.value.stdout == known.output
+        terminal.stop()
+        for database in examples.glob("*.db*"):
+            database.unlink()
+        repair(program, tree)
+
+    terminal.check(documented_session(program, examples))
