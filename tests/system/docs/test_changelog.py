@@ -13,12 +13,12 @@ from tests.support.sdk_reference import exported
 
 pytestmark = pytest.mark.reads_repository
 
-# A code span can continue on the next line.
-TEXT = " ".join(read("CHANGELOG.md").text.split())
+# The code blocks show old code too. A code span can continue on the next line.
+TEXT = " ".join(re.sub(r"(?ms)^```.*?^```", "", read("CHANGELOG.md").text).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
 # These names belong to the libraries of other languages, to Spring's properties, or to gRPC.
 NOT_PYTHON = re.compile(
-    r"trypact\.(KindSaga|NewTransport|Outside|WithCallID|feign|services|spring|url|v1\.\w+)"
+    r"trypact\.(KindSaga|Outside|WithCallID|feign|spring|url|v1\.\w+)"
 )
 
 
