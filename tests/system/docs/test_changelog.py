@@ -17,9 +17,7 @@ pytestmark = pytest.mark.reads_repository
 TEXT = " ".join(re.sub(r"(?ms)^```.*?^```", "", read("CHANGELOG.md").text).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
 # These names belong to the libraries of other languages, to Spring's properties, or to gRPC.
-NOT_PYTHON = re.compile(
-    r"trypact\.(KindSaga|Outside|WithCallID|feign|spring|url|v1\.\w+)"
-)
+NOT_PYTHON = re.compile(r"trypact\.(KindSaga|Outside|WithCallID|feign|spring|url|v1\.\w+)")
 
 
 def spans(pattern: str) -> list[str]:
