@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from tests.bench.basket.loads import USUAL_LINES
+from tests.bench.basket.loads import FORMS_WITH_EACH, USUAL_LINES
 from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
@@ -185,7 +185,8 @@ def _handlers(results: BenchmarkResults) -> Iterator[Budget]:
 def _baskets(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.baskets:
         load = one.load
-        if load.database != USUAL.database or one.cpu_ratio is None:
+        has_budget = load.database == USUAL.database and load.handler in FORMS_WITH_EACH
+        if not has_budget or one.cpu_ratio is None:
             continue
         if load.lines == USUAL_LINES:
             name = f"basket, {load.handler}, {load.refused_percent} % refused"

@@ -70,7 +70,7 @@ class Ratio(msgspec.Struct, frozen=True):
 class BasketLoad(msgspec.Struct, frozen=True):
     """A load of the basket case."""
 
-    # "counter" or "statement".
+    # "counter", "statement", "batch" or "plain".
     handler: str
     # The server of the stock.
     database: str

@@ -11,7 +11,15 @@ from statistics import median
 
 import trypact
 
-from tests.bench.basket.loads import CLIENTS, INSTANCES, LOADS, SOLD_OUT, baseline, orders
+from tests.bench.basket.loads import (
+    CLIENTS,
+    FORMS_WITH_EACH,
+    INSTANCES,
+    LOADS,
+    SOLD_OUT,
+    baseline,
+    orders,
+)
 from tests.bench.budgets import record_rounds
 from tests.bench.plan import Plan, Step, in_turns, single_rounds
 from tests.bench.processes import Processes
@@ -129,7 +137,8 @@ async def _order(client: trypact.Client, stock: Bank, verb: str, items: list[int
     try:
         outcome = await client.execute("order", [branch], wait_until="settled")
     except trypact.TransactionCancelled as cancelled:
-        if items[0] not in SOLD_OUT or not cancelled.reason.startswith("sold_out: lines[0]"):
+        expected = "sold_out: lines[0]" if verb in FORMS_WITH_EACH else "sold_out"
+        if items[0] not in SOLD_OUT or not cancelled.reason.startswith(expected):
             raise
         return
     assert items[0] not in SOLD_OUT, f"{outcome.xid} has bought a sold-out item"

@@ -9,6 +9,9 @@ from msgspec.structs import replace
 from tests.bench.results import BasketLoad
 from tests.bench.transfer.loads import ACCOUNTS
 
+# The forms that run the lines with `each`. Only these have budgets, and name the refused line.
+FORMS_WITH_EACH = ("counter", "statement")
+FORMS = (*FORMS_WITH_EACH, "batch", "plain")
 CLIENTS = 64
 INSTANCES = 2
 USUAL_LINES = 5
@@ -21,11 +24,11 @@ _WEIGHTS = list(itertools.accumulate(1 / rank for rank in range(1, len(_IN_STOCK
 
 
 def _loads() -> Iterator[BasketLoad]:
-    for database, handler in itertools.product(("postgresql", "mysql"), ("counter", "statement")):
+    for database, handler in itertools.product(("postgresql", "mysql"), FORMS):
         usual = BasketLoad(handler, database, USUAL_LINES, USUAL_REFUSED_PERCENT)
         yield replace(usual, refused_percent=0)
         yield usual
-        if database == "postgresql":
+        if database == "postgresql" and handler in FORMS_WITH_EACH:
             yield from (replace(usual, refused_percent=percent) for percent in (50, 100))
             yield from (replace(usual, lines=lines) for lines in (20, 100))
 
