@@ -84,7 +84,9 @@ class Sandbox:
     def _words(self, line: str) -> list[str]:
         words = shlex.split(line.replace(SHOWN, self.address).replace("\\\n", ""))
         program = require(words[0])[0] if words[0] in ("curl", "sqlite3") else BIN / words[0]
-        return [str(program), *words[1:]]
+        # A participant can hold the lock of its database at any time, for example for a cleanup.
+        options = ["-cmd", ".timeout 30000"] if words[0] == "sqlite3" else []
+        return [str(program), *options, *words[1:]]
 
     def _environment(self) -> dict[str, str]:
         return {"TRYPACT_SERVER": self.address, **self.environment}

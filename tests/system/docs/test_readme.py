@@ -60,6 +60,10 @@ class QuickStart:
         }
         for name in ("stock", "wallet", "orders"):
             self.processes["coordinator"].wait_for(f'"register endpoint", "target": "{name}"')
+        # The coordinator logs a registration before it saves it.
+        actions = {"stock.reserve", "wallet.pay", "orders.local_commit"}
+        with trypact.SyncClient(self._sandbox.address) as client:
+            wait_until(lambda: actions <= set(client.actions()))
 
     def kill(self) -> None:
         for process in self.processes.values():
@@ -69,7 +73,7 @@ class QuickStart:
         return "".join(map(self._sandbox.run, commands.replace("8081", self._port).splitlines()))
 
     def stock_sql(self, statement: str) -> str:
-        return self.run(f'sqlite3 -cmd ".timeout 5000" stock.db "{statement}"')
+        return self.run(f'sqlite3 stock.db "{statement}"')
 
     def wait_until_closed(self) -> None:
         wait_until(lambda: not self.run("trypact tx list --open -o ids"))

@@ -17,7 +17,20 @@ REGISTERED = "is registered with the coordinator"
 WITH_HTTPX = {"PYTEST_ADDOPTS": "-W 'ignore:Using `httpx`'"}
 
 
+def lengthen_timeouts(program: Path) -> None:
+    """Let an order wait for the restarts, which can take over 20 s on a busy machine."""
+    code = program.read_text()
+    for shown, longer in (
+        (") as client:", ", request_timeout=90) as client:"),
+        ("xid=xid)", "xid=xid, timeout=120)"),
+    ):
+        assert shown in code
+        code = code.replace(shown, longer)
+    program.write_text(code)
+
+
 @pytest.mark.sqlite3
+@pytest.mark.timeout(300)
 async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/tutorial/first-transaction.md")
     coordinator = sandbox.start_coordinator()
@@ -26,11 +39,11 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     sandbox.save(page["A participant"])
     _, account = (sandbox.terminal(line, REGISTERED) for line in start.text.splitlines())
     participants = sandbox.run(list_participants.text)
-    assert "stock" in participants
-    assert "account" in participants
+    assert all(name in participants for name in ("stock", "account")), participants
 
     blocks = page["A transaction"]
     sandbox.save(blocks)
+    lengthen_timeouts(sandbox.folder / "order.py")
     for command, output in zip(blocks[1::2], blocks[2::2], strict=True):
         assert sandbox.run(command.text) == output.text
 
