@@ -65,10 +65,13 @@ def show(what: str, outcome: str) -> None:
 
 
 def create_tables() -> None:
-    fence.create_tables()
     with engine.begin() as connection:
+        # The fence of an earlier run would treat the calls of this run as repetitions.
+        fence.table.drop(connection, checkfirst=True)
+        connection.execute(text("DROP TABLE IF EXISTS shelf"))
         connection.execute(text("CREATE TABLE shelf (free INT, held INT, sold INT)"))
         connection.execute(text("INSERT INTO shelf VALUES (10, 0, 0)"))
+    fence.create_tables()
 
 
 async def main() -> None:

@@ -1,5 +1,8 @@
 """Runs each program in examples/ with the commands of its docstring and compares the output."""
 
+import shutil
+from pathlib import Path
+
 import pytest
 
 from tests.support.sessions import EXAMPLES, Step, documented_session, programs, session
@@ -10,6 +13,14 @@ from tests.system.examples.terminal import Terminal, program_case
 @pytest.mark.curl
 def test_example_prints_the_output_in_its_docstring(program: str, terminal: Terminal) -> None:
     terminal.check(documented_session(program))
+
+
+@pytest.mark.processes
+def test_participant_testing_example_runs_twice_in_one_folder(tmp_path: Path) -> None:
+    program = "testing_a_participant.py"
+    shutil.copy(EXAMPLES / program, tmp_path)
+
+    Terminal(tmp_path, coordinator="", servers={}).check(documented_session(program) * 2)
 
 
 @pytest.mark.parametrize("program", programs())
