@@ -21,6 +21,8 @@ from trypact_shop.demo.processes import Children
 from trypact_shop.runtime.process import failpoint
 
 PICTURE = Path(__file__).resolve().parent.parent / "docs/how-to/images/recovery.png"
+# Finds and measures an element in one step, because an update of the page could replace it.
+BOX = "selector => document.querySelector(selector).getBoundingClientRect().toJSON()"
 
 
 def order_with_crash(shop: ShopCluster) -> str:
@@ -49,8 +51,8 @@ def screenshot(url: str, token: str) -> bytes:
         page.get_by_role("button", name="Sign in").click()
         expect(page.locator("h1")).to_contain_text("Confirmed", ignore_case=True)
         expect(page.locator(".waterfall .failure").first).to_be_attached()
-        top = page.locator("#branches").evaluate("e => e.getBoundingClientRect().top") - 20
-        bottom = page.locator(".timeline").evaluate("e => e.getBoundingClientRect().bottom") + 20
+        top = page.evaluate(BOX, "#branches")["top"] - 20
+        bottom = page.evaluate(BOX, ".timeline")["bottom"] + 20
         return page.screenshot(
             full_page=True, clip={"x": 0, "y": top, "width": 1160, "height": bottom - top}
         )

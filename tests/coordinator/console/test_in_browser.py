@@ -43,8 +43,10 @@ VIEWS: dict[str, dict[str, Any]] = {
 }
 DESK = ViewportSize(width=1366, height=768)
 PHONE = ViewportSize(width=390, height=844)
-# Returns the left edges of the cells of each row.
-LEFT_EDGES = "rows => rows.map(row => [...row.children].map(cell => cell.offsetLeft))"
+# These two find and measure their elements in one step, because an update could replace them.
+BOTTOM = "selector => document.querySelector(selector).getBoundingClientRect().bottom"
+LEFT_EDGES_OF_CELLS = """selector => [...document.querySelectorAll(selector)]
+    .map(row => [...row.children].map(cell => cell.offsetLeft))"""
 # Returns the visible labels of axes that overlap an earlier label.
 OVERLAPPING = """labels => {
     const boxes = labels.map(label => label.getBoundingClientRect());
@@ -197,7 +199,7 @@ async def test_first_screen_of_a_stuck_transaction_has_facts_one_action_and_the_
     await expect(page.locator(".timeline")).to_be_hidden()
     for screen in (DESK, PHONE):
         await page.set_viewport_size(screen)
-        bottom = await page.locator(".waterfall").evaluate("e => e.getBoundingClientRect().bottom")
+        bottom = await page.evaluate(BOTTOM, ".waterfall")
         assert bottom <= screen["height"]
     printed = (await run("tx", "explain", "bug", server=harness.server.address)).out
     assert re.findall(r"(?m)^(\w[\w ]*):", printed)[: len(labels)] == labels
@@ -222,7 +224,7 @@ async def test_columns_of_the_causes_line_up(
 ) -> None:
     page = await open_page(incident[1], viewport=DESK)
 
-    first, second = await page.locator(".causes li").evaluate_all(LEFT_EDGES)
+    first, second = await page.evaluate(LEFT_EDGES_OF_CELLS, ".causes li")
 
     assert first == second
     assert len(set(first)) == 3
