@@ -22,6 +22,7 @@ from tests.support.shop import harnesses
 from tests.support.shop.in_process_grpc import InProcessServer
 from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.shop.payment_sandbox import PaymentSandbox
+from tests.support.waiting import SECONDS_MAX
 
 ORDER_ID = 7
 CENTS = 500
@@ -91,7 +92,8 @@ class PaymentServices:
     async def run_jobs(self) -> None:
         """Run the flows that the callbacks requested, and the requests to the gateway."""
         completer = self.opened["payment"].participant.completer(self.env)
-        flows = FlowPublisher(self.engine, self.env, self._orders)
+        # This wait is in real time, so a short one would end a flow early on a busy machine.
+        flows = FlowPublisher(self.engine, self.env, self._orders, wait_s=SECONDS_MAX)
         requests = GatewayPublisher(self.engine, completer, self.gateways)
         while (
             await Relay(self.engine, outbox, flows).drain()

@@ -24,9 +24,6 @@ from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)
 
-# How long the relay waits for a flow, in seconds. Then it continues with other payments, and
-# attaches to the flow again later.
-_FLOW_WAIT_S = 2.0
 # The time of the comparison with the bills, in seconds after midnight UTC: 3:00 in China.
 RECONCILE_AT_S = 68_400
 _DAY_S = 86_400
@@ -39,12 +36,17 @@ class FlowPublisher(TopicPublisher):
         engine: of the payment participant's database.
         client: of the coordinator.
         orders: the order service.
+        wait_s: how long the relay waits for a flow. Then it continues with other payments, and
+            attaches to the flow again later.
     """
 
-    def __init__(self, engine: Engine, client: trypact.Client, orders: grpc.aio.Channel) -> None:
+    def __init__(
+        self, engine: Engine, client: trypact.Client, orders: grpc.aio.Channel, wait_s: float = 2.0
+    ) -> None:
         self._engine = engine
         self._client = client
         self._orders = order_pb2_grpc.OrderServiceStub(orders)
+        self._wait_s = wait_s
         self.topics = {"order.pay": self._pay, "payment.refund": self._refund}
 
     async def _pay(self, pay_id: int) -> PublishResult:
@@ -57,7 +59,7 @@ class FlowPublisher(TopicPublisher):
             price_cents=row.cost_cents,
         )
         try:
-            async with asyncio.timeout(_FLOW_WAIT_S):
+            async with asyncio.timeout(self._wait_s):
                 answer = await self._orders.PayOrder(paid)
         except TimeoutError:
             return Sent("order.pay is not decided")
