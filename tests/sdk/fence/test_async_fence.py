@@ -101,6 +101,15 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     await engine.dispose()
 
 
+async def test_async_fence_causes_no_warning_of_its_driver(
+    shop: AsyncShop, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert await shop.run("try", shop.try_) == Ok(b"run 1")
+    assert isinstance(await shop.run("cancel"), Ok)
+
+    assert [each.message for each in caplog.records if each.name == shop.engine.driver] == []
+
+
 async def test_async_fence_cancel_waits_for_running_try_and_undoes_it(shop: AsyncShop) -> None:
     async with asyncio.timeout(SECONDS_MAX):
         tried = shop.start("try", shop.held)

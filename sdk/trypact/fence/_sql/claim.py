@@ -244,6 +244,10 @@ class PostgresUpserts(Upserts):
 class MysqlUpserts(Upserts):
     """Reads the rows with a second statement, because MySQL's INSERT returns none."""
 
+    def __init__(self, table: str, database: SqlDatabase) -> None:
+        super().__init__(table, database)
+        self._dialect = database.dialect
+
     def claim(
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None
     ) -> Sequence[_Returned]:
@@ -259,10 +263,21 @@ class MysqlUpserts(Upserts):
     def _upsert(self, rows: Sequence[FenceRow], update: str) -> tuple[str, Parameters]:
         marks, values = _values(rows, self._mark)
         insert = f"INSERT INTO {self._table} ({_COLUMNS}) VALUES {marks}"
-        return f"{insert} ON DUPLICATE KEY UPDATE {_FOR_MYSQL[update]}", values
+        if self._needs_alias():
+            qualified = update.replace("f.", f"{self._table}.")
+            return f"{insert} AS excluded ON DUPLICATE KEY UPDATE {qualified}", values
+        return f"{insert} ON DUPLICATE KEY UPDATE {_WITHOUT_ALIAS[update]}", values
+
+    def _needs_alias(self) -> bool:
+        """Return whether the server warns about `VALUES(column)`; asyncmy logs every warning.
+
+        An engine's dialect has the version only after its first connection, and Django's has none.
+        """
+        version = self._dialect.server_version_info or ()
+        return version >= (8, 0, 20) and not getattr(self._dialect, "is_mariadb", False)
 
 
-_FOR_MYSQL = {
+_WITHOUT_ALIAS = {
     update: re.sub(r"excluded\.(\w+)", r"VALUES(\1)", update).replace("f.", "")
     for update in (_CLAIM_EXISTING, _STORE)
 }
