@@ -32,7 +32,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: inventory
-          image: trypact-shop:0.4.0
+          image: trypact-shop:0.5.0
           imagePullPolicy: IfNotPresent
           command: [python, -m, trypact_shop.runtime.serve, inventory]
           env:
