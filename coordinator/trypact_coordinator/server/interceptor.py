@@ -5,7 +5,7 @@ Only this module aborts RPCs.
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from typing import Any, NoReturn, TypeAlias
 
 import grpc
@@ -137,6 +137,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             responses = None
             try:
                 caller = await self._steps.admit(method, context, None)
+                await _send_headers(context)
                 async with (
                     self._steps.serving(method),
                     self._steps.watching(caller),
@@ -231,6 +232,18 @@ class _AccessWatch:
                 del self._calls[interruption]
                 interruption.reschedule(0)
         self._schedule()
+
+
+async def _send_headers(context: Any) -> None:
+    """Send the headers of a stream before its work can be interrupted.
+
+    gRPC would otherwise send them with the first response. If that write is cancelled, grpc.aio
+    sends the headers again with the status, which fails. The stream then stays open without a
+    handler, and all further requests of its client time out.
+    """
+    # The admission may have sent them already, to name the installation.
+    with suppress(grpc.aio.UsageError):
+        await context.send_initial_metadata(())
 
 
 async def _abort(context: Any, status: status_pb2.Status) -> NoReturn:

@@ -6,6 +6,7 @@ import re
 import sqlite3
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import grpc
 import httpx
@@ -21,6 +22,7 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.runtime.cluster import membership
 from trypact_coordinator.server.access import FORWARDED
+from trypact_coordinator.server.execute_stream import ExecuteStream
 from trypact_coordinator.settings import load_settings
 
 from tests.support.cli import run
@@ -131,6 +133,37 @@ async def test_coordinator_rejects_requests_until_it_can_write_again(
     )
     for url in (locked, broken):
         postgres_server.return_database(url)
+
+
+@pytest.mark.parametrize("earlier_replies", [0, 1])
+async def test_stream_ends_with_its_status_when_readiness_ends_during_a_write(
+    earlier_replies: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serve = ExecuteStream.serve
+
+    async def serve_until_fault(stream: ExecuteStream, requests: Any) -> AsyncIterator[Any]:
+        responses: Any = serve(stream, requests)
+        async with contextlib.aclosing(responses):
+            for _ in range(earlier_replies):
+                yield await anext(responses)
+            response = await anext(responses)
+            # The interruption arrives at the next suspension, which is the write of this response.
+            harness.coordinator.readiness._update("cannot renew its lease")
+            yield response
+
+    monkeypatch.setattr(ExecuteStream, "serve", serve_until_fault)
+    request = initiator_pb2.ExecuteStreamRequest()
+    request.items.add(id=1)
+    async with run_harness() as harness:
+        stream = harness.transactions.ExecuteStream()
+        for _ in range(earlier_replies):
+            await stream.write(request)
+            await stream.read()
+        await stream.write(request)
+        with refused("UNAVAILABLE", "JOURNAL_UNAVAILABLE"):
+            async with asyncio.timeout(SECONDS_MAX):
+                await stream.read()
+                await stream.read()
 
 
 async def test_heartbeats_move_to_another_coordinator_behind_one_address(
