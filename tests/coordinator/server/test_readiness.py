@@ -147,8 +147,10 @@ async def test_stream_ends_with_its_status_when_readiness_ends_during_a_write(
             for _ in range(earlier_replies):
                 yield await anext(responses)
             response = await anext(responses)
+            readiness = harness.coordinator.readiness
+            monkeypatch.setattr(readiness, "_lease_problem", lambda: "cannot renew its lease")
             # The interruption arrives at the next suspension, which is the write of this response.
-            harness.coordinator.readiness._update("cannot renew its lease")
+            readiness._check()
             yield response
 
     monkeypatch.setattr(ExecuteStream, "serve", serve_until_fault)
