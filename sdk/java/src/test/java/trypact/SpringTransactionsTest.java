@@ -1,6 +1,7 @@
 package trypact;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -13,13 +14,17 @@ import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.io.IOException;
 import java.io.StringWriter;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import javax.sql.DataSource;
 import org.apache.ibatis.annotations.Insert;
 import org.apache.ibatis.annotations.Param;
 import org.hibernate.Session;
+import org.hibernate.action.spi.BeforeTransactionCompletionProcess;
+import org.hibernate.engine.spi.SessionImplementor;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.junit.jupiter.params.ParameterizedClass;
@@ -29,6 +34,7 @@ import org.mybatis.spring.SqlSessionTemplate;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.dao.DataIntegrityViolationException;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
@@ -40,6 +46,8 @@ import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.interceptor.TransactionInterceptor;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
@@ -189,6 +197,59 @@ class SpringTransactionsTest {
   void violationThatJpaFindsAtTheFlushCanRefuse() throws Exception {
     setup.database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
     check("200 {'refused':'DUPLICATE'}", "0 REFUSED", call -> setup.service.write(xid, null));
+  }
+
+  /** Ignores an error that costs the transaction. On MySQL, a rollback stands for a deadlock. */
+  private void loseTransaction(Call<Void> call) {
+    try (var statement = call.connection().createStatement()) {
+      statement.execute(setup.database.isPostgres() ? "SELECT 1 / 0" : "ROLLBACK");
+      statement.execute("INSERT INTO effect VALUES ('" + Database.id() + "', '" + xid + "')");
+    } catch (SQLException ignored) {
+      // As an optional audit would.
+    }
+  }
+
+  @Test
+  void commitFailsWhenALateHookOfSpringLosesTheTransaction() throws Exception {
+    DataSource pool = setup.database.pool;
+    var hasReportedCommit = new AtomicBoolean();
+    Handler<Void> handler =
+        call -> {
+          TransactionSynchronizationManager.registerSynchronization(
+              new TransactionSynchronization() {
+                @Override
+                public void beforeCompletion() {
+                  loseTransaction(call);
+                }
+
+                @Override
+                public void afterCommit() {
+                  hasReportedCommit.set(true);
+                }
+              });
+          return call.ok();
+        };
+    var jdbc = TransactionGuard.of(new DataSourceTransactionManager(pool));
+    for (var manager : List.of(jdbc, setup.manager)) {
+      var participant =
+          Database.participant(new SpringTransactions(manager, pool))
+              .tcc("a.b", Void.class, handler, handler, handler);
+      assertEquals("500", Database.call(participant, xid, "try", "null").substring(0, 3));
+      assertEquals("0 null", setup.database.state(xid));
+      assertFalse(hasReportedCommit.get());
+    }
+  }
+
+  @Test
+  void commitFailsWhenAHookOfHibernateLosesTheTransaction() throws Exception {
+    Work<Call<Void>> handler =
+        call -> {
+          BeforeTransactionCompletionProcess audit = session -> loseTransaction(call);
+          setup.entities.unwrap(SessionImplementor.class).getActionQueue().registerProcess(audit);
+        };
+    var participant = participant(setup.database.pool, handler);
+    assertEquals("500", Database.call(participant, xid, "try", "null").substring(0, 3));
+    assertEquals("0 null", setup.database.state(xid));
   }
 
   private void writeThenReadOnly(Runnable method) throws Exception {

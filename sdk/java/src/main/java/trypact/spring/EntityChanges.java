@@ -2,10 +2,7 @@ package trypact.spring;
 
 import org.hibernate.FlushMode;
 import org.hibernate.Session;
-import org.springframework.orm.jpa.EntityManagerHolder;
-import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 import trypact.internal.Warnings;
 
 /**
@@ -25,13 +22,8 @@ final class EntityChanges implements Writes {
   }
 
   static Writes watch(PlatformTransactionManager manager) {
-    if (manager instanceof JpaTransactionManager jpa
-        && TransactionSynchronizationManager.getResource(jpa.getEntityManagerFactory())
-            instanceof EntityManagerHolder holder
-        && holder.getEntityManager().getDelegate() instanceof Session session) {
-      return new EntityChanges(session);
-    }
-    return UNWATCHED;
+    Session session = HibernateSessions.current(manager);
+    return session == null ? UNWATCHED : new EntityChanges(session);
   }
 
   @Override

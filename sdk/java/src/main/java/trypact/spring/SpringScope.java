@@ -265,7 +265,7 @@ final class SpringScope {
     return Objects.requireNonNullElse(subject.getName(), "a handler's transaction") + " " + problem;
   }
 
-  private static PlatformTransactionManager targetOf(Object manager) {
+  static PlatformTransactionManager targetOf(Object manager) {
     Object target = AopProxyUtils.getSingletonTarget(manager);
     return target == null ? (PlatformTransactionManager) manager : targetOf(target);
   }

@@ -1,7 +1,6 @@
 package trypact.spring;
 
 import java.sql.Connection;
-import java.sql.SQLException;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
@@ -13,13 +12,11 @@ import org.springframework.transaction.CannotCreateTransactionException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
-import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import trypact.Envelope;
 import trypact.Participant;
 import trypact.Transactions;
 import trypact.internal.Router;
-import trypact.internal.Routines;
 
 /**
  * Local transactions of the application's transaction manager, which JdbcTemplate, JPA, MyBatis and
@@ -116,6 +113,7 @@ public final class SpringTransactions implements Transactions {
         Objects.requireNonNullElse(definitions.apply(call), TransactionDefinition.withDefaults());
     TransactionStatus status = begin(definition);
     T result;
+    CommitCheck check;
     try {
       // Any other connection would commit the fence row separately from the business rows.
       if (!(TransactionSynchronizationManager.getResource(database)
@@ -128,7 +126,7 @@ public final class SpringTransactions implements Transactions {
       var routing = new RouterCheck(router, hasReplicas);
       var scope = new SpringScope(manager, definition, status, held, routing, call.isCancellable());
       result = scope.run(work);
-      guardListeners(connection);
+      check = CommitCheck.install(manager, connection);
     } catch (Throwable error) {
       try {
         manager.rollback(status);
@@ -137,7 +135,7 @@ public final class SpringTransactions implements Transactions {
       }
       throw error;
     }
-    manager.commit(status);
+    check.commit(status);
     return result;
   }
 
@@ -150,32 +148,6 @@ public final class SpringTransactions implements Transactions {
               + " connection before it waits for a branch",
           error);
     }
-  }
-
-  /**
-   * Fails the commit if a BEFORE_COMMIT listener ends the transaction. Such listeners run after the
-   * fence's last statement, and after an ignored error the commit would silently store nothing.
-   */
-  private static void guardListeners(Connection connection) throws SQLException {
-    if (!TransactionSynchronizationManager.isSynchronizationActive()
-        || TransactionSynchronizationManager.getSynchronizations().isEmpty()) {
-      return;
-    }
-    var mark = Routines.mark(connection);
-    // It runs last, because it has the lowest precedence and is added last.
-    TransactionSynchronizationManager.registerSynchronization(
-        new TransactionSynchronization() {
-          @Override
-          public void beforeCommit(boolean isReadOnly) {
-            try {
-              Routines.requireUnbroken(connection, mark);
-            } catch (SQLException error) {
-              throw new IllegalStateException(
-                  "the transaction has ended early; a listener must not ignore an SQL error",
-                  error);
-            }
-          }
-        });
   }
 
   @Override

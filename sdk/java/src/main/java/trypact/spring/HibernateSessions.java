@@ -1,0 +1,47 @@
+package trypact.spring;
+
+import jakarta.transaction.Synchronization;
+import org.hibernate.Session;
+import org.springframework.orm.jpa.EntityManagerHolder;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** Reaches Hibernate's session in this thread's transaction. Needs Hibernate on the class path. */
+final class HibernateSessions {
+  private HibernateSessions() {}
+
+  /** Returns null if the manager's transaction has no session. */
+  static Session current(PlatformTransactionManager manager) {
+    if (manager instanceof JpaTransactionManager jpa
+        && TransactionSynchronizationManager.getResource(jpa.getEntityManagerFactory())
+            instanceof EntityManagerHolder holder
+        && holder.getEntityManager().getDelegate() instanceof Session session) {
+      return session;
+    }
+    return null;
+  }
+
+  /**
+   * Runs a check after the session's last flush and its hooks, and rolls back if the check throws.
+   * Returns false if there is no session.
+   */
+  static boolean beforeCommit(PlatformTransactionManager manager, Runnable check) {
+    Session session = current(manager);
+    if (session == null) {
+      return false;
+    }
+    var hook =
+        new Synchronization() {
+          @Override
+          public void beforeCompletion() {
+            check.run();
+          }
+
+          @Override
+          public void afterCompletion(int status) {}
+        };
+    session.getTransaction().registerSynchronization(hook);
+    return true;
+  }
+}
