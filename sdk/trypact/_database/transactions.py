@@ -16,6 +16,7 @@ from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.util import greenlet_spawn
 
 from trypact._database import django
+from trypact._database.adapters.commit_listeners import commit_if_intact
 from trypact._database.compiled import Parameters, Schemas, compiled, dialect_named
 from trypact._database.dialects.backend import send
 from trypact._database.engine_connections import EngineConnections
@@ -115,7 +116,9 @@ class LocalDatabase:
             backend.set_read_committed(connection)
             with connection.begin():
                 backend.limit_transaction(limits, partial(send, connection))
-                return work(connection)
+                result = work(connection)
+                commit_if_intact(connection)
+                return result
 
 
 def _run(queries: Queries[ResultT], execute: Callable[[Query], Result]) -> ResultT:

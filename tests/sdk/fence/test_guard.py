@@ -7,12 +7,13 @@ them may report a success for writes that are not in the database.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
-from django.db import connections
+from django.db import InternalError, connections
 from django.db import transaction as django_transaction
 from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -160,6 +161,84 @@ def test_guard_detects_hidden_database_error(runner: Runner) -> None:
 
     with pytest.raises(FAILURES, match="hid a database error"):
         runner.run(hide)
+    runner.assert_recovers()
+
+
+def hide_error(handle: Any) -> None:
+    with contextlib.suppress(Exception):
+        execute(handle, "INSERT INTO absent VALUES (1)")
+
+
+def replace_transaction(connection: Connection) -> None:
+    """Continue after a rollback, as code does that hides a deadlock of MySQL."""
+    execute(connection, "ROLLBACK")
+    execute(connection, update(sold=0))
+
+
+@on(ALCHEMY)
+@pytest.mark.parametrize("owner", ["connection", "engine"])
+def test_guard_fails_when_commit_listener_loses_the_transaction(runner: Runner, owner: str) -> None:
+    def listen(listener: Callable[[Connection], object], connection: Connection) -> None:
+        target = connection if owner == "connection" else connection.engine
+        # A new object, because an engine ignores a listener that it has had before.
+        event.listen(target, "commit", partial(listener), once=True)
+
+    for damage in replace_transaction, *([hide_error] if runner.store in POSTGRES else []):
+        with pytest.raises(FAILURES, match=r"a hook before the commit (hid|ended)"):
+            runner.run(partial(listen, damage))
+        assert runner.shop.stock == UNCHANGED
+    runner.run(partial(listen, lambda connection: execute(connection, update(frozen=1))))
+    assert runner.shop.stock == (10, 1, 1)
+
+
+@on(("postgresql", "asyncpg", "psycopg, async"), "inbox")
+def test_consumer_does_not_acknowledge_dead_letter_whose_commit_rolls_back(runner: Runner) -> None:
+    store: Any = runner.shop.store
+    engine = store.engine or store.async_engine
+    inbox, delivery = Inbox("shop", attempts_max=1), Delivery()
+    with store.observer.begin() as connection:
+        inbox.create_tables(connection)
+
+    def fail(message: Message, connection: Any) -> None:
+        event.listen(getattr(engine, "sync_engine", engine), "commit", hide_error, once=True)
+        raise LookupError
+
+    async def fail_async(message: Message, connection: Any) -> None:
+        fail(message, connection)
+
+    asyncio.run(Consumer(engine, inbox, fail if store.engine else fail_async).handle(delivery))
+    assert not delivery.acked
+
+
+@on(("django postgresql",), "try", "completer")
+@pytest.mark.parametrize("damage", [hide_error, lambda handle: handle.set_rollback(True)])
+def test_guard_fails_when_wrapper_of_django_loses_the_transaction_after_the_last_statement(
+    runner: Runner, damage: Callable[[Any], None]
+) -> None:
+    def audit(send: Any, *arguments: Any) -> None:
+        handle = arguments[-1]["connection"]
+        handle.execute_wrappers.remove(audit)
+        send(*arguments)
+        damage(handle)
+
+    def install(handle: Any) -> bytes:
+        handle.execute_wrappers.insert(0, audit)
+        return b"a result that the fence must write"
+
+    with pytest.raises(ParticipantError, match="a hook before the commit hid"):
+        runner.run(install)
+    runner.assert_recovers()
+
+
+@on(("django postgresql",), "try")
+def test_guard_fails_when_backend_of_django_hides_an_error_in_its_commit(runner: Runner) -> None:
+    def commit(handle: Any) -> None:
+        del handle.commit
+        hide_error(handle)
+        handle.commit()
+
+    with pytest.raises(InternalError, match="a hook before the commit hid"):
+        runner.run(lambda handle: setattr(handle, "commit", partial(commit, handle)))
     runner.assert_recovers()
 
 

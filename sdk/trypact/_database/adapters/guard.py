@@ -1,7 +1,7 @@
 """Runs a handler in a local transaction, and commits only if the transaction is still intact.
 
 Drivers report a successful COMMIT even if the database has already rolled the transaction back, and
-they begin a new transaction without notice. The guard therefore does four things:
+they begin a new transaction without notice. The guard therefore does five things:
 
 * It rejects a handler's attempts to commit, where the library lets it see them.
 * It rejects a handler's writes on other connections, which a rollback would not undo.
@@ -9,6 +9,7 @@ they begin a new transaction without notice. The guard therefore does four thing
   a savepoint, whose release fails otherwise. A `Driver` may know this without a round trip.
 * It raises a deadlock, a lock timeout or a lost connection even if the handler has caught it,
   because the handler's answer may then rest on a statement that has not run.
+* It checks the transaction again at the commit, because hooks of the application follow a handler.
 
 The classes here are the base classes of the adapters, and contain nothing of a particular library.
 """
@@ -31,6 +32,7 @@ from trypact._call import (
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock, may_write
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.dialects import backend_of
+from trypact._database.dialects.postgresql import is_aborted
 from trypact._database.errors import ErrorClass, driver_message, error_code, is_interruption
 from trypact._database.queries import Result, result_of
 from trypact._database.running_handler import others_allowed, running_handler
@@ -42,6 +44,8 @@ logger = logging.getLogger("trypact.fence")
 ResultT = TypeVar("ResultT")
 
 MAYBE_COMMITTED = "the local transaction may or may not have been committed"
+# The subject of errors about code that has run between the handler and the COMMIT.
+COMMIT_HOOK = "a hook before the commit"
 
 _SAVEPOINT = "SAVEPOINT trypact"
 # The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
@@ -359,9 +363,14 @@ class SqlTransaction(SqlConnection):
         """Commit, and run the hooks.
 
         Raises the library's error if the database has rejected the commit, for example because of a
-        deferred constraint, and FenceUnavailable if the outcome is unknown.
+        deferred constraint, and FenceUnavailable if the outcome is unknown. Raises ParticipantError
+        if a hook has aborted or ended the transaction, so that a COMMIT would store nothing.
         """
         self._send_deferred()
+        if problem := self._problem():
+            raise ParticipantError(f"{COMMIT_HOOK} {problem}")
+        if is_aborted(self.driver_connection):
+            raise ParticipantError(f"{COMMIT_HOOK} {HID_DATABASE_ERROR}")
         try:
             self._before_end("commit")
             self._commit()

@@ -19,12 +19,14 @@ from psycopg._preparing import Key, Prepare, PrepareManager
 from psycopg._queries import PostgresQuery
 from psycopg.abc import PQGen
 from psycopg.adapt import Transformer
-from psycopg.errors import error_from_result
+from psycopg.errors import InFailedSqlTransaction, error_from_result
 from psycopg.pq import DiagnosticField, Escaping, ExecStatus, TransactionStatus
 from psycopg.pq.abc import PGconn, PGresult
 from psycopg.waiting import Ready, Wait
 from sqlalchemy.util import await_only
 
+from trypact._call import HID_DATABASE_ERROR
+from trypact._database.adapters.guard import COMMIT_HOOK
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
 
@@ -67,6 +69,9 @@ def replace_once(connection: Connection[object], method: str) -> None:
 
     def end() -> None:
         delattr(connection, method)
+        if method == "commit" and connection.pgconn.transaction_status == TransactionStatus.INERROR:
+            # An error of the driver, because Django rolls back only after those.
+            raise InFailedSqlTransaction(f"{COMMIT_HOOK} {HID_DATABASE_ERROR}")
         if not run_directly(connection, method.upper(), None):
             getattr(connection, method)()
 

@@ -11,6 +11,12 @@ from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from trypact._call import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact._database.adapters.commit_listeners import (
+    WATCHED,
+    commit_if_intact,
+    reject_commit,
+    transaction_of,
+)
 from trypact._database.adapters.covered_engines import CoveredEngines
 from trypact._database.adapters.drivers import driver_of
 from trypact._database.adapters.guard import SqlDatabase, SqlTransaction
@@ -43,8 +49,6 @@ if TYPE_CHECKING:
 SyncSource: TypeAlias = "Engine | sessionmaker[Any] | scoped_session[Any]"
 AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]"
 
-# Key in the `info` of a connection on which a handler runs: its transaction.
-_WATCHED = "trypact.watched"
 # libpq's status of a connection without an open transaction.
 _LIBPQ_IDLE = 0
 # The events of a connection whose listeners act once in a transaction, or alter its statements.
@@ -71,7 +75,7 @@ class SqlAlchemyDatabase(SqlDatabase):
         self._connect = EngineConnections(engine).connect
         if not driver_of(engine.dialect).watches_statements:
             # Only if they are needed, because listeners slow down every statement.
-            event.listen(engine, "commit", _reject_commit)
+            event.listen(engine, "commit", reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
         _watch_engines()
         if "sqlalchemy.orm" in sys.modules:
@@ -207,7 +211,7 @@ class SqlAlchemyTransaction(SqlTransaction):
         if "sqlalchemy.orm" in sys.modules:
             self.sessions = _watch_sessions()(self, self.engines, self._factory)
         info = self.handle.info
-        info[_WATCHED] = self
+        info[WATCHED] = self
         try:
             yield
         except BaseException as error:
@@ -219,7 +223,7 @@ class SqlAlchemyTransaction(SqlTransaction):
                 self.sessions.finish(None)
         finally:
             self.sessions = None
-            info.pop(_WATCHED, None)
+            info.pop(WATCHED, None)
 
     def _problem(self) -> str:
         if not self._root.is_active:
@@ -227,7 +231,7 @@ class SqlAlchemyTransaction(SqlTransaction):
         return HID_DATABASE_ERROR if self.handle.invalidated else ""
 
     def _commit(self) -> None:
-        self._root.commit()
+        commit_if_intact(self.handle)
         self._committed = True
 
     def _close(self) -> None:
@@ -253,27 +257,14 @@ def _classify(error: Exception) -> ErrorClass:
 # ---------------------------------------------------------------- while a handler runs
 
 
-def _transaction_of(connection: Connection | Engine | None) -> SqlAlchemyTransaction | None:
-    """Return the transaction whose handler runs on a connection."""
-    if not isinstance(connection, Connection) or connection.closed or connection.invalidated:
-        return None
-    transaction: SqlAlchemyTransaction | None = connection.info.get(_WATCHED)
-    return transaction
-
-
-def _reject_commit(connection: Connection) -> None:
-    if transaction := _transaction_of(connection):
-        transaction.reject_end("commit")
-
-
 def _check_statement(connection: Connection, cursor: "DBAPICursor", text: str, *_: object) -> None:
-    if transaction := _transaction_of(connection):
+    if transaction := transaction_of(connection):
         transaction.check_statement(text)
 
 
 def _note_error(context: "ExceptionContext") -> None:
     error = context.sqlalchemy_exception
-    if isinstance(error, DBAPIError) and (transaction := _transaction_of(context.connection)):
+    if isinstance(error, DBAPIError) and (transaction := transaction_of(context.connection)):
         transaction.note_error(error, context.statement or "")
 
 
@@ -310,7 +301,7 @@ def _watch_sessions() -> "type[HandlerSessions]":
     from trypact._database.adapters.sessions import HandlerSessions, listen_to_sessions
 
     def defer(session: Session, _: object, connection: Connection | None = None) -> None:
-        if transaction := _transaction_of(connection or session.bind):
+        if transaction := transaction_of(connection or session.bind):
             defer_commit_events(session, transaction)
 
     # The first event covers a session that never uses its connection, the second one `binds=`.

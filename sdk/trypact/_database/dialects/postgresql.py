@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     import psycopg
 
 IDLE_SETTING = "idle_in_transaction_session_timeout"
+# libpq's status of a connection without a transaction, and with an aborted transaction.
+_LIBPQ_IDLE = 0
+_LIBPQ_IN_ERROR = 3
 # With these TCP keepalives, PostgreSQL detects a lost machine after 15 s. They cannot end a slow
 # handler, because the kernel answers them.
 _KEEPALIVES = " || ".join(
@@ -138,8 +141,16 @@ def is_in_transaction(driver: object) -> bool:
     """Whether a connection of asyncpg or psycopg has an open transaction."""
     if hasattr(driver, "is_in_transaction"):
         return bool(driver.is_in_transaction())
-    # The status of libpq is 0 outside of a transaction.
-    return bool(getattr(getattr(driver, "info", None), "transaction_status", 0))
+    return _libpq_status(driver) != _LIBPQ_IDLE
+
+
+def is_aborted(driver: object) -> bool:
+    """Whether a connection of psycopg would turn a COMMIT into a rollback; False for any other."""
+    return _libpq_status(driver) == _LIBPQ_IN_ERROR
+
+
+def _libpq_status(driver: object) -> int:
+    return getattr(getattr(driver, "info", None), "transaction_status", _LIBPQ_IDLE)
 
 
 # ---------------------------------------------------------------- poolers
