@@ -346,6 +346,8 @@ def decode_result(stored: bytes) -> EncodedResult:
 ENDED_TRANSACTION = "ended its local transaction; its writes cannot be undone"
 HID_DATABASE_ERROR = "hid a database error, which rolled back its local transaction"
 NEVER_AWAITED = "that was never awaited, so its work is not done; add `await`"
+# The subject of errors about code that has run between the handler and the COMMIT.
+COMMIT_HOOK = "a hook before the commit"
 
 
 def require_finished(result: object, subject: str) -> None:

@@ -5,31 +5,21 @@ for sync and async connections of SQLAlchemy and psycopg. The caller's transacti
 committed or rolled back here.
 """
 
-import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from sqlalchemy import Connection, Dialect, Engine
-from sqlalchemy.util import greenlet_spawn
 
 from trypact._database import django
-from trypact._database.adapters.commit_listeners import commit_if_intact
 from trypact._database.compiled import Parameters, Schemas, compiled, dialect_named
-from trypact._database.dialects.backend import send
-from trypact._database.engine_connections import EngineConnections
-from trypact._database.errors import BEGIN_FIRST, lock_as_outage, not_a_connection
+from trypact._database.errors import BEGIN_FIRST, not_a_connection
 from trypact._database.loaded_types import is_loaded_type, is_orm_session, is_psycopg_connection
 from trypact._database.queries import Queries, Query, Result, result_of
-from trypact._database.time_limits import time_limits
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:
     import psycopg
     from django.db.backends.base.base import BaseDatabaseWrapper
-    from sqlalchemy.ext.asyncio import AsyncEngine
 
 ResultT = TypeVar("ResultT")
 
@@ -82,43 +72,6 @@ async def run_queries_async(connection: Any, plan: QueryPlan[ResultT]) -> Result
             query = queries.send(Result(rows, cursor.rowcount))
     except StopIteration as done:
         return cast("ResultT", done.value)
-
-
-class LocalDatabase:
-    """Runs functions in new transactions from async code; those of a sync engine on a thread."""
-
-    def __init__(self, engine: "Engine | AsyncEngine") -> None:
-        is_async = is_loaded_type(engine, "sqlalchemy.ext.asyncio", "AsyncEngine")
-        if not is_async and not isinstance(engine, Engine):
-            raise TypeError(
-                f"{type(engine).__name__} is not an Engine or AsyncEngine of SQLAlchemy"
-            )
-        engine = engine if isinstance(engine, Engine) else engine.sync_engine
-        self._is_async = engine.dialect.is_async
-        self._connections = EngineConnections(engine)
-        # The loop's own pool has as few as five threads, which slow neighbours would occupy.
-        self._threads = ThreadPoolExecutor(thread_name_prefix="trypact-database")
-
-    async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
-        """Run `work` in a new transaction at READ COMMITTED, and commit it."""
-        return await self.call(partial(self._run, work))
-
-    async def call(self, function: Callable[[], ResultT]) -> ResultT:
-        """Call a function that uses the engine synchronously, without blocking the event loop."""
-        if self._is_async:
-            return await greenlet_spawn(function)
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._threads, copy_context().run, function)
-
-    def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
-        limits, backend = time_limits(), self._connections.backend
-        with self._connections.connect(limits) as connection, lock_as_outage():
-            backend.set_read_committed(connection)
-            with connection.begin():
-                backend.limit_transaction(limits, partial(send, connection))
-                result = work(connection)
-                commit_if_intact(connection)
-                return result
 
 
 def _run(queries: Queries[ResultT], execute: Callable[[Query], Result]) -> ResultT:

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection
 
 from trypact._call import reject_false
+from trypact._database.adapters.local_database import LocalDatabase
 from trypact._database.adapters.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.after_transaction import running_callbacks
 from trypact._database.errors import driver_message, is_outage, lock_as_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.time_limits import time_limits
-from trypact._database.transactions import LocalDatabase
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import is_async_def, is_or_wraps_async_def
 from trypact._replays import handling

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from sqlalchemy import Connection, Engine
 
+from trypact._database.adapters.local_database import LocalDatabase
 from trypact._database.errors import driver_message, is_outage
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
-from trypact._database.transactions import LocalDatabase
 from trypact._ids import new_xid
 from trypact._protocol.text import shorten
 from trypact._validation import require_number

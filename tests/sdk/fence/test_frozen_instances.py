@@ -17,9 +17,9 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 from trypact._call import PENDING, Ok
 from trypact._database import deadline, time_limits
+from trypact._database.adapters.local_database import LocalDatabase
 from trypact._database.adapters.psycopg_pipeline import run_pipeline
 from trypact._database.dialects.postgresql import IDLE_SETTING
-from trypact._database.transactions import LocalDatabase
 from trypact.errors import FenceUnavailable
 from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox

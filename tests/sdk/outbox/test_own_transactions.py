@@ -13,7 +13,7 @@ from sqlalchemy import Connection, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
-from trypact._database.transactions import LocalDatabase
+from trypact._database.adapters.local_database import LocalDatabase
 from trypact.inbox import Inbox
 from trypact.inbox._cli import inbox as inbox_command
 from trypact.outbox import Message, Outbox

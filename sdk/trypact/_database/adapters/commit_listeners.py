@@ -6,7 +6,8 @@ or rolled back the transaction, but the driver still reports a successful COMMIT
 
 from sqlalchemy import Connection, Engine
 
-from trypact._database.adapters.guard import COMMIT_HOOK, SqlTransaction, savepoint_problem
+from trypact._call import COMMIT_HOOK
+from trypact._database.adapters.guard import SqlTransaction, savepoint_problem
 from trypact._database.dialects.backend import send
 from trypact.errors import ParticipantError
 

@@ -25,6 +25,7 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import Dialect, Executable, Table
 
 from trypact._call import (
+    COMMIT_HOOK,
     ENDED_TRANSACTION,
     HID_DATABASE_ERROR,
     require_finished,
@@ -44,8 +45,6 @@ logger = logging.getLogger("trypact.fence")
 ResultT = TypeVar("ResultT")
 
 MAYBE_COMMITTED = "the local transaction may or may not have been committed"
-# The subject of errors about code that has run between the handler and the COMMIT.
-COMMIT_HOOK = "a hook before the commit"
 
 _SAVEPOINT = "SAVEPOINT trypact"
 # The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.

@@ -25,8 +25,7 @@ from psycopg.pq.abc import PGconn, PGresult
 from psycopg.waiting import Ready, Wait
 from sqlalchemy.util import await_only
 
-from trypact._call import HID_DATABASE_ERROR
-from trypact._database.adapters.guard import COMMIT_HOOK
+from trypact._call import COMMIT_HOOK, HID_DATABASE_ERROR
 from trypact._database.compiled import Parameters
 from trypact._database.queries import Result
 
