@@ -2,10 +2,12 @@
 
 import asyncio
 import itertools
+import math
 import re
 from dataclasses import make_dataclass
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -13,6 +15,7 @@ import pytest
 import sqlalchemy as sa
 from trypact import Participant, counter
 from trypact._call import Ok, Refused
+from trypact._database.fence_pool import connect_in_fence_pool
 from trypact.errors import ParticipantError
 from trypact.fence import SqlAlchemyFence
 from trypact.fence._rules import RUN_INDIVIDUALLY
@@ -41,6 +44,7 @@ from tests.sdk.fence.counters import (
 from tests.sdk.fence.inventory import SHARING_SQLITE, Inventory, on
 from tests.sdk.fence.stock import refused_by
 from tests.support.calls import answer_many, answer_one
+from tests.support.databases import SqlAlchemyStock
 
 
 @on(FENCES)
@@ -114,6 +118,29 @@ def test_lone_operation_of_a_counter_is_one_statement(
     for verb, end in itertools.product(verbs, ("confirm", "cancel")):
         tried = new_try(verb, Move(1, 2))
         assert inventory.together(tried) + inventory.together(then(end, tried)) == [Ok(), Ok()]
+
+
+def test_lone_refusal_of_a_counter_needs_one_transaction(
+    postgres_engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inventory = Inventory(SqlAlchemyStock(postgres_engine(pool_size=1)))
+    monkeypatch.setattr(AGE_MAX, math.inf)
+    create(inventory, 1)
+    take = declare(inventory, counter.take("purse", **NAMES))
+    assert inventory.answers(new_try(take, Move(1, 2))) == [Refused("insufficient")]
+    refused = new_try(take, Move(1, 2))
+    with connect_in_fence_pool(inventory.store.engine) as connection:
+        wire = connection.connection.driver_connection.pgconn
+
+    with (tmp_path / "trace").open("w") as trace:
+        wire.trace(trace.fileno())
+        assert inventory.answers(refused) == [Refused("insufficient")]
+        wire.untrace()
+
+    ends = re.findall(r'CommandComplete\s+"(COMMIT|ROLLBACK)"', (tmp_path / "trace").read_text())
+    assert ends == ["COMMIT"]
+    inventory.sql("UPDATE purse SET free = 9")
+    assert inventory.answers(refused) == [Refused("insufficient")]
 
 
 @on(DATABASES)

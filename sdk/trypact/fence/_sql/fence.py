@@ -59,8 +59,10 @@ class SqlFence(Fence[HandleT]):
         """Whether the database and its driver allow `run_in_one_round_trip`."""
         return fits_one_round_trip(self.database)
 
-    def run_in_one_round_trip(self, call: IncomingCall, statement: LoneStatement) -> CallResult:
-        """Answer a call with one SQL statement. Raises TryTooLate and the database's errors."""
+    def run_in_one_round_trip(
+        self, call: IncomingCall, statement: LoneStatement
+    ) -> CallResult | None:
+        """Answer a call with one SQL statement; return None if it needs a transaction."""
         return run_in_one_round_trip(self._rows, call, statement, self.now())
 
     def check_isolation(self) -> None:

@@ -17,7 +17,7 @@ from trypact._database.time_limits import SHORT_LOCK_WAIT_MS, time_limits
 from trypact._enums import Operation
 from trypact.fence import _rules as rules
 from trypact.fence._cleanup import RETENTION_MIN_S
-from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, FenceRow, Status
+from trypact.fence._rules import CallResult, FenceRow, Status
 from trypact.fence._sql.rows import FenceTable
 from trypact.fence._store import HandleT, LoneStatement
 
@@ -65,8 +65,12 @@ def fits_one_round_trip(database: SqlDatabase) -> bool:
 
 def run_in_one_round_trip(
     rows: FenceTable[HandleT], call: IncomingCall, one: LoneStatement, now: int
-) -> CallResult:
-    """Answer a call. Raises TryTooLate and the database's errors."""
+) -> CallResult | None:
+    """Answer a call. Raises TryTooLate and the database's errors.
+
+    Returns None if the call has changed nothing and needs a transaction, as for a counter's
+    refusal. It then runs as a batch of one, which stores a refusal without a second transaction.
+    """
     database = rows.database
     if late := rules.try_too_late(call, now):
         raise late
@@ -77,7 +81,7 @@ def run_in_one_round_trip(
     with database.autocommit(time_limits(call.timeout_ms)) as connection:
         if connection.has_begin_hooks:
             # This connection has a listener that its engine lacks.
-            return RUN_INDIVIDUALLY
+            return None
         text, names = _combine(
             rows.name,
             sql,
@@ -98,7 +102,7 @@ def run_in_one_round_trip(
             raise
     if changed:
         return Ok()
-    return Refused(one.refusal) if one.refusal else RUN_INDIVIDUALLY
+    return Refused(one.refusal) if one.refusal else None
 
 
 @lru_cache(maxsize=1024)
