@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 
 from trypact._client.execute_stream import PATH as EXECUTE_STREAM_PATH
-from trypact._client.execute_stream import REQUEST_BYTES_MAX, STREAMED, ExecuteStream
+from trypact._client.execute_stream import ExecuteStream, is_streamed, needs_forwarding
 from trypact._client.routes import Route
 from trypact._client.rpc import (
     CLOSED_IN_FLIGHT,
@@ -21,7 +21,6 @@ from trypact._client.rpc import (
 )
 from trypact._protocol.channels import AsyncChannel, Connector
 from trypact._protocol.metadata import token_metadata
-from trypact.errors import HeldElsewhere
 
 
 class Connections:
@@ -121,11 +120,10 @@ class Connection:
 
     async def _send(self, send: SendRequest) -> Any:
         request = send.request
-        if type(request) in STREAMED and request.ByteSize() <= REQUEST_BYTES_MAX:
+        if is_streamed(send):
             reply = await self._execute_stream().send(request, send.timeout)
-            if not isinstance(reply, RpcFailure) or reply.code != HeldElsewhere.code:
+            if not needs_forwarding(reply):
                 return reply
-            # Coordinators forward unary calls only.
         call = self._channel.unary_unary(
             send.rpc.path, type(request).SerializeToString, send.rpc.response.FromString
         )

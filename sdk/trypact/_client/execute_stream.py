@@ -16,8 +16,15 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2
 from grpc.aio import EOF  # type: ignore[attr-defined]
 
-from trypact._client.rpc import CLOSED_IN_FLIGHT, RpcFailure, failure_from_error, failure_of
+from trypact._client.rpc import (
+    CLOSED_IN_FLIGHT,
+    RpcFailure,
+    SendRequest,
+    failure_from_error,
+    failure_of,
+)
 from trypact._protocol.send_buffer import BATCH_BYTES_MAX, SendBuffer
+from trypact.errors import HeldElsewhere
 from trypact.v1 import initiator_pb2
 
 Reply = Message | RpcFailure
@@ -96,7 +103,7 @@ class ExecuteStream:
         if self._buffer.size_bytes > UNSENT_BYTES_MAX:
             future.set_result(_BUFFER_FULL)
             return future
-        data = _encode_request(id_, request, timeout)
+        data = encode_request(id_, request, timeout)
         deadline = self._loop.time() + timeout
         ticket = self._buffer.put((id_, data), len(data))
         self._pending[id_] = _PendingRequest(future, deadline, ticket)
@@ -116,18 +123,18 @@ class ExecuteStream:
 
     async def _run(self, stream: Any) -> None:
         writer = self._loop.create_task(self._write(stream))
-        self._failure = RpcFailure("UNAVAILABLE", "the coordinator ended the stream")
+        self._failure = ENDED
         try:
             while (data := await stream.read()) is not EOF:
                 response = initiator_pb2.ExecuteStreamResponse.FromString(data)
                 for item in response.items:
-                    self._resolve(item.id, _parse_reply(item))
+                    self._resolve(item.id, parse_reply(item))
                 if response.draining:
                     self._on_draining()
         except grpc.aio.AioRpcError as error:
-            self._failure = _stream_failure(error)
+            self._failure = stream_failure(error)
         except DecodeError:
-            self._failure = RpcFailure("DATA_LOSS", "the coordinator sent an unreadable batch")
+            self._failure = UNREADABLE_BATCH
             stream.cancel()
         except asyncio.CancelledError:
             self._failure = CLOSED_IN_FLIGHT
@@ -177,19 +184,31 @@ class ExecuteStream:
         self._timer = None
         now = self._loop.time()
         for id_ in [id_ for id_, request in self._pending.items() if request.deadline <= now]:
-            self._resolve(id_, _TIMED_OUT)
+            self._resolve(id_, TIMED_OUT)
         if self._pending:
             earliest = min(request.deadline for request in self._pending.values())
             self._schedule_timeout_check(max(earliest, now + _TIMEOUT_CHECK_INTERVAL_S))
 
 
-_TIMED_OUT = RpcFailure("DEADLINE_EXCEEDED", "no reply within the timeout")
+ENDED = RpcFailure("UNAVAILABLE", "the coordinator ended the stream")
+UNREADABLE_BATCH = RpcFailure("DATA_LOSS", "the coordinator sent an unreadable batch")
+TIMED_OUT = RpcFailure("DEADLINE_EXCEEDED", "no reply within the timeout")
 _BUFFER_FULL = RpcFailure(
     "UNAVAILABLE", f"the coordinator has not read the last {UNSENT_BYTES_MAX >> 20} MiB of requests"
 )
 
 
-def _encode_request(id_: int, request: Message, timeout: float) -> bytes:
+def is_streamed(send: SendRequest) -> bool:
+    """Return whether the stream can carry a request."""
+    return type(send.request) in STREAMED and send.request.ByteSize() <= REQUEST_BYTES_MAX
+
+
+def needs_forwarding(reply: Reply) -> bool:
+    """Return whether to repeat the request as a unary call, which a coordinator can forward."""
+    return isinstance(reply, RpcFailure) and reply.code == HeldElsewhere.code
+
+
+def encode_request(id_: int, request: Message, timeout: float) -> bytes:
     """Return a request encoded as a batch of one.
 
     Concatenated batches are one batch, because protobuf appends repeated fields:
@@ -201,7 +220,8 @@ def _encode_request(id_: int, request: Message, timeout: float) -> bytes:
     return batch.SerializeToString()
 
 
-def _parse_reply(item: initiator_pb2.ExecuteStreamResponse.Item) -> Reply:
+def parse_reply(item: initiator_pb2.ExecuteStreamResponse.Item) -> Reply:
+    """Return the response or the failure in an item."""
     field = item.WhichOneof("reply")
     if field not in (None, "status"):
         reply: Message = getattr(item, field)
@@ -214,7 +234,7 @@ def _parse_reply(item: initiator_pb2.ExecuteStreamResponse.Item) -> Reply:
     return failure_of(_STATUS_NAMES.get(status.code, "UNKNOWN"), status.message, details)
 
 
-def _stream_failure(error: grpc.aio.AioRpcError) -> RpcFailure:
+def stream_failure(error: grpc.RpcError) -> RpcFailure:
     """Return the failure of the pending requests when the stream ends with an error.
 
     It is UNAVAILABLE, so that they are retried, unless the error applies to each of them.

@@ -4,6 +4,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 import grpc
@@ -18,22 +19,20 @@ from trypact._client.routes import Route
 from trypact._client.rpc import (
     CHANNEL_OPTIONS,
     CLOSED,
-    CLOSED_IN_FLIGHT,
     REQUEST_TIMEOUT_S,
     RpcClient,
     RpcSteps,
     SendRequest,
     Sleep,
     connect,
-    failure_from_error,
     logger,
 )
+from trypact._client.sync_connection import SyncConnection
 from trypact._client.sync_transaction import SyncJoinedTransaction, SyncTransaction
 from trypact._enums import Kind, Operation, WaitUntil
 from trypact._outcome import Outcome
 from trypact._private_names import private_attribute
 from trypact._protocol.channels import Channel, Connector
-from trypact._protocol.metadata import token_metadata
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver, transaction_span
 
@@ -67,7 +66,7 @@ class SyncClient(RedirectableClient):
         self._observer = observer
         self._local_commits = participant.local_commits() if participant else None
         self._lock = threading.Lock()
-        self._connections: dict[Route, _Connection] = {}
+        self._connections: dict[Route, SyncConnection] = {}
         self._closed = threading.Event()
 
     @property
@@ -92,7 +91,7 @@ class SyncClient(RedirectableClient):
         with self._lock:
             connections, self._connections = self._connections, {}
         for connection in connections.values():
-            connection.channel.close()
+            connection.close()
 
     def execute(
         self,
@@ -242,50 +241,37 @@ class SyncClient(RedirectableClient):
         if connection is None:
             return CLOSED
         try:
-            call = connection.channel.unary_unary(
-                send.rpc.path, type(send.request).SerializeToString, send.rpc.response.FromString
-            )
-            return call(send.request, timeout=send.timeout, metadata=token_metadata())
-        except grpc.RpcError as error:
-            if self._closed.is_set() and error.code() is grpc.StatusCode.CANCELLED:
-                return CLOSED_IN_FLIGHT
-            return failure_from_error(error)
-        except ValueError:
-            # Another thread has closed the channel.
-            return CLOSED
-        except Exception as error:
-            return failure_from_error(error)
+            return connection.send(send)
         finally:
             with self._lock:
                 connection.calls_in_flight -= 1
 
-    def _connection(self, route: Route) -> "_Connection | None":
+    def _connection(self, route: Route) -> SyncConnection | None:
         """Return the connection for one call; None if the client is closed."""
+        if route not in self._connections:
+            self._close_retired()
         with self._lock:
             if self._closed.is_set():
                 return None
             connection = self._connections.get(route)
             if connection is None:
                 _require_gevent_support()
-                self._close_retired()
-                connection = _Connection(connect(Channel, self._connector, route.address))
+                channel = connect(Channel, self._connector, route.address)
+                connection = SyncConnection(channel, partial(self._own_rpc_client.leave, route))
                 self._connections[route] = connection
             connection.calls_in_flight += 1
             return connection
 
     def _close_retired(self) -> None:
-        for route, connection in list(self._connections.items()):
-            if route.retired and connection.calls_in_flight == 0:
-                del self._connections[route]
-                connection.channel.close()
-
-
-class _Connection:
-    """The channel of one route."""
-
-    def __init__(self, channel: Channel) -> None:
-        self.channel = channel
-        self.calls_in_flight = 0
+        with self._lock:
+            retired = [
+                self._connections.pop(route)
+                for route, connection in list(self._connections.items())
+                if route.retired and connection.calls_in_flight == 0
+            ]
+        # Outside the lock, because closing waits for the threads of a stream.
+        for connection in retired:
+            connection.close()
 
 
 def _require_no_loop() -> None:

@@ -9,7 +9,7 @@ second, and close the old one after its last call. They never repeat a call.
 import asyncio
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol, Self
@@ -367,7 +367,7 @@ class _ReplacedChannel:
 
 
 class Channel(_ReplacedChannel):
-    """A channel for synchronous, unary calls. Raises OSError if the TLS files are invalid."""
+    """A channel for synchronous calls. Raises OSError if the TLS files are invalid."""
 
     def __init__(self, connector: Connector, address: str) -> None:
         super().__init__(connector, address, grpc)
@@ -394,6 +394,30 @@ class Channel(_ReplacedChannel):
             return response
 
         return call
+
+    def stream(
+        self, path: str, requests: Iterator[bytes], metadata: Metadata
+    ) -> Generator[bytes, None, None]:
+        """Yield the responses of a stream, while a thread of gRPC sends the requests.
+
+        Closing the generator cancels the stream. It may raise ConnectionFailed.
+        """
+        connection = self._acquire()
+        call = None
+        try:
+            method = connection.channel.stream_stream(path, None, None)
+            call = method(requests, metadata=self._connector.metadata(metadata))
+            for data in call:
+                if self._connector.needs_installation:
+                    self._connector.on_headers(call.initial_metadata())
+                self._on_response(connection)
+                yield data
+        except grpc.RpcError as error:
+            raise self._on_error(connection, error) from None
+        finally:
+            if call is not None:
+                call.cancel()
+            self._release(connection)
 
     def close(self) -> None:
         """Disconnect, and cancel the calls in flight."""
