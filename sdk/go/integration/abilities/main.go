@@ -348,5 +348,8 @@ func main() {
 	}
 	serveLibrary(library)
 	serveBank(secret)
+	if os.Getenv("PROVIDER_URL") != "" {
+		serveCards(library)
+	}
 	log.Fatal(http.Serve(listener, nil))
 }

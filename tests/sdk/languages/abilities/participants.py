@@ -18,6 +18,7 @@ Each service has the same handlers for all kinds of these actions:
 * `library.initiate` runs `python.echo` and `library.read` with the library's client, as the
   transactions `one-shot` and `interactive`. Python does not have it.
 * `bank.debit` inserts into `effects` of the database that the metadata `tenant` names.
+* With the variable PROVIDER_URL, a library also has the actions of ../test_provider.py.
 
 The pools of the libraries have four connections, and two for each tenant. These routes answer a GET
 with `null`, or with the name of an error:
