@@ -10,7 +10,7 @@ With `trypact dev` in another terminal:
     $ curl -s -X PUT localhost:8000/orders/1 --json '{"quantity": 3}'
     {"state":"confirmed"}
     $ curl -s -X PUT localhost:8000/orders/1 --json '{"quantity": 4}'
-    {"detail":"this id was used for another request"}
+    {"detail":"this id was used for another request, which has succeeded"}
 """
 
 from collections.abc import AsyncIterator

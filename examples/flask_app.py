@@ -11,7 +11,7 @@ With `trypact dev` in another terminal:
     $ curl -s -X PUT localhost:8000/bookings/1 --json '{"seats": 2}'
     {"row":12,"state":"confirmed"}
     $ curl -s -X PUT localhost:8000/bookings/1 --json '{"seats": 5}'
-    {"error":"this id was used for another request"}
+    {"error":"this id was used for another request, which has succeeded"}
 """
 
 from typing import Any

@@ -21,6 +21,7 @@ effect. Sizes of text are in bytes of UTF-8.
 
 LIMIT_DESCRIPTIONS = {
     "XID_BYTES_MAX": "A transaction's id; visible ASCII",
+    "OPERATION_KEY_BYTES_MAX": "The `key` of `execute` and `attempt` in Python; visible ASCII",
     "BRANCH_ID_BYTES_MAX": "A branch's id; visible ASCII",
     "NAME_BYTES_MAX": "A transaction's name",
     "ACTION_HALF_BYTES_MAX": "A participant's name, and an action's verb",

@@ -42,9 +42,10 @@ from trypact.errors import (
 if TYPE_CHECKING:
     from trypact import counter, fence, instrumentation, payload
     from trypact._action import Action
+    from trypact._branch import Branch
     from trypact._call import PENDING, Call, PendingType, Reserved
     from trypact._client.async_client import Client
-    from trypact._client.branches import Branch, message, notice, saga, tcc
+    from trypact._client.branches import message, notice, saga, tcc
     from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
     from trypact._client.outgoing_call import OutgoingCall, call_id, optional, outside
     from trypact._client.sync_client import SyncClient
@@ -135,9 +136,10 @@ __getattr__ = lazy_exports(
     __name__,
     {
         "_action": ["Action"],
+        "_branch": ["Branch"],
         "_call": ["Call", "PENDING", "PendingType", "Reserved"],
         "_client.async_client": ["Client"],
-        "_client.branches": ["Branch", "message", "notice", "saga", "tcc"],
+        "_client.branches": ["message", "notice", "saga", "tcc"],
         "_client.outcome": ["Attempt", "DecisionStatus", "ReportResult"],
         "_client.outgoing_call": ["OutgoingCall", "call_id", "optional", "outside"],
         "_client.sync_client": ["SyncClient"],

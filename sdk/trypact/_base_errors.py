@@ -43,6 +43,18 @@ class UnknownBranch(RequestRefused):
     code = "UNKNOWN_BRANCH"
 
 
+class AlreadyConfirmed(RequestRefused):
+    """The transaction is already confirmed; a decision never changes.
+
+    A repeated run of an interactive transaction gets it after the retention, when the coordinator
+    has only the outcome, and no results of Tries. It also gets it if one of its calls has succeeded
+    although the called service has not joined it again. `Outcome.value` raises it if the
+    coordinator no longer has the value.
+    """
+
+    code = "ALREADY_CONFIRMED"
+
+
 class PayloadError(TrypactError):
     """A payload cannot be encoded or decoded.
 
@@ -100,5 +112,13 @@ class Refuse(HandlerAnswer):
 
 
 # Tracebacks and pickles name the public module.
-for _error in (TrypactError, RequestRefused, UnknownBranch, PayloadError, HandlerAnswer, Refuse):
+for _error in (
+    TrypactError,
+    RequestRefused,
+    UnknownBranch,
+    AlreadyConfirmed,
+    PayloadError,
+    HandlerAnswer,
+    Refuse,
+):
     _error.__module__ = "trypact.errors"

@@ -1,12 +1,22 @@
 """The state of a transaction and of its branches, as an initiator receives it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, overload
 
-from trypact._base_errors import Refuse, UnknownBranch
+from trypact._base_errors import AlreadyConfirmed, Refuse, UnknownBranch
+from trypact._branch import Branch
 from trypact._enums import BranchState, Decision, Kind, State
+from trypact._protocol.ids import LOCAL_COMMIT
 from trypact.payload import decode
 
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # With the default Any, a function that takes an `Outcome` would fit each overload of `execute`.
+    ValueT_co = typing_extensions.TypeVar("ValueT_co", covariant=True, default=object)
+else:
+    ValueT_co = TypeVar("ValueT_co", covariant=True)
 ValueT = TypeVar("ValueT")
 
 
@@ -29,9 +39,31 @@ class BranchOutcome(NamedTuple):
     reason: str = ""
 
 
+class Submitted(NamedTuple):
+    """The arguments of an `execute` with which its outcome finds and decodes results."""
+
+    # As the caller has passed them, and in the same order with their ids.
+    branches: Sequence[Branch] = ()
+    with_ids: Sequence[Branch] = ()
+    # The return type of the function `store`.
+    value_type: Any = Any
+
+    def attach(self, outcome: "Outcome") -> "Outcome":
+        """Return the outcome, which now has these arguments."""
+        object.__setattr__(outcome, "_submitted", self)
+        return outcome
+
+
+class _HasSubmitted:
+    # No field of the dataclass, because applications convert outcomes to JSON and pickle them.
+    __slots__ = ("_submitted",)
+
+
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(_HasSubmitted, Generic[ValueT_co]):
     """The state of a transaction and its branches.
+
+    The parameter of its type is the type of `value`.
 
     >>> outcome = await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
     >>> outcome.confirmed, outcome.settled, outcome.result("reserve")
@@ -70,22 +102,65 @@ class Outcome:
         """The refusal that cancelled the transaction, with its `code` and `text`; else None."""
         return Refuse(self.reason) if self.refused_branch_id else None
 
-    def branch(self, branch_id: str) -> BranchOutcome:
-        """Return the state of one branch. Raises UnknownBranch."""
-        for branch in self.branches:
-            if branch.id == branch_id:
-                return branch
-        known = ", ".join(repr(branch.id) for branch in self.branches) or "none"
+    @property
+    def value(self) -> ValueT_co:
+        """The stored result of the function `store`, which is the same for each repetition.
+
+        It has the type of the function's return annotation. Without an annotation, and in the
+        outcome of `get` or `wait`, it is a plain JSON value.
+
+        Raises AlreadyConfirmed if the coordinator no longer has the result, as after its retention,
+        and UnknownBranch unless the transaction has such a function and is confirmed.
+        """
+        if not self.confirmed:
+            raise UnknownBranch(f"transaction {self.xid} is {self.state}, so it has no value")
+        # Even None is stored as JSON, so an empty result is a missing result.
+        stored = self.branch(LOCAL_COMMIT).result if self.branches else b""
+        if not stored:
+            raise AlreadyConfirmed(
+                f"transaction {self.xid} is confirmed, but the coordinator no longer has the "
+                "result of its function; read your rows by this xid"
+            )
+        value: ValueT_co = decode(stored, self._request().value_type)
+        return value
+
+    def branch(self, branch: Branch | str) -> BranchOutcome:
+        """Return the state of a branch, given the branch or its id. Raises UnknownBranch."""
+        branch_id = self._id_of(branch) if isinstance(branch, Branch) else branch
+        for each in self.branches:
+            if each.id == branch_id:
+                return each
+        known = ", ".join(repr(each.id) for each in self.branches) or "none"
         raise UnknownBranch(f"transaction {self.xid} has no branch {branch_id!r}; it has: {known}")
 
     @overload
-    def result(self, branch_id: str, as_type: type[ValueT]) -> ValueT: ...
+    def result(self, branch: Branch[ValueT]) -> ValueT: ...
     @overload
-    def result(self, branch_id: str, as_type: Any = Any) -> Any: ...
-    def result(self, branch_id: str, as_type: Any = Any) -> Any:
-        """Return the result of a branch's Try or Deliver, decoded as the given type.
+    def result(self, branch: Branch | str, as_type: type[ValueT]) -> ValueT: ...
+    @overload
+    def result(self, branch: Branch | str, as_type: Any = Any) -> Any: ...
+    def result(self, branch: Branch | str, as_type: Any = Any) -> Any:
+        """Return the result of a branch's Try or Deliver, given the branch or its id.
 
-        Without a type, the result is a plain JSON value. It is None if the participant returned
-        nothing. Raises UnknownBranch, and PayloadError if the result does not fit the type.
+        The result is decoded as `as_type`, or else as the result of the given branch's `Action`.
+        Without a type it is a plain JSON value, and None if the participant returned nothing.
+        Raises UnknownBranch, and PayloadError if the result does not fit the type.
         """
-        return decode(self.branch(branch_id).result, as_type)
+        if as_type is Any and isinstance(branch, Branch):
+            as_type = branch.result_type
+        return decode(self.branch(branch).result, as_type)
+
+    def _request(self) -> Submitted:
+        return getattr(self, "_submitted", Submitted())
+
+    def _id_of(self, branch: Branch) -> str:
+        request = self._request()
+        for given, named in zip(request.branches, request.with_ids, strict=True):
+            if given is branch:
+                return named.id
+        if not branch.id:
+            raise UnknownBranch(
+                f"this branch of {branch.action} has no id, and was not passed to the `execute` "
+                "that returned this outcome; allowed: the same object, or the branch's id"
+            )
+        return branch.id

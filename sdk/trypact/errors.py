@@ -53,9 +53,10 @@ The first paragraph of a class's docstring is its default message. The `code` of
 google.rpc.ErrorInfo reason. Codes that callers handle in the same way share a class.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact._base_errors import (
+    AlreadyConfirmed,
     HandlerAnswer,
     PayloadError,
     Refuse,
@@ -217,6 +218,8 @@ class OutcomeUnknown(TrypactError):
 
     To get the outcome, repeat `execute` or the block with the same xid, or call `wait(xid)`. To
     prevent the transaction if it was not started, call `decision(xid, cancel_if_unknown=True)`.
+    After `execute` with `key` or `store`, repeat that call, because only a repetition finds the
+    current attempt and runs the function.
 
     Attributes:
         xid: the transaction.
@@ -235,7 +238,7 @@ class OutcomeUnknown(TrypactError):
         self.reason = reason
         self.outcome = outcome
         unknown = f"the outcome of transaction {xid} is unknown: " if outcome is None else ""
-        super().__init__(f"{unknown}{reason}; retry with the same xid")
+        super().__init__(f"{unknown}{reason}; retry with the same xid or key")
 
 
 # ---------------------------------------------------------------- availability of the coordinator
@@ -380,6 +383,10 @@ class UnknownTransaction(RequestRefused):
 class XidConflict(RequestRefused):
     """A transaction with this xid exists and has other content; the message names its state.
 
+    After `execute`, the attribute `outcome` has the state of that transaction, including its
+    `value`. It is None in a block, and if the coordinator did not return the state. Unless that
+    transaction is cancelled, a request with a new xid or key may do its work twice.
+
     >>> for pieces in (1, 2):
     ...     reserve = tcc("inventory.reserve", {"pieces": pieces})
     ...     _ = await client.execute("order", [reserve], xid="order-20")
@@ -388,6 +395,7 @@ class XidConflict(RequestRefused):
     """
 
     code = "XID_CONFLICT"
+    outcome: "Outcome[Any] | None" = None
 
 
 class BranchConflict(XidConflict):
@@ -433,17 +441,6 @@ class CallNotJoined(RequestRefused):
     """
 
     code = "CALL_NOT_JOINED"
-
-
-class AlreadyConfirmed(RequestRefused):
-    """The transaction is already confirmed; a decision never changes.
-
-    A repeated run of an interactive transaction gets it after the retention, when the coordinator
-    has only the outcome, and no results of Tries. It also gets it if one of its calls has succeeded
-    although the called service has not joined it again.
-    """
-
-    code = "ALREADY_CONFIRMED"
 
 
 class AlreadyCancelled(RequestRefused):

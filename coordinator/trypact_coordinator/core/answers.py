@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
+from trypact._protocol.ids import LOCAL_COMMIT
 from trypact._protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX, TRY_HANDLER_FAILURES_MAX
 
 from trypact_coordinator.core.draft import Draft
@@ -11,6 +12,7 @@ from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY
 from trypact_coordinator.core.events import (
     Answered,
     DatabaseChosen,
+    LocalCommitReported,
     Ok,
     Pending,
     Refused,
@@ -19,6 +21,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.policy import (
+    HISTORY_POLL_US,
     MILLISECOND,
     REPORT_TIMEOUT_US,
     backoff_us,
@@ -88,6 +91,15 @@ def reported(draft: Draft, event: Reported) -> None:
         _ok(draft, index, branch, event.operation, event.answer)
 
 
+def local_commit_reported(draft: Draft, event: LocalCommitReported) -> None:
+    """Apply the initiator's report. Without an answer, call the pivot to read it from the fence."""
+    index, branch = draft.find(LOCAL_COMMIT)
+    if event.answer is not None:
+        reported(draft, Reported(LOCAL_COMMIT, TRY, event.answer))
+    elif branch.awaits_initiator:
+        draft.update_branch(index, due_at=0)
+
+
 def _ok(draft: Draft, index: int, branch: Branch, operation: Operation, answer: Ok) -> None:
     draft.branches[index] = replace(
         branch,
@@ -141,6 +153,10 @@ def _refused(
         if not draft.tx.decided:
             cause = CancelCause.FAILED if answer.failed else CancelCause.REFUSED
             draft.decide(Decision.CANCEL, Cancellation.by_branch(cause, branch))
+    elif operation is Operation.TRY and branch.role in VOTING and draft.tx.doubt is None:
+        # The refusal only waits for the check for lost history. As a failure it would cause a
+        # back-off, which would keep the reservations for long after that check.
+        _schedule_retry(draft, index, branch, operation, wait_us=HISTORY_POLL_US, failed=False)
     elif answer.failed:
         # Another instance of the participant, or its next release, may be able to process the call.
         _schedule_retry(draft, index, branch, operation)

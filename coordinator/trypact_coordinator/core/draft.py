@@ -20,7 +20,13 @@ from trypact_coordinator.core.enum_members import (
 )
 from trypact_coordinator.core.errors import UnknownBranch, invariant
 from trypact_coordinator.core.events import OperatorCommand
-from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy, deadline
+from trypact_coordinator.core.policy import (
+    HISTORY_POLL_US,
+    MILLISECOND,
+    Policy,
+    deadline,
+    local_commit_wait_us,
+)
 from trypact_coordinator.core.state_machine import (
     STATE_AFTER_SEND,
     BranchTrigger,
@@ -54,14 +60,13 @@ from trypact_coordinator.core.transaction import (
     State,
     Transaction,
 )
-from trypact_coordinator.core.validation import check_branches
+from trypact_coordinator.core.validation import check_branches, local_commit_database
 
 # The states of a branch whose Try is done. An operator's skip counts as done.
 _TRY_DONE = frozenset(
     {BranchState.TRIED, BranchState.CONFIRMING, BranchState.CONFIRMED, BranchState.SKIPPED}
 )
 
-_SUSPENDED_DEADLINE_CHECK_US = 1 * SECOND
 # The timeline's entry for each state that a transaction reaches.
 _STATE_ENTRY = {
     State.CONFIRMING: EntryKind.DECIDED_CONFIRM,
@@ -313,6 +318,8 @@ class Draft:
             allowed_at = branch.due_at
             if branch.state is TRYING and operation is Operation.CANCEL:
                 allowed_at = max(allowed_at, branch.try_may_run_until)
+            elif branch.spec.pivot and branch.state is BranchState.REGISTERED:
+                allowed_at = self._start_pivot(index, branch)
             if allowed_at <= now:
                 self._call(index, branch, operation, decision)
             elif allowed_at < wake_at:
@@ -322,7 +329,7 @@ class Draft:
             return wake_at
         deadline_at = self.tx.deadline_at
         if self.tx.created_at < self.policy.deadlines_suspended_before:
-            deadline_at = max(deadline_at, now + _SUSPENDED_DEADLINE_CHECK_US)
+            deadline_at = max(deadline_at, now + HISTORY_POLL_US)
         return min(wake_at, deadline_at)
 
     def _call(self, index: int, branch: Branch, operation: Operation, decision: Decision) -> None:
@@ -330,9 +337,7 @@ class Draft:
         # Attempts and failures are counted for each operation.
         is_retry = state is branch.state
         attempt = branch.attempt + 1 if is_retry else 1
-        if branch.spec.pivot and not is_retry:
-            self._record_pivot_sent(branch)
-        elif branch.spec.delay_ms and not is_retry:
+        if branch.spec.delay_ms and not is_retry:
             # So that no coordinator cancels it after a crash, even if its clock is behind.
             self.write_forced()
         timeout_us = self.policy.call_timeout_us(branch.spec.action)
@@ -366,6 +371,19 @@ class Draft:
                 shared_results(branch.spec, self.branches) if branch.spec.after else (),
             )
         )
+
+    def _start_pivot(self, index: int, pivot: Branch) -> int:
+        """Let the pivot's Try run, and return the instant of its first call.
+
+        The initiator runs the Try of a local commit, which is called only if no report arrives.
+        """
+        self._record_pivot_sent(pivot)
+        if not pivot.spec.is_local_commit:
+            return self.now
+        due_at = self.now + local_commit_wait_us(self.tx.spec.timeout_ms)
+        database = local_commit_database(pivot.spec)
+        self.move_branch(index, BranchTrigger.MAY_HAVE_BEEN_SENT, due_at=due_at, database=database)
+        return due_at
 
     def _record_pivot_sent(self, pivot: Branch) -> None:
         """Remove the deadline, in a record that is durable before the pivot is sent.

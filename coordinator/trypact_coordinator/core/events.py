@@ -120,6 +120,13 @@ class Reported(msgspec.Struct, frozen=True, gc=False):
     answer: Ok | Refused
 
 
+class LocalCommitReported(msgspec.Struct, frozen=True, gc=False):
+    """The initiator has ended the Try of its local commit."""
+
+    # None unless the participant's fence has given an answer.
+    answer: Ok | Refused | None
+
+
 class Registered(msgspec.Struct, frozen=True, gc=False):
     """The initiator added a tcc or saga branch to an interactive transaction."""
 
@@ -282,6 +289,7 @@ class SkipCommand(OperatorCommand, frozen=True, gc=False):
 Event = (
     Answered
     | Reported
+    | LocalCommitReported
     | Registered
     | CallEnded
     | CommitRequested

@@ -12,6 +12,10 @@ SECOND = 1_000_000
 PENDING_POLL_FACTOR_MAX = 60
 # Time after the decision after which a PENDING operation without a report is stuck.
 REPORT_TIMEOUT_US = 3_600 * SECOND
+# The interval at which a transaction tests whether the check for lost history has ended.
+HISTORY_POLL_US = 1 * SECOND
+# The default request timeout of a client.
+_USUAL_REQUEST_TIMEOUT_MS = 20_000
 
 
 class ClockStep(msgspec.Struct, frozen=True):
@@ -93,6 +97,17 @@ def pending_poll_us(policy: Policy, calls: int) -> int:
     """
     factor = min(1 << min(max(calls - 1, 0), 32), PENDING_POLL_FACTOR_MAX)
     return policy.pending_poll_interval_ms * factor * MILLISECOND
+
+
+def local_commit_wait_us(timeout_ms: int) -> int:
+    """Return how long the coordinator waits for the report of a local commit before it calls.
+
+    The call cancels an order whose function has not started, so the wait must outlast an initiator
+    that queues for a connection. But a dead initiator keeps its reservations for just as long. The
+    wait is therefore that of a usual request, unless the transaction's timeout is shorter, or more
+    than three times as long.
+    """
+    return min(timeout_ms, max(_USUAL_REQUEST_TIMEOUT_MS, timeout_ms // 3)) * MILLISECOND
 
 
 def deadline(now: int, timeout_ms: int) -> int:

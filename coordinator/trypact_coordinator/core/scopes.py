@@ -140,6 +140,9 @@ class Rights:
                 else:
                     check_action(branch.action)
                 raise self._lacks(f"{INITIATOR}:{branch.topic or branch.action}")
+            if branch.pivot and branch.is_local_commit:
+                # Its report needs this right, and the initiator's rows are committed by then.
+                self.require_participant(branch.participant)
 
     def require_xid(self, xid: str, reserved: tuple[str, ...]) -> None:
         """Require the right to start or cancel a new xid: that to its longest reserved prefix."""

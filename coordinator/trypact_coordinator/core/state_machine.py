@@ -42,7 +42,8 @@ class BranchTrigger(StrEnum):
     # OK to the Try of a step after the pivot. It has no further operation.
     DONE = "ok, after the pivot"
     REFUSED = "refused"
-    # After a restart: the last coordinator may have sent this Try without a record.
+    # The Try may run without a call of this coordinator: the last one may have sent it without a
+    # record, or the initiator runs it as its local commit.
     MAY_HAVE_BEEN_SENT = "try may have been sent"
     # Cancelled before its Try was sent.
     RELEASE = "nothing to cancel"

@@ -11,7 +11,7 @@ from trypact._protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX, RECEIPTS_MA
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core import runs
-from trypact_coordinator.core.answers import answered, reported
+from trypact_coordinator.core.answers import answered, local_commit_reported, reported
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.errors import (
@@ -36,6 +36,7 @@ from trypact_coordinator.core.events import (
     Event,
     Idle,
     Inspected,
+    LocalCommitReported,
     OperatorCommand,
     PauseCommand,
     Reconnected,
@@ -483,6 +484,7 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
 _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Answered: answered,
     Reported: reported,
+    LocalCommitReported: local_commit_reported,
     Registered: _registered,
     CallEnded: _call_ended,
     CommitRequested: _commit_requested,

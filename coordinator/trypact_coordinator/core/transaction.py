@@ -11,6 +11,7 @@ from functools import lru_cache
 
 import msgspec
 from trypact._protocol.connection_faults import Fault
+from trypact._protocol.ids import LOCAL_COMMIT
 
 
 class Kind(IntEnum):
@@ -248,6 +249,11 @@ class BranchSpec(
         """Whether it is a message or a notice."""
         return self.kind in _DELIVERIES
 
+    @property
+    def is_local_commit(self) -> bool:
+        """Whether it is a pivot whose Try the initiator runs and reports; see decision 0062."""
+        return self.pivot and self.id == LOCAL_COMMIT == self.action.partition(".")[2]
+
 
 def fence_of(participant: str, database: str) -> str:
     """Return the name of a fence: "shop", or "shop/acme" for one of several databases."""
@@ -322,6 +328,11 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     def pending(self) -> bool:
         """Whether the participant's last answer was PENDING."""
         return self.last_answer is AnswerKind.PENDING
+
+    @property
+    def awaits_initiator(self) -> bool:
+        """Whether it is a local commit that is due, and that the coordinator has not yet called."""
+        return self.state is BranchState.TRYING and not self.attempt and self.spec.is_local_commit
 
     @property
     def is_contradicted(self) -> bool:
@@ -528,6 +539,12 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
     def pivot_sent(self) -> bool:
         """Whether a pivot was sent, so that only its answer can decide."""
         return self.deadline_at == NEVER and not self.decided
+
+    @property
+    def local_commit(self) -> Branch | None:
+        """The pivot whose Try the initiator runs; None if the transaction has none."""
+        branch = self.branch(LOCAL_COMMIT)
+        return branch if branch and branch.spec.is_local_commit else None
 
     @property
     def settled(self) -> bool:

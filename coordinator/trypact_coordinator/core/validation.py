@@ -14,6 +14,7 @@ from itertools import accumulate
 import msgspec
 from trypact._protocol import limits
 from trypact._protocol.signatures import SECRET_PREFIX, key_of
+from trypact._protocol.text import is_database_name
 
 from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle
@@ -197,6 +198,8 @@ def _check_delivery(spec: BranchSpec) -> None:
 def _check_pivot_and_budget(spec: BranchSpec) -> None:
     if spec.pivot and spec.kind is not Kind.SAGA:
         raise InvalidArgument("pivot", "is only for saga steps")
+    if spec.is_local_commit:
+        local_commit_database(spec)
     budget = _budget_field(spec)
     if spec.pivot and budget:
         raise InvalidArgument(budget, "is not for a pivot, which is retried until it is answered")
@@ -206,6 +209,16 @@ def _check_pivot_and_budget(spec: BranchSpec) -> None:
         )
     check_range("attempts_max", spec.attempts_max, 0, limits.ATTEMPTS_MAX)
     check_range("retry_for_ms", spec.retry_for_ms, 0, limits.TIMEOUT_MS_MAX)
+
+
+def local_commit_database(spec: BranchSpec) -> str:
+    """Return the database that a local commit names in its payload. Raises InvalidArgument."""
+    with suppress(ValueError):
+        name = msgspec.json.decode(spec.payload, type=str)
+        if not name or is_database_name(name):
+            return name
+    allowed = 'the name of its database as a JSON string, or ""'
+    raise InvalidArgument("payload", "is invalid for a local commit", allowed)
 
 
 def _budget_field(spec: BranchSpec) -> str:

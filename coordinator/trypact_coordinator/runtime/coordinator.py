@@ -257,6 +257,7 @@ class Coordinator:
             self._admission,
             self.registry,
             self.registry_exchange,
+            None if self._settings.any_fence else self.fence_ids,
             self.tokens,
             self.clock,
             self.policy,

@@ -36,6 +36,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     "trypact.v1.TransactionService": {
         "Execute": (INITIATOR,),
         "ExecuteStream": (INITIATOR,),
+        "ReportLocalCommit": (INITIATOR,),
         "Begin": (INITIATOR,),
         "Try": (INITIATOR,),
         "EndCall": (INITIATOR,),

@@ -1,7 +1,7 @@
 """ExecuteStream: many requests about many transactions over one stream.
 
-A request that starts a one-shot transaction needs no task, only a callback. The requests of the
-interactive form are processed by the unary methods, each in a task.
+A request that starts a one-shot transaction needs no task, only a callback. The other requests
+are processed by the unary methods, each in a task.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ _REPLY_BYTES = 256
 _BRANCH_BYTES = 192
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
-# A unary method of the interactive form. None of them uses the context.
+# The unary method of any request but Execute. None of them uses the context.
 UnaryMethod = Callable[[Any, object], Awaitable[Message]]
 # An executed transaction, a serialized google.rpc.Status, or a reply without its id.
 Result = Transaction | bytes | initiator_pb2.ExecuteStreamResponse.Item
@@ -68,6 +68,8 @@ class _ExecuteRequest(StartRequest):
                 self._item.execute, default_timeout_ms, self.rights.name
             )
             self.condition = settled_or_conflicting(self.spec, self.branches, until, self.rights)
+            if self._item.execute.reject_if_cancelled:
+                self.reject_if_cancelled()
             self._item = None
 
     def reply(self, result: Transaction | Exception) -> None:
@@ -76,7 +78,7 @@ class _ExecuteRequest(StartRequest):
 
 
 class _UnaryRequest:
-    """A request of the interactive form without a reply."""
+    """Any other request without a reply."""
 
     __slots__ = ("id", "task")
 
@@ -109,6 +111,7 @@ class ExecuteStream:
         self._on_failed = on_failed
         self.default_timeout_ms = coordinator.policy.default_timeout_ms
         self._starter = coordinator.starter
+        self._initiators = coordinator.initiators
         self._unary_methods = unary_methods
         self._replies: SendBuffer[tuple[int, Result]] = SendBuffer()
         # Requests without a reply.
@@ -137,6 +140,8 @@ class ExecuteStream:
                     item = response.items.add(id=id_)
                     if isinstance(result, Transaction):
                         wire.write_outcome(item.execute.outcome, result)
+                        if not result.decided_at:
+                            item.execute.fence_id = self._initiators.local_commit_fence(result)
                     elif isinstance(result, bytes):
                         item.status = result
                     else:

@@ -55,8 +55,26 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         # The testing kit calls this method directly, without a context.
         is_http = context is not None and OVER_HTTP in dict(context.invocation_metadata() or ())
         execution = wire.execution_of(request, default_timeout_ms, rights.name, is_http=is_http)
-        tx = await self._coordinator.initiators.execute(*execution, rights)
-        return initiator_pb2.ExecuteResponse(outcome=wire.transaction_outcome(tx))
+        initiators = self._coordinator.initiators
+        tx = await initiators.execute(
+            *execution, rights, reject_if_cancelled=request.reject_if_cancelled
+        )
+        return initiator_pb2.ExecuteResponse(
+            outcome=wire.transaction_outcome(tx), fence_id=initiators.local_commit_fence(tx)
+        )
+
+    async def ReportLocalCommit(
+        self, request: initiator_pb2.ReportLocalCommitRequest, context: object
+    ) -> initiator_pb2.ReportLocalCommitResponse:
+        """Apply the answer to the Try of a local commit, and wait for the outcome."""
+        tx = await self._coordinator.initiators.report_local_commit(
+            wire.xid_of(request.xid),
+            wire.reported_answer(request.answer) if request.HasField("answer") else None,
+            request.fence_id,
+            wire.wait_until_of(request.wait_until),
+            _rights(),
+        )
+        return initiator_pb2.ReportLocalCommitResponse(outcome=wire.transaction_outcome(tx))
 
     async def ExecuteStream(
         self,
@@ -69,6 +87,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             "try_branch": self.Try,
             "commit": self.Commit,
             "rollback": self.Rollback,
+            "wait": self.Wait,
+            "get_decision": self.GetDecision,
+            "report_local_commit": self.ReportLocalCommit,
         }
         # Replies are sent from callbacks, in which another caller may be the current one.
         variables = copy_context()

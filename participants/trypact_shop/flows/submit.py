@@ -36,7 +36,7 @@ class Submit:
     def branches(self) -> list[Branch]:
         create = self.create
         order_id, buyer = create.order_id, create.buyer_user_id
-        branches = [tcc(order.CREATE, create, id="order")]
+        branches: list[Branch] = [tcc(order.CREATE, create, id="order")]
         branches += (
             tcc(coupon.USE, use, id=f"coupon-{use.coupon_id}") for use in self._coupon_uses()
         )

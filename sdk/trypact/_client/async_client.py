@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast, overload
 
+from trypact._branch import Branch, ResultT_co
 from trypact._client import local_commit
 from trypact._client import requests as _requests
-from trypact._client.branches import Branch
 from trypact._client.connection import Connections
+from trypact._client.execution import NO_STORE, Execution, Io
 from trypact._client.open_transaction import reject_open_transaction_async
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
@@ -26,8 +27,8 @@ from trypact._client.transaction import JoinedTransaction, Transaction
 from trypact._enums import Kind, Operation, WaitUntil
 from trypact._outcome import Outcome
 from trypact._protocol.channels import Connector
-from trypact.instrumentation import TransactionObserver, transaction_span
-from trypact.v1 import initiator_pb2
+from trypact._threads import in_own_thread
+from trypact.instrumentation import TransactionObserver
 
 ResultT = TypeVar("ResultT")
 
@@ -49,7 +50,7 @@ class Client(RedirectableClient):
         installation: the id of the only installation whose coordinators may process the requests.
             The default is that of the first coordinator that responds. Other coordinators reject
             them with OtherInstallation.
-        participant: your service's own `Participant`, for `execute(commit=...)`. It gets the action
+        participant: your service's own `Participant`, for `execute(store=...)`. It gets the action
             `local_commit`, so create the client before the participant is served.
 
     Any number of tasks can share a client, even in different event loops, because it connects once
@@ -103,27 +104,68 @@ class Client(RedirectableClient):
             await connections.close()
         self._connections = {}
 
+    @overload
     async def execute(
         self,
         name: str,
         branches: Sequence[Branch],
         *,
+        key: str | None = None,
         xid: str | None = None,
+        store: Callable[[Outcome, Any], Awaitable[ResultT_co]],
         timeout: float | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
-        commit: object = local_commit.NO_COMMIT,
+    ) -> Outcome[ResultT_co]: ...
+    @overload
+    async def execute(
+        self,
+        name: str,
+        branches: Sequence[Branch],
+        *,
+        key: str | None = None,
+        xid: str | None = None,
+        store: Callable[[Outcome, Any], ResultT_co] = NO_STORE,
+        timeout: float | None = None,
+        labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        wait_until: WaitUntil | str | None = None,
+        trace_parent: str = "",
+        independent: bool = False,
+    ) -> Outcome[ResultT_co]: ...
+    async def execute(
+        self,
+        name: str,
+        branches: Sequence[Branch],
+        *,
+        key: str | None = None,
+        xid: str | None = None,
+        store: Callable[[Outcome, Any], object] = NO_STORE,
+        timeout: float | None = None,
+        labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        wait_until: WaitUntil | str | None = None,
+        trace_parent: str = "",
+        independent: bool = False,
     ) -> Outcome:
         """Run a one-shot transaction and return its outcome.
 
         Args:
             name: the kind of transaction, for operators: "order.submit".
             branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-            xid: the transaction's id, for example a business key; generated if not given. Calls
-                with the same xid and content run one transaction and return its outcome.
+            key: identifies an operation that must succeed at most once: "order-17". A repeated call
+                returns the first outcome, but starts a new attempt if that was cancelled. The
+                attempts have the xids `key`, `key~2`, `key~3` and so on.
+            xid: instead of `key`, the transaction's id; generated without either. Calls with the
+                same xid and content run one transaction and return its outcome, even a Cancel.
+            store: a function of (tx, session) that writes your own rows, which are committed if and
+                only if the transaction is confirmed. The fence of the client's `participant` runs
+                it after all Tries, as it runs a handler; a blocking fence does so on a thread. `tx`
+                is an `Outcome` with the xid and the results of the Tries. The function's result
+                becomes `Outcome.value`. See the guide "Your own rows".
             timeout: seconds until an undecided transaction is cancelled; the coordinator's default
                 if not given.
             labels: keys and values by which operators can search for the transaction. They are not
@@ -138,56 +180,23 @@ class Client(RedirectableClient):
             trace_parent: the caller's W3C traceparent; by default, the observer provides it.
             independent: permits this transaction inside the block of another one, even a joined
                 block, or inside Django's `atomic()`. Their rollback will not undo this transaction.
-            commit: a session or connection of SQLAlchemy, which is committed if and only if the
-                transaction is confirmed. It is rolled back otherwise, and for a repeated request,
-                so a retry must write its rows again. With Django, a function that writes your rows.
-                See the guide "Your own rows".
 
         If a Confirm is decided, but is stuck or not settled within the request timeout, the outcome
         is returned with `confirmed` true and `settled` false. Raises TransactionCancelled with the
         refusing branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
-        RequestRefused for an invalid request.
+        RequestRefused for an invalid request. An exception of `store` or of its COMMIT is raised
+        once it has cancelled the transaction.
         """
-
-        async def checked_begin() -> initiator_pb2.Begin:
-            if not independent:
-                reject_nesting()
-                await reject_open_transaction_async(name)
-            return _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
-
-        if commit is not local_commit.NO_COMMIT:
-            return await self._execute_and_commit(commit, branches, checked_begin, wait_until, xid)
-        begin = await checked_begin()
-        steps = _requests.execute(
-            self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
-        )
-        with transaction_span(self._observer, begin):
-            return await self._run(steps)
-
-    async def _execute_and_commit(
-        self,
-        commit: object,
-        branches: Sequence[Branch],
-        checked_begin: Callable[[], Awaitable[initiator_pb2.Begin]],
-        wait_until: WaitUntil | str | None,
-        xid: str | None,
-    ) -> Outcome:
-        def execute(blocking: object, wait_for: Callable[[Awaitable[Any]], Any]) -> Outcome:
-            with local_commit.rolled_back_at_error(blocking):
-                begin = wait_for(checked_begin())
-                with transaction_span(self._observer, begin):
-                    return local_commit.execute(
-                        lambda steps: wait_for(self._run(steps)),
-                        self._rpc_client,
-                        self._local_commits,
-                        blocking,
-                        branches,
-                        begin,
-                        wait_until,
-                        xid_is_new=xid is None,
-                    )
-
-        return await local_commit.in_greenlet(commit, execute)
+        if not independent:
+            reject_nesting()
+            await reject_open_transaction_async(name)
+        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+        io = Io(self._rpc_client, self._run, self._run_in_fence, is_blocking=False)
+        execution = Execution(io, self._observer, begin, branches, wait_until, xid, key)
+        if store is NO_STORE:
+            return await execution.run()
+        with self._paused():
+            return await execution.run_and_store(self._local_commits, store)
 
     def transaction(
         self,
@@ -311,7 +320,7 @@ class Client(RedirectableClient):
 
         The attempts have the xids `key`, `key~2`, `key~3` and so on. The result is the first
         attempt that is not cancelled, so at most one attempt is confirmed, even with concurrent
-        callers.
+        callers. It is for blocks, because `execute(key=...)` chooses its attempt itself.
 
         Args:
             key: identifies the operation, for example the payment of an order: "pay-17".
@@ -374,6 +383,13 @@ class Client(RedirectableClient):
                     step = steps.send(await self._send(step))
         except StopIteration as done:
             return cast("ResultT", done.value)
+
+    async def _run_in_fence(self, work: Callable[[], ResultT], is_async: bool) -> ResultT:
+        if not is_async:
+            return await in_own_thread(work)
+        from sqlalchemy.util import greenlet_spawn
+
+        return await greenlet_spawn(work)
 
     async def _run_shielded(self, steps: RpcSteps[None]) -> None:
         """Run the steps to their end even if the calling task is cancelled."""

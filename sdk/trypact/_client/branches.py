@@ -10,10 +10,11 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from trypact._action import Action
+from trypact._branch import Branch, ResultT_co
 from trypact._enums import DeliverOn, Kind
 from trypact._enums import from_wire as enum_from_wire
 from trypact._protocol.ids import default_branch_id
@@ -29,38 +30,8 @@ from trypact.v1 import transaction_pb2
 RequestT = TypeVar("RequestT")
 
 
-@dataclass(frozen=True, slots=True)
-class Branch:
-    """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`."""
-
-    kind: Kind
-    # "participant.verb".
-    action: str
-    payload: bytes = b""
-    # Unique in its transaction. If empty, the transaction derives one from the action's verb.
-    id: str = ""
-    # Ids of branches that must be tried (for a delivery: settled) first.
-    after: tuple[str, ...] = ()
-    on: DeliverOn = DeliverOn.CONFIRM
-    delay_ms: int = 0
-    pivot: bool = False
-    attempts_max: int = 0
-    retry_for_ms: int = 0
-    # For a message without an action: it is delivered to all subscribers.
-    topic: str = ""
-    share_result: bool = False
-
-    @property
-    def is_delivery(self) -> bool:
-        """Whether the branch is a message or notice, delivered after the decision."""
-        return self.kind in _DELIVERIES
-
-
-_DELIVERIES = (Kind.MESSAGE, Kind.NOTICE)
-
-
 def tcc(
-    action: Action[RequestT, Any] | str,
+    action: Action[RequestT, ResultT_co] | str,
     payload: RequestT | None = None,
     *,
     id: str = "",  # noqa: A002
@@ -68,7 +39,7 @@ def tcc(
     attempts: int = 0,
     retry_for: float = 0.0,
     share_result: bool = False,
-) -> Branch:
+) -> Branch[ResultT_co]:
     """Return a tcc branch: Try reserves, Confirm uses the reservation, Cancel releases it.
 
     Args:
@@ -94,7 +65,7 @@ def tcc(
 
 
 def saga(
-    action: Action[RequestT, Any] | str,
+    action: Action[RequestT, ResultT_co] | str,
     payload: RequestT | None = None,
     *,
     id: str = "",  # noqa: A002
@@ -103,7 +74,7 @@ def saga(
     retry_for: float = 0.0,
     pivot: bool = False,
     share_result: bool = False,
-) -> Branch:
+) -> Branch[ResultT_co]:
     """Return a saga step: Try does the work, Cancel compensates it in reverse order of the steps.
 
     With `pivot=True`, the step cannot be compensated, so its result decides the transaction. All
@@ -217,6 +188,7 @@ def _branch(
         delay_ms=round(delay * 1000),
         pivot=pivot,
         share_result=share_result,
+        result_type=action.result if isinstance(action, Action) else Any,
         attempts_max=attempts,
         retry_for_ms=math.ceil(retry_for * 1000),
     )
@@ -251,7 +223,7 @@ def with_ids(
     The same branches in the same order always get the same ids. Raises InvalidRequest for an item
     that is not a Branch.
     """
-    listed = _as_tuple(branches)
+    listed = as_tuple(branches)
     used = {branch.id for branch in listed}
     if "" not in used:
         return listed
@@ -266,7 +238,8 @@ def with_ids(
     return named
 
 
-def _as_tuple(branches: Any) -> tuple[Branch, ...]:
+def as_tuple(branches: Any) -> tuple[Branch, ...]:
+    """Return the items of an argument `branches`. Raises InvalidRequest."""
     made = "what tcc(), saga(), message() and notice() return"
     if not isinstance(branches, list | tuple) and (
         isinstance(branches, str | bytes | Mapping) or not isinstance(branches, Iterable)

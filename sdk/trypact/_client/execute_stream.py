@@ -36,6 +36,9 @@ STREAMED: dict[type[Message], str] = {
     initiator_pb2.TransactionServiceTryRequest: "try_branch",
     initiator_pb2.CommitRequest: "commit",
     initiator_pb2.RollbackRequest: "rollback",
+    initiator_pb2.WaitRequest: "wait",
+    initiator_pb2.GetDecisionRequest: "get_decision",
+    initiator_pb2.ReportLocalCommitRequest: "report_local_commit",
 }
 PATH = "/trypact.v1.TransactionService/ExecuteStream"
 _TIMEOUT_CHECK_INTERVAL_S = 0.01
@@ -200,7 +203,8 @@ _BUFFER_FULL = RpcFailure(
 
 def is_streamed(send: SendRequest) -> bool:
     """Return whether the stream can carry a request."""
-    return type(send.request) in STREAMED and send.request.ByteSize() <= REQUEST_BYTES_MAX
+    has_field = type(send.request) in STREAMED
+    return has_field and send.rpc.may_stream and send.request.ByteSize() <= REQUEST_BYTES_MAX
 
 
 def needs_forwarding(reply: Reply) -> bool:

@@ -15,8 +15,9 @@ from google.protobuf.message import Message
 
 from trypact import errors
 from trypact._action import Action
+from trypact._branch import Branch
 from trypact._client import rpc as _rpc
-from trypact._client.branches import Branch, message, notice, parse_enum, tcc, to_wire
+from trypact._client.branches import message, notice, parse_enum, tcc, to_wire
 from trypact._client.outcome import branch_outcome_of, outcome_of
 from trypact._client.outgoing_call import OutgoingCall
 from trypact._client.propagation import (

@@ -56,7 +56,7 @@ def _check_thread(name: str) -> None:
                 f"{connection.alias!r}, whose rollback would undo your rows but not the decision. "
                 "Leave atomic() first, and exempt the view from ATOMIC_REQUESTS with "
                 "@transaction.non_atomic_requests. Then write your rows in "
-                "execute(..., commit=function), or in a branch. If no row depends on the decision, "
+                "execute(..., store=function), or in a branch. If no row depends on the decision, "
                 "pass independent=True. See docs/how-to/own-rows.md"
             )
 

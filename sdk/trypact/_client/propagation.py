@@ -18,7 +18,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, NoReturn
 
-from trypact._client.branches import Branch, with_ids
+from trypact._branch import Branch
+from trypact._client.branches import with_ids
 from trypact._protocol.call_secrets import derive_secret
 from trypact._protocol.ids import free_id
 from trypact._protocol.text import shorten

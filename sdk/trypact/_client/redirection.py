@@ -39,9 +39,6 @@ class Redirection:
         """Return a context in which virtual time stands still."""
         return nullcontext()
 
-    def on_reused_xid(self, xid: str) -> None:
-        """Record that a fence has a row which the test's coordinator has not caused."""
-
 
 _redirections: list[Redirection] = []
 

@@ -1,20 +1,20 @@
-"""One function for each RPC of a client, without I/O. Interactive ones are in `interactive`."""
+"""One function for each RPC of a client, without I/O. See also `execution` and `interactive`."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from trypact import errors
 from trypact._call import encode_value
 from trypact._client import rpc
-from trypact._client.branches import Branch, parse_enum, with_ids, write_branch
+from trypact._client.branches import parse_enum
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult, decision_of, outcome_of
 from trypact._client.rpc import RpcClient, RpcSteps
 from trypact._enums import Decision, Kind, Operation, WaitUntil
 from trypact._ids import new_xid
 from trypact._outcome import Outcome
 from trypact._protocol import health
-from trypact._protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
+from trypact._protocol.limits import OPERATION_KEY_BYTES_MAX, PAGE_SIZE_MAX, TIMEOUT_MS_MAX
 from trypact._protocol.text import shorten
 from trypact._validation import require_number, require_text
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
@@ -76,24 +76,6 @@ def cancellation_error(outcome: Outcome) -> errors.TransactionCancelled:
     return errors.TransactionCancelled(outcome)
 
 
-def execute(
-    rpc_client: RpcClient,
-    branches: Iterable[Branch],
-    begin: initiator_pb2.Begin,
-    wait_until: WaitUntil | str | None,
-    xid_is_new: bool,
-) -> RpcSteps[Outcome]:
-    """Run a one-shot transaction. `xid_is_new` if the xid was generated for this request."""
-    request = initiator_pb2.ExecuteRequest(
-        begin=begin, wait_until=parse_wait_until(wait_until), xid_is_new=xid_is_new
-    )
-    listed = with_ids(branches)
-    for branch in listed:
-        write_branch(branch, request.branches.add())
-    outcome = yield from rpc_client.call_for_outcome(rpc.EXECUTE, request, begin.xid)
-    return raise_if_cancelled(outcome)
-
-
 def get(rpc_client: RpcClient, xid: str) -> RpcSteps[Outcome]:
     """Return the current state of a transaction."""
     require_text("xid", xid)
@@ -144,26 +126,43 @@ def _decision_status(reply: initiator_pb2.GetDecisionResponse) -> DecisionStatus
     return DecisionStatus(decision_of(reply.decision), reply.settled, reply.closed)
 
 
-def attempt(rpc_client: RpcClient, key: str) -> RpcSteps[Attempt]:
+def check_key(key: str) -> None:
+    """Raise InvalidRequest unless a value can name the attempts of an operation."""
+    require_text("key", key)
+    if re.search(r"~\d+$", key):
+        problem = f"{key!r} is the xid of an attempt; allowed: a key that does not end in ~NUMBER"
+    elif not re.fullmatch(f"[!-~]{{1,{OPERATION_KEY_BYTES_MAX}}}", key):
+        problem = (
+            f"is {key!r:.200}; allowed: 1 to {OPERATION_KEY_BYTES_MAX} visible ASCII characters "
+            "(no spaces, no line breaks)"
+        )
+    else:
+        return
+    raise errors.InvalidRequest(f"key: {problem}", (errors.FieldViolation("key", problem),))
+
+
+def attempt(
+    rpc_client: RpcClient, key: str, cancelled: int = 0, request_timeout: float | None = None
+) -> RpcSteps[Attempt]:
     """Return the first attempt of an operation that is not cancelled.
 
     An attempt begins only after the previous one was cancelled, so the cancelled attempts have no
     gaps. A long outage can leave many of them, and an exponential search needs few requests.
+    `cancelled` is the number of an attempt that is known to be cancelled.
     """
-    require_text("key", key)
-    if re.search(r"~\d+$", key):
-        raise errors.InvalidRequest(
-            f"key: {key!r} is the xid of an attempt; allowed: a key that does not end in ~NUMBER"
-        )
+    check_key(key)
+    deadline = rpc_client.clock() + (request_timeout or rpc_client.request_timeout)
 
     def xid_of(number: int) -> str:
         return key if number == 1 else f"{key}~{number}"
 
-    # The highest number that is cancelled, and the lowest one that is not; 0 before one is found.
-    cancelled, current, is_begun = 0, 0, False
+    # The lowest number that is not cancelled; 0 before one is found.
+    current, is_begun = 0, False
     while current != cancelled + 1:
         number = (cancelled + current) // 2 if current else max(1, 2 * cancelled)
-        status = yield from decision(rpc_client, xid_of(number), cancel_if_unknown=False)
+        request = initiator_pb2.GetDecisionRequest(xid=xid_of(number))
+        timeout_s = rpc_client.time_until(deadline)
+        status = _decision_status((yield from rpc_client.call(rpc.GET_ATTEMPT, request, timeout_s)))
         if status.decision is Decision.CANCEL:
             cancelled = number
         else:

@@ -80,6 +80,8 @@ class Rpc(Generic[ResponseT]):
     response: type[ResponseT]
     # Whether to wait for a connection up to the request timeout, because the transaction exists.
     waits_for_connection: bool = False
+    # False if the token of a participant may call it, because only initiators may open the stream.
+    may_stream: bool = True
 
 
 def _transaction_rpc(
@@ -89,6 +91,9 @@ def _transaction_rpc(
 
 
 EXECUTE = _transaction_rpc("Execute", initiator_pb2.ExecuteResponse)
+REPORT_LOCAL_COMMIT = _transaction_rpc(
+    "ReportLocalCommit", initiator_pb2.ReportLocalCommitResponse, waits_for_connection=True
+)
 BEGIN = _transaction_rpc("Begin", initiator_pb2.BeginResponse)
 TRY = _transaction_rpc("Try", initiator_pb2.TransactionServiceTryResponse)
 END_CALL = _transaction_rpc("EndCall", initiator_pb2.EndCallResponse)
@@ -97,7 +102,8 @@ ROLLBACK = _transaction_rpc("Rollback", initiator_pb2.RollbackResponse)
 CANCEL_DELIVERY = _transaction_rpc("CancelDelivery", initiator_pb2.CancelDeliveryResponse)
 GET = _transaction_rpc("Get", initiator_pb2.GetResponse)
 WAIT = _transaction_rpc("Wait", initiator_pb2.WaitResponse, waits_for_connection=True)
-GET_DECISION = _transaction_rpc("GetDecision", initiator_pb2.GetDecisionResponse)
+GET_ATTEMPT = _transaction_rpc("GetDecision", initiator_pb2.GetDecisionResponse)
+GET_DECISION = replace(GET_ATTEMPT, may_stream=False)
 GET_DECISIONS = _transaction_rpc("GetDecisions", initiator_pb2.GetDecisionsResponse)
 REPORT_BRANCH = _transaction_rpc("ReportBranch", initiator_pb2.ReportBranchResponse)
 LIST_PARTICIPANTS = Rpc(
@@ -196,6 +202,13 @@ class RpcClient:
         """Send new requests to another coordinator, because this one is shutting down."""
         self.routes.leave(route, self.clock(), reconnect=True)
 
+    def time_until(self, deadline: float) -> float:
+        """Return the timeout for one of several requests with a common deadline.
+
+        Even a request after that deadline gets some time, because it may bring the outcome.
+        """
+        return max(deadline - self.clock(), min(FINAL_STATUS_TIMEOUT_S, self.request_timeout))
+
     def call(
         self, rpc: Rpc[ResponseT], request: Message, request_timeout: float | None = None
     ) -> RpcSteps[ResponseT]:
@@ -267,11 +280,18 @@ class RpcClient:
         xid: str,
         request_timeout: float | None = None,
     ) -> RpcSteps[Outcome]:
-        """Send a request that may decide a transaction, and return its outcome.
+        """Do the same as `call_for_response`, and return only the outcome."""
+        outcome, _ = yield from self.call_for_response(rpc, request, xid, request_timeout)
+        return outcome
+
+    def call_for_response(
+        self, rpc: Rpc[Any], request: Message, xid: str, request_timeout: float | None
+    ) -> RpcSteps[tuple[Outcome, Any]]:
+        """Send a request that may decide a transaction; return its outcome and the response.
 
         After a timeout, or if a branch is stuck, a decided transaction is returned although it is
-        not settled. Raises OutcomeUnknown unless the coordinator has certainly rejected the
-        request, or a new xid was never sent.
+        not settled. The response is None after a timeout. Raises OutcomeUnknown unless the
+        coordinator has certainly rejected the request, or a new xid was never sent.
         """
         started_at = self.clock()
         reply = yield from self._send(rpc, request, request_timeout)
@@ -280,9 +300,9 @@ class RpcClient:
                 answer = outcome_of(reply.outcome)
             except errors.CoordinatorFault as unreadable:
                 raise errors.OutcomeUnknown(xid, _describe(unreadable)) from unreadable
-            if not answer.settled and _waits_for_settlement(request, answer):
+            if not answer.settled and waits_for_settlement(request, answer):
                 logger.warning("%s", describe_progress(answer, self._elapsed(started_at)))
-            return answer
+            return answer, reply
         is_new = isinstance(request, initiator_pb2.ExecuteRequest) and request.xid_is_new
         elapsed = self._elapsed(started_at)
         error = yield from self._transaction_error(
@@ -293,7 +313,7 @@ class RpcClient:
             raise error
         if not outcome.settled:
             logger.warning("%s", describe_progress(outcome, elapsed))
-        return outcome
+        return outcome, None
 
     def call_for_branch(
         self,
@@ -441,23 +461,25 @@ def retry_wait(
         return None  # UNAVAILABLE, but from the coordinator's validation
     if failure.status == "UNAVAILABLE":
         rounds, tried = divmod(failures, addresses)
-        backoff = 0.0 if tried else _backoff(rounds, random, OUTAGE_BACKOFF_CAP_S)
-        return max(backoff, min(failure.retry_after or 0.0, RETRY_AFTER_CAP_S))
+        wait = 0.0 if tried else backoff(rounds, random, OUTAGE_BACKOFF_CAP_S)
+        return max(wait, min(failure.retry_after or 0.0, RETRY_AFTER_CAP_S))
     if failure.status == "RESOURCE_EXHAUSTED" and failure.retry_after is not None:
-        return min(failure.retry_after, RETRY_AFTER_CAP_S) + _backoff(
+        return min(failure.retry_after, RETRY_AFTER_CAP_S) + backoff(
             failures, random, BACKOFF_CAP_S
         )
     return None
 
 
-def _waits_for_settlement(request: Message, outcome: Outcome) -> bool:
+def waits_for_settlement(request: Message, outcome: Outcome) -> bool:
+    """Return whether a request with `wait_until` needs the settlement of this outcome."""
     until = getattr(request, "wait_until", None)
     if until == initiator_pb2.WAIT_UNTIL_UNSPECIFIED:
         return outcome.confirmed
     return until == initiator_pb2.WAIT_UNTIL_SETTLED
 
 
-def _backoff(attempt: int, random: float, cap_s: float) -> float:
+def backoff(attempt: int, random: float, cap_s: float) -> float:
+    """Return the seconds to wait after a failed attempt; `random` is between 0 and 1."""
     return min(cap_s, BACKOFF_BASE_S * 2.0 ** min(attempt - 1, 16)) * random
 
 

@@ -3,14 +3,15 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 import grpc
 
+from trypact._branch import Branch, ResultT_co
 from trypact._client import local_commit, requests
-from trypact._client.branches import Branch
+from trypact._client.execution import NO_STORE, Execution, Io, result_of
 from trypact._client.open_transaction import reject_open_transaction
 from trypact._client.outcome import Attempt, DecisionStatus, ReportResult
 from trypact._client.propagation import Metadata, reject_nesting, require_incoming
@@ -34,7 +35,7 @@ from trypact._outcome import Outcome
 from trypact._private_names import private_attribute
 from trypact._protocol.channels import Channel, Connector
 from trypact.errors import InvalidRequest
-from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.instrumentation import TransactionObserver
 
 ResultT = TypeVar("ResultT")
 
@@ -98,39 +99,28 @@ class SyncClient(RedirectableClient):
         name: str,
         branches: Sequence[Branch],
         *,
+        key: str | None = None,
         xid: str | None = None,
+        store: Callable[[Outcome, Any], ResultT_co] = NO_STORE,
         timeout: float | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
         wait_until: WaitUntil | str | None = None,
         trace_parent: str = "",
         independent: bool = False,
-        commit: object = local_commit.NO_COMMIT,
-    ) -> Outcome:
+    ) -> Outcome[ResultT_co]:
         """Run a one-shot transaction; see `Client.execute`."""
-        with local_commit.rolled_back_at_error(commit):
-            if not independent:
-                reject_nesting()
-                reject_open_transaction(name)
-            begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
-            _require_no_loop()
-            rpc_client = self._rpc_client
-            is_new = xid is None
-            with transaction_span(self._observer, begin):
-                if commit is local_commit.NO_COMMIT:
-                    return self._run(
-                        requests.execute(rpc_client, branches, begin, wait_until, is_new)
-                    )
-                return local_commit.execute(
-                    self._run,
-                    rpc_client,
-                    self._local_commits,
-                    commit,
-                    branches,
-                    begin,
-                    wait_until,
-                    xid_is_new=is_new,
-                )
+        if not independent:
+            reject_nesting()
+            reject_open_transaction(name)
+        begin = requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+        _require_no_loop()
+        io = Io.blocking(self._rpc_client, self._run)
+        execution = Execution(io, self._observer, begin, branches, wait_until, xid, key)
+        if store is NO_STORE:
+            return result_of(execution.run())
+        with self._paused():
+            return result_of(execution.run_and_store(self._local_commits, store))
 
     def transaction(
         self,

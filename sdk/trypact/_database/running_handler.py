@@ -49,6 +49,21 @@ class RunningSessions(Protocol):
 # The list holds the transaction, and is emptied to release such tasks.
 _running: ContextVar[list[RunningTransaction]] = ContextVar("trypact_handler_transaction")
 others_allowed = ContextVar("trypact_others_allowed", default=False)
+is_users_thread = ContextVar("trypact_is_users_thread", default=False)
+
+
+@contextmanager
+def in_users_thread() -> Iterator[None]:
+    """Mark a block in which a fence runs for a request of the application, and not for a call.
+
+    Django's connections then stay open, because the caller may have cursors on them, and Flask's
+    application context stays that of the caller.
+    """
+    token = is_users_thread.set(True)
+    try:
+        yield
+    finally:
+        is_users_thread.reset(token)
 
 
 @contextmanager

@@ -1,119 +1,301 @@
-"""The pivot that stands for an initiator's local commit; see `_client/local_commit.py`."""
+"""Runs the function of `execute(store=...)` as the Try of a pivot; see `_client/execution.py`.
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, NoReturn, cast
+The Try has two handlers. The initiator runs its function, and a call of the coordinator runs a
+handler that refuses. Both claim the same fence row, so the first to commit answers for both.
+"""
 
-from trypact._call import IncomingCall
-from trypact._client.branches import Branch, saga
-from trypact._client.local_commit import ClaimedTransaction
-from trypact._database.running_handler import running_transaction
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import Any, NoReturn, cast
+
+from trypact._branch import Branch
+from trypact._call import IncomingCall, Ok, PendingType, Refused, decode_result, encode_checked
+from trypact._client.branches import saga
+from trypact._client.local_commit import Grant, LocalResult
+from trypact._database.errors import is_interruption, is_lock_timeout
+from trypact._database.running_handler import in_users_thread, running_transaction
 from trypact._enums import Kind, Operation
-from trypact._participant.calls.databases import Databases
-from trypact._participant.handlers.actions import LOCAL_COMMIT, Actions
-from trypact._participant.handlers.bound import BoundHandler
-from trypact.errors import InvalidRequest, Refuse
-from trypact.payload import decode
+from trypact._participant.calls.databases import OtherFence
+from trypact._participant.calls.runner import Runner
+from trypact._participant.handlers.bound import BoundHandler, run_handler
+from trypact._participant.handlers.sessions import blocking_handler
+from trypact._participant.handlers.signatures import handler_name, is_async_def, return_type
+from trypact._protocol.ids import LOCAL_COMMIT, UNKNOWN_FENCE
+from trypact.errors import (
+    FenceUnavailable,
+    HandlerAnswer,
+    InvalidRequest,
+    ParticipantError,
+    PayloadError,
+    Refuse,
+    TryTooLate,
+)
+from trypact.fence._fence import Fence
+from trypact.fence._rules import Claim, HandlerResult
+from trypact.fence._store import ClaimHandler, Work
+from trypact.payload import decode, encode
+from trypact.payload._encoding import require_decodable
 from trypact.v1 import initiator_pb2
 
-if TYPE_CHECKING:
-    from trypact.fence._sql.local_commit import CommittingFence
-
-# The fence whose whole database the current initiator has locked, as it does on SQLite. The testing
-# kit runs one call at a time, and must not make the initiator wait for a call of this fence.
-locked_fence: ContextVar[object] = ContextVar("locked_fence", default=None)
+# The function starts only within this time of the request that found its transaction undecided.
+# Cleanup keeps a row for five minutes or longer, so a frozen process cannot outlast its refusal.
+GRANT_LIFETIME_US = 60 * 1_000_000
+# The shortest wait for a lock, which applies even if the request has no time left.
+_LOCK_WAIT_S_MIN = 2.0
+_SUBJECT = "the function of `store`"
 
 
 def can_commit(fence: object) -> bool:
-    """Return whether a fence supports `execute(commit=...)`."""
-    return hasattr(type(fence), "claim_for_initiator")
+    """Return whether a fence supports `execute(store=...)`."""
+    return getattr(type(fence), "runs_local_commits", False)
+
+
+def _not_committed(why: str) -> Refuse:
+    return Refuse("NOT_COMMITTED", why, failed=True)
 
 
 def _refuse(call: object, connection: object) -> NoReturn:
-    """Answer a Try that has found no row. The stored refusal excludes any later commit."""
-    raise Refuse(
-        "NOT_COMMITTED", "the initiator has not committed its local transaction", failed=True
-    )
+    """Answer a call that has found no row. The stored refusal excludes any later commit."""
+    raise _not_committed("the initiator has not stored its rows in time")
 
 
 _TRY = BoundHandler(str, _refuse, no_cancel=True)
 
 
 class LocalCommitAction:
-    """Declares the action of a participant, and implements `LocalCommits`.
+    """Declares the action of a participant, and implements `LocalCommits`."""
 
-    The payload is the name of the database, so that the Try cannot choose another one.
-    """
-
-    def __init__(self, actions: Actions, databases: Databases) -> None:
-        if not can_commit(databases.first):
+    def __init__(self, runner: Runner) -> None:
+        fence = runner.databases.first
+        if not can_commit(fence):
             raise InvalidRequest(
-                f"participant: {actions.participant} has a {type(databases.first).__name__}; "
+                f"participant: {runner.actions.participant} has a {type(fence).__name__}; "
                 "allowed: a SqlAlchemyFence, an AsyncSqlAlchemyFence or a DjangoFence"
             )
-        self._databases = databases
-        self._prefix = f"{actions.participant}."
-        self._action = actions.local_commit
-        actions.handlers[LOCAL_COMMIT, Kind.SAGA] = {
+        self._runner = runner
+        runner.actions.handlers[LOCAL_COMMIT, Kind.SAGA] = {
             Operation.TRY: _TRY,
             Operation.CANCEL: BoundHandler(bytes, lambda call, connection: None),
         }
 
-    def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
-        """Return the pivot that follows all Tries. Raises InvalidRequest."""
+    def prepare(self, function: object, *, in_callers_thread: bool) -> "StoreFunction":
+        """Check the argument `store`. Raises InvalidRequest."""
         if running_transaction():
             raise InvalidRequest(
-                "commit: is given in a handler, whose fence commits its writes; start the "
+                "store: is given in a handler, whose fence commits its writes; start the "
                 "transaction through the outbox instead"
             )
+        if in_callers_thread and self._runner.is_async:
+            raise InvalidRequest(
+                "store: a SyncClient cannot use an async fence; allowed: the async client in an "
+                "`async def`, or a SqlAlchemyFence"
+            )
+        checked = _checked_function(function, self._runner.databases.first)
+        return StoreFunction(self._runner, checked, in_callers_thread=in_callers_thread)
+
+
+def _checked_function(function: object, fence: Fence) -> Callable[..., object]:
+    allowed = "allowed: a function of (tx, session) that writes your rows"
+    if not callable(function):
+        raise InvalidRequest(f"store: is a {type(function).__name__}; {allowed}")
+    try:
+        inspect.signature(function).bind(None, None)
+    except (TypeError, ValueError):
+        name = handler_name(function)
+        raise InvalidRequest(f"store: {name} takes other arguments; {allowed}") from None
+    if is_async_def(function) and not fence.is_async:
+        raise InvalidRequest(
+            f"store: {handler_name(function)} is async, but its {type(fence).__name__} is not; "
+            "allowed: a plain function, or an AsyncSqlAlchemyFence"
+        )
+    return function
+
+
+def _value_type(function: Callable[..., object]) -> object:
+    """Return the type to which the stored result of a function is decoded."""
+    try:
+        value_type = return_type(function)
+        require_decodable(value_type)
+    except (NameError, TypeError) as error:
+        raise InvalidRequest(
+            f"store: the result of {handler_name(function)} is stored as JSON, and cannot be read "
+            f"with its return annotation: {error}"
+        ) from None
+    return value_type
+
+
+class StoreFunction:
+    """The function of one `execute`; implements `LocalCommit`. Raises InvalidRequest."""
+
+    def __init__(
+        self, runner: Runner, function: Callable[..., object], *, in_callers_thread: bool
+    ) -> None:
+        self.is_async = runner.is_async
+        self.value_type: Any = _value_type(function)
+        try:
+            self._function = blocking_handler("store", function, 1, is_async=self.is_async)
+        except TypeError as error:
+            raise InvalidRequest(str(error)) from None
+        self._runner = runner
+        self._context = in_users_thread if in_callers_thread else nullcontext
+        self._begin = initiator_pb2.Begin()
+        self._database = ""
+
+    # ------------------------------------------------------------ before the Tries
+
+    def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
+        """Return the pivot. Its payload names the database, so that no call can choose another."""
         for branch in branches:
-            if problem := self._problem(branch):
-                raise InvalidRequest(f"commit: the branch {branch.id!r} {problem}")
+            _check_branch(branch)
+        self._begin = begin
+        self._database = self._choose_database()
+        _require_no_atomic(self._runner.databases.fence(self._database))
         tried = [branch for branch in branches if not branch.is_delivery]
         # Only the last steps are named, because the number of their shared results is limited.
         earlier = {each for branch in tried for each in branch.after}
         last = [branch.id for branch in tried if branch.id not in earlier]
-        return saga(self._action, self._database(begin), id=LOCAL_COMMIT, after=last, pivot=True)
+        action = self._runner.actions.local_commit
+        return saga(action, self._database, id=LOCAL_COMMIT, after=last, pivot=True)
 
-    @contextmanager
-    def claim(
-        self, commit: object, xid: str, pivot: Branch, timeout_s: float
-    ) -> Iterator[ClaimedTransaction]:
-        """Lock the pivot's row in the initiator's local transaction."""
-        fence = cast("CommittingFence", self._databases.fence(decode(pivot.payload, str)))
-        call = self._try(xid)._replace(timeout_ms=round(timeout_s * 1_000))
-        with fence.claim_for_initiator(commit, call) as claimed:
-            token = locked_fence.set(fence if self._databases.first.dialect == "sqlite" else None)
-            try:
-                yield claimed
-            finally:
-                locked_fence.reset(token)
-
-    def _problem(self, branch: Branch) -> str:
-        if branch.pivot:
-            return "is a pivot, but the local commit is the only pivot of its transaction"
-        if branch.id == LOCAL_COMMIT:
-            return "has the id of the local commit; give it another id"
-        has_one_lock = self._databases.first.dialect == "sqlite" and not self._databases.are_named
-        if has_one_lock and not branch.is_delivery and branch.action.startswith(self._prefix):
-            return (
-                "would wait for SQLite's write lock, which the local transaction holds; write its "
-                "rows in that transaction instead"
-            )
-        return ""
-
-    def _database(self, begin: initiator_pb2.Begin) -> str:
-        if not self._databases.are_named:
+    def _choose_database(self) -> str:
+        databases = self._runner.databases
+        if not databases.are_named:
             return ""
-        call = self._try(begin.xid)._replace(metadata=dict(begin.metadata))
+        call = self._call(self._begin.xid)
         try:
-            return self._databases.choose(BoundHandler(None, None).argument(call)).name
+            return databases.choose(BoundHandler(None, None).argument(call)).name
         except (Refuse, TypeError, AttributeError) as error:
             raise InvalidRequest(
-                "commit: the participant's function `database` has chosen no database for "
-                f"{self._action}, whose call has the xid and the metadata, but no request: {error}"
+                "store: the participant's function `database` has chosen no database for "
+                f"{call.action}, whose call has the xid and the metadata, but no request: {error}"
             ) from error
 
-    def _try(self, xid: str) -> IncomingCall:
-        return IncomingCall(xid, LOCAL_COMMIT, self._action, Kind.SAGA, Operation.TRY)
+    def _call(self, xid: str) -> IncomingCall:
+        return IncomingCall(
+            xid,
+            LOCAL_COMMIT,
+            self._runner.actions.local_commit,
+            Kind.SAGA,
+            Operation.TRY,
+            no_cancel=True,
+            trace_parent=self._begin.trace_parent,
+            metadata=dict(self._begin.metadata),
+            database=self._database,
+        )
+
+    def now_us(self) -> int:
+        """Return the fence's time."""
+        return self._runner.databases.fence(self._database).now()
+
+    # ------------------------------------------------------------ the Try
+
+    def run(self, grant: Grant, timeout_s: float) -> LocalResult:
+        """Run the function, unless the fence already has an answer."""
+        has_started = False
+
+        def invoke(jobs: object, handle: object) -> list[object]:
+            return [decode_result(self._encode(self._function(grant.tx, handle)))]
+
+        def handler(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
+            nonlocal has_started
+            has_started = True
+            return run_handler([(_TRY, claims[0])], handle, self._runner.running, invoke)
+
+        try:
+            return self._try(grant, timeout_s, handler)
+        except TryTooLate as error:
+            return LocalResult(error=error, is_transient=True)
+        except FenceUnavailable as error:
+            cause = error.__cause__
+            if not (has_started and isinstance(cause, Exception)):
+                return LocalResult(error=error, is_transient=True)
+            return LocalResult(error=cause, is_callers_error=True, is_transient=_may_pass(cause))
+        except Exception as error:
+            return LocalResult(error=error, is_callers_error=True)
+
+    def give_up(self, grant: Grant, failed: LocalResult) -> LocalResult:
+        """Store a refusal. If only the reply to a COMMIT was lost, this finds its result."""
+        # Other initiators receive this text, so it lacks the exception's message.
+        refusal = _not_committed(f"{_SUBJECT} has failed with {type(failed.error).__name__}")
+        try:
+            stored = self._try(grant, 0, lambda claims, handle: [refusal])
+        except Exception:
+            # After a report without an answer, the coordinator's call stores the refusal.
+            return failed
+        return failed._replace(answer=stored.answer, fence_id=stored.fence_id)
+
+    def _try(self, grant: Grant, timeout_s: float, handler: ClaimHandler[Any]) -> LocalResult:
+        """Return the fence's answer. Raises TryTooLate, and the errors of `Fence.run`."""
+        call = self._call(grant.tx.xid)._replace(
+            payload=encode(self._database),
+            not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
+            timeout_ms=round(max(timeout_s, _LOCK_WAIT_S_MIN) * 1_000),
+        )
+        work = Work(handler, on_lock_wait=self._report_lock_wait)
+        with self._context():
+            fence_id = self._identify(grant.fence_id)
+            (answer,) = self._runner.databases.fence(self._database).run([call], work)
+        if isinstance(answer, Exception):
+            raise answer
+        return LocalResult(cast("Ok | Refused", answer), fence_id)
+
+    def _identify(self, expected: str) -> str:
+        """Return the fence's id. Raises ParticipantError if the coordinator expects another."""
+        try:
+            self._runner.databases.identified(self._database, expected)
+        except OtherFence as other:
+            if expected == UNKNOWN_FENCE:
+                return other.fence_id
+            raise ParticipantError(
+                f"{_SUBJECT} was not run, because this process has the fence {other.fence_id}, but "
+                f"{self._runner.actions.participant} has the fence {expected}; connect it to the "
+                "right database, or see `trypact participant accept-fence`"
+            ) from None
+        return expected
+
+    def _report_lock_wait(self, call: IncomingCall) -> None:
+        advice = "if the request's own session holds it, close that session before `execute`"
+        self._runner.running.report_lock_wait(call, advice)
+
+    def _encode(self, result: object) -> bytes:
+        """Return the stored form of the function's result, which is never empty."""
+        if isinstance(result, HandlerAnswer):
+            # Only an exception rolls back the function's writes.
+            raise result
+        if isinstance(result, PendingType):
+            raise ParticipantError(f"{_SUBJECT} returned PENDING; allowed: a result, or Refuse")
+        try:
+            encoded = encode_checked(result, _SUBJECT, is_try=True, is_saga=True, needs_json=True)
+            # Before the commit, because the caller of a paid order must not get this error.
+            decode(encoded, self.value_type)
+        except PayloadError as error:
+            raise ParticipantError(
+                f"the result of {_SUBJECT} cannot be stored: {error}; allowed: a value such as the "
+                "order's id or a dataclass, which fits the function's return annotation"
+            ) from error
+        return encoded or b"null"
+
+
+def _check_branch(branch: Branch) -> None:
+    subject = f"store: the branch {branch.id!r}"
+    if branch.pivot:
+        raise InvalidRequest(f"{subject} is a pivot, but the local commit is the only pivot")
+    if branch.id == LOCAL_COMMIT:
+        raise InvalidRequest(f"{subject} has the id of the local commit; give it another id")
+
+
+def _require_no_atomic(fence: Fence) -> None:
+    database = getattr(fence, "database", None)
+    is_in_atomic_block = getattr(database, "is_in_atomic_block", None)
+    if is_in_atomic_block and is_in_atomic_block():
+        raise InvalidRequest(
+            "store: an open atomic() would delay the commit; leave it first, exempt the view "
+            "from ATOMIC_REQUESTS with @transaction.non_atomic_requests, and test it with "
+            "TransactionTestCase or transactional_db"
+        )
+
+
+def _may_pass(error: Exception) -> bool:
+    """Whether an error is a conflict or a lost connection, and no limit that the caller has set."""
+    return is_interruption(error, "", may_lock=False) and not is_lock_timeout(error)

@@ -47,7 +47,7 @@ from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import Choose, Databases
 from trypact._participant.calls.runner import Runner
 from trypact._participant.completion import AsyncPendingCompleter, PendingCompleter
-from trypact._participant.handlers.actions import LOCAL_COMMIT, Actions
+from trypact._participant.handlers.actions import Actions
 from trypact._participant.handlers.bound import BoundHandler, Handler
 from trypact._participant.handlers.classes import (
     FunctionDecorator,
@@ -68,6 +68,7 @@ from trypact._participant.handlers.signatures import (
     require_handler,
     require_sql,
 )
+from trypact._protocol.ids import LOCAL_COMMIT
 from trypact._protocol.limits import CALL_TIMEOUT_MS_MAX, CALL_TIMEOUT_MS_MIN, TOPIC_BYTES_MAX
 from trypact.fence._fence import Fence
 from trypact.fence._store import HandleT
@@ -330,7 +331,7 @@ class Participant(Generic[HandleT]):
         if not _NAME.fullmatch(verb):
             raise ValueError(f"{verb!r} is not an action's verb; allowed: {_WORD}")
         if verb == LOCAL_COMMIT:
-            raise ValueError(f"{verb!r} is reserved for execute(commit=...); allowed: another verb")
+            raise ValueError(f"{verb!r} is reserved for execute(store=...); allowed: another verb")
         name = f"{self.name}.{verb}"
         if call_timeout is not None:
             self._set_call_timeout(verb, call_timeout)
@@ -359,7 +360,7 @@ class Participant(Generic[HandleT]):
         return decorate
 
     def local_commits(self) -> "LocalCommits":
-        """Add the action `local_commit`, which `execute(commit=...)` needs.
+        """Add the action `local_commit`, which `execute(store=...)` needs.
 
         `Client(participant=...)` calls it. Call it yourself only in a process that serves the
         participant without creating such a client. Raises InvalidRequest unless the fence is one of
@@ -367,7 +368,7 @@ class Participant(Generic[HandleT]):
         """
         from trypact._participant.local_commit import LocalCommitAction
 
-        return LocalCommitAction(self._declared, self.runner.databases)
+        return LocalCommitAction(self.runner)
 
     def _set_call_timeout(self, verb: str, seconds: float) -> None:
         least = CALL_TIMEOUT_MS_MIN / 1000

@@ -1,4 +1,4 @@
-"""Fresh ids, and the default ids of branches."""
+"""Fresh ids, reserved ids, and the default ids of branches."""
 
 import os
 import time
@@ -8,6 +8,11 @@ from trypact._protocol.limits import BRANCH_ID_BYTES_MAX
 
 # The xid and the branch id that the Inspect of `trypact participant ping` looks up.
 PING_BRANCH = ("ping", "ping")
+# The branch id and the verb of the pivot that `execute(store=...)` adds.
+LOCAL_COMMIT = "local_commit"
+# Stands for the id of a fence that the coordinator has not read yet. No fence has this id, so each
+# answers with its own.
+UNKNOWN_FENCE = "?"
 
 
 def uuid7() -> str:

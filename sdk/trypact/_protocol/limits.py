@@ -4,6 +4,8 @@ Sizes are in bytes of UTF-8.
 """
 
 XID_BYTES_MAX = 128
+# The key of Python's `execute` and `attempt`, which leaves room for the number of an attempt.
+OPERATION_KEY_BYTES_MAX = XID_BYTES_MAX - 8
 BRANCH_ID_BYTES_MAX = 64
 NAME_BYTES_MAX = 128
 ACTION_HALF_BYTES_MAX = 64

@@ -3,14 +3,13 @@
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from trypact._client.async_client import Client
-from trypact._client.branches import Branch
-from trypact._client.local_commit import ClaimedTransaction, LocalCommits
+from trypact._client.local_commit import LocalCommit, LocalCommits
 from trypact._client.rpc import REQUEST_TIMEOUT_S
 from trypact._client.sync_client import SyncClient
 from trypact._participant.grpc.addresses import Addresses
@@ -18,7 +17,6 @@ from trypact._participant.local_commit import can_commit
 from trypact._participant.participant import Participant
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver
-from trypact.v1 import initiator_pb2
 
 if TYPE_CHECKING:
     from trypact._participant.grpc.server import ParticipantServer
@@ -133,7 +131,7 @@ class _ReusableClient(Client):
 
 
 class _OwnParticipant:
-    """Delegates `execute(commit=...)` to the only participant whose fence supports it.
+    """Delegates `execute(store=...)` to the only participant whose fence supports it.
 
     It chooses that participant at the first call, because the clients may exist before the
     participants, and an application without such calls may have any number of these fences.
@@ -145,25 +143,20 @@ class _OwnParticipant:
     def local_commits(self) -> LocalCommits:
         return self
 
-    def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
-        return self._commits.pivot(begin, branches)
-
-    def claim(
-        self, commit: object, xid: str, pivot: Branch, timeout_s: float
-    ) -> AbstractContextManager[ClaimedTransaction]:
-        return self._commits.claim(commit, xid, pivot, timeout_s)
+    def prepare(self, function: object, *, in_callers_thread: bool) -> LocalCommit:
+        return self._commits.prepare(function, in_callers_thread=in_callers_thread)
 
     @cached_property
     def _commits(self) -> LocalCommits:
         committing = _committing(self._participants)
         if not committing:
             raise InvalidRequest(
-                "commit: needs a participant with a fence of SQLAlchemy or Django in your "
+                "store: needs a participant with a fence of SQLAlchemy or Django in your "
                 "database; add it to the participants of the application"
             )
         if len(committing) > 1:
             raise InvalidRequest(
-                f"commit: could use the fence of each of {_names(committing)}; choose it with a "
+                f"store: could use the fence of each of {_names(committing)}; choose it with a "
                 "client of your own, Client(..., participant=...) or SyncClient"
             )
         return committing[0].local_commits()

@@ -38,7 +38,7 @@ class Trypact:
     Args:
         app: the application. Without it, call `init_app` later.
         participants: each web worker serves them over gRPC, each on a port of its own. If exactly
-            one has a fence of SQLAlchemy or Django, `execute(commit=...)` uses that fence.
+            one has a fence of SQLAlchemy or Django, `execute(store=...)` uses that fence.
         server: the coordinators' addresses, as for `Client`. Default: TRYPACT_SERVER, or
             127.0.0.1:7000.
         listen: as for `Participant.serve`, for example "0.0.0.0:7100-7115". Default:

@@ -8,7 +8,8 @@ import logging
 import math
 from typing import NamedTuple
 
-from trypact._protocol.limits import XID_BYTES_MAX
+from trypact._enums import Decision
+from trypact._protocol.limits import OPERATION_KEY_BYTES_MAX, XID_BYTES_MAX
 from trypact.errors import (
     AlreadyConfirmed,
     BranchRefused,
@@ -32,6 +33,16 @@ _logger = logging.getLogger("trypact.http")
 
 _RETRY_AFTER_S = 1
 _INVALID_ID = f"the id needs 1 to {XID_BYTES_MAX} visible ASCII characters, and no spaces"
+_INVALID_KEY = (
+    f"the id needs 1 to {OPERATION_KEY_BYTES_MAX} visible ASCII characters, no spaces, and no "
+    "~NUMBER at its end"
+)
+_EARLIER_REQUEST = {
+    Decision.CONFIRM: "has succeeded",
+    Decision.CANCEL: "was cancelled",
+    Decision.UNDECIDED: "is in progress and may succeed",
+    Decision.UNKNOWN: "may have succeeded",
+}
 
 
 class HttpAnswer(NamedTuple):
@@ -84,11 +95,15 @@ def _answer(error: TrypactError) -> HttpAnswer:
             return HttpAnswer(503, "outcome unknown; retry with the same id", headers)
         case AlreadyConfirmed():
             return HttpAnswer(410, "done earlier; the result is no longer available", {})
-        case XidConflict():
-            return HttpAnswer(422, "this id was used for another request", {})
+        case XidConflict(outcome=outcome):
+            # A caller that takes a conflict for a failure would order again with a new id.
+            state = _EARLIER_REQUEST[outcome.decision if outcome else Decision.UNKNOWN]
+            return HttpAnswer(422, f"this id was used for another request, which {state}", {})
         case NoTransaction():
             return HttpAnswer(400, "this route needs the transaction of its caller", {})
         case InvalidRequest(violations=[("xid", _)]):
             # The xid usually contains a key from the request.
             return HttpAnswer(400, _INVALID_ID, {})
+        case InvalidRequest(violations=[("key", _)]):
+            return HttpAnswer(400, _INVALID_KEY, {})
     return HttpAnswer(500, "internal error", {})

@@ -4,9 +4,8 @@ Every call takes the steps of `Fence._attempt`, in one local transaction: claim 
 branch, apply `rules.resolve`, run the handler, store the row, and commit. A single call is a batch
 of one. A `RowStore` adapts these steps to a database, and contains no rules.
 
-Two modules bypass these steps. `_sql/one_round_trip.py` answers a first Try that is in time, a
-first Deliver, and the Confirm or Cancel of a branch in TRIED. `_sql/local_commit.py` claims the row
-of a pivot in a local transaction that the initiator commits.
+Only `_sql/one_round_trip.py` bypasses these steps. It answers a first Try that is in time, a first
+Deliver, and the Confirm or Cancel of a branch in TRIED.
 """
 
 import logging
@@ -85,6 +84,8 @@ class Fence(Generic[HandleT]):
     is_async = False
     # Whether the calls of a batch handler can share a local transaction.
     runs_batch_handlers = False
+    # Whether it can run the function of `execute(store=...)`.
+    runs_local_commits = False
     # Whether statements, counters and handlers with `shares_commit` can share a local transaction.
     groups_calls = False
     # Whether a batch can give up a locked row within a fraction of a second.

@@ -9,8 +9,9 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
+from trypact._branch import Branch
 from trypact._client.async_client import Client
-from trypact._client.branches import Branch, from_wire, with_ids, write_branch
+from trypact._client.branches import from_wire, with_ids, write_branch
 from trypact._client.requests import build_begin
 from trypact._replays import message_id
 from trypact.errors import AlreadyCancelled, TransactionCancelled

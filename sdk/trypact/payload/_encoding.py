@@ -143,6 +143,12 @@ def decode(data: bytes, as_type: Any = dict, *, strict: bool = False, places: bo
         raise PayloadError("", "has a number that is not finite, or out of range") from None
 
 
+def require_decodable(as_type: Any) -> None:
+    """Raise TypeError for a type that `decode` does not support."""
+    if as_type is not bytes:
+        _reader(as_type, False)
+
+
 def _parsed(data: bytes) -> Any:
     try:
         return _DECODER.decode(data.decode("utf-8", "surrogatepass"))

@@ -22,6 +22,7 @@ from typing import Any, NoReturn, Self, TypeVar
 
 import structlog
 from msgspec.structs import replace
+from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.policy import Policy
@@ -42,12 +43,11 @@ from trypact_coordinator.transport.wire import write_call
 from trypact import _clock as clock
 from trypact._client.async_client import Client
 from trypact._client.redirection import ENDPOINT, redirected
-from trypact._client.rpc import HEALTH, RpcFailure, RpcSteps, SendRequest, failure_of
+from trypact._client.rpc import EXECUTE, HEALTH, RpcFailure, RpcSteps, SendRequest, failure_of
 from trypact._enums import Operation
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import ContextFactory
 from trypact._participant.handlers.classes import METHODS
-from trypact._participant.local_commit import locked_fence
 from trypact._participant.local_instances import LocalInstance, local_instances
 from trypact._participant.participant import Participant
 from trypact._participant.registration import registration_request
@@ -67,7 +67,7 @@ from trypact.testing._probes import Probe, ProbedAction
 from trypact.testing._redirection import EnvironmentRedirection, XidReused
 from trypact.testing._sync_environment import SyncEnvironment, opened_on_thread
 from trypact.testing._virtual_time import VirtualTimeBridge
-from trypact.v1 import participant_pb2
+from trypact.v1 import initiator_pb2, participant_pb2
 
 ResultT = TypeVar("ResultT")
 
@@ -119,7 +119,7 @@ class Environment(Client):
         probes: for each action whose writes `assert_atomic` checks, a function that reads them; see
             `conformance`. The action's handlers then run twice, first in a rehearsal that is rolled
             back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
-        participant: one of `participants`, for `execute(commit=...)`; see `Client`.
+        participant: one of `participants`, for `execute(store=...)`; see `Client`.
 
     Raises InvalidRequest for invalid participants, and for a probe of an unknown action. The end of
     the block raises XidReused if a fence already had a row of one of its transactions.
@@ -497,8 +497,7 @@ class Environment(Client):
         host = self._hosts[call.branch.participant]
         # In one step, so that no other handler runs between the readings of a probe.
         work = partial(host.run, deliver)
-        fence = host.runner.databases.fences.get(call.database)
-        answer = await self._bridge.run_in_real_time(describe_call(call), work, needed_lock=fence)
+        answer = await self._bridge.run_in_real_time(describe_call(call), work)
         if isinstance(answer, Ok) and answer.expires_at_us:
             answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
         self.history.record_answer(self._bridge.loop.now_us, call, answer)
@@ -508,9 +507,7 @@ class Environment(Client):
         """Return whether the fence had a row of a branch before its first call."""
         name = call.branch.participant
         runner = self._hosts[name].runner
-        chooses_database = runner.databases.are_named and not call.database
-        # The initiator writes the row of its local commit, and reports an older row itself.
-        if chooses_database or call.branch.action == runner.actions.local_commit:
+        if runner.databases.are_named and not call.database:
             return False
         key = (call.xid, call.branch_id)
         if key not in self._is_reused:
@@ -550,7 +547,7 @@ class Environment(Client):
     async def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         self._require_open()
         self._add_joining()
-        return await self._bridge.run_in_virtual_time(super()._run(steps), locked_fence.get())
+        return await self._bridge.run_in_virtual_time(super()._run(steps))
 
     async def _send(self, send: SendRequest) -> Any:
         await self._register_changes()
@@ -560,10 +557,12 @@ class Environment(Client):
         is_registry = "RegistryService" in send.rpc.path
         service = (RegistryService if is_registry else TransactionService)(process.coordinator)
         method = send.rpc.path.rpartition("/")[2]
+        if isinstance(send.request, initiator_pb2.ReportLocalCommitRequest):
+            self._record_report(send.request)
         work: Coroutine[Any, Any, Any] = getattr(service, method)(send.request, None)
         try:
             async with asyncio.timeout(send.timeout):
-                return await process.call(work)
+                response = await process.call(work)
         except CoordinatorCrashed:
             return _CRASHED
         except TimeoutError:
@@ -572,6 +571,25 @@ class Environment(Client):
             status = wire_errors.status_of(error)
             details = ((wire_errors.DETAILS_KEY, status.SerializeToString()),)
             return failure_of(error.status, status.message, details)
+        if send.rpc is EXECUTE and (call := self._local_commit(response.outcome.xid)):
+            # The initiator is about to run this Try, which `_deliver` therefore cannot check.
+            check = partial(
+                self._hosts[call.branch.participant].run, partial(self._reuses_xid, call)
+            )
+            await self._bridge.run_in_real_time(describe_call(call), check)
+        return response
+
+    def _local_commit(self, xid: str) -> Call | None:
+        """Return the Try that the initiator of a transaction may run now, as a call."""
+        tx, _ = self._store.transactions.get(xid, (None, 0))
+        if tx is None or not tx.pivot_sent or (branch := tx.local_commit) is None:
+            return None
+        return Call(xid, branch.spec, TRY, 1, tx.decision, 0, 0, database=branch.database)
+
+    def _record_report(self, report: initiator_pb2.ReportLocalCommitRequest) -> None:
+        if report.HasField("answer") and (call := self._local_commit(report.xid)):
+            answer = wire.reported_answer(report.answer)
+            self.history.record_answer(self._bridge.loop.now_us, call, answer)
 
 
 class _ObservedJournal(CrashableJournal):

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from trypact_coordinator.core.events import Answer, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 
-from trypact._client.branches import Branch
+from trypact._branch import Branch
 from trypact._participant.participant import Participant
 from trypact.errors import InvalidRequest, OutcomeUnknown, TransactionCancelled
 from trypact.testing._atomicity import Check, assert_atomic

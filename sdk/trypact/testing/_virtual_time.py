@@ -7,15 +7,13 @@ Virtual time advances only while a caller waits for a coroutine on the virtual l
 while a handler or a completer runs, unless that code itself waits for the virtual loop. So the
 speed of the machine does not affect the order of events. Calls from virtual to real time are
 serialised, which makes the history deterministic for a seed, even with threads.
-
-A caller may hold a lock while it waits, as `execute(commit=...)` holds SQLite's write lock. A call
-that needs this lock then waits for the virtual loop too, so it must not stop virtual time.
 """
 
 import asyncio
 import contextvars
 import random
 import threading
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -47,8 +45,7 @@ class HandlerTimeout(TrypactError):
 class _RealTimeCall:
     """A call from virtual to real time, for example of a handler."""
 
-    def __init__(self, needed_lock: object = None) -> None:
-        self.needed_lock = needed_lock
+    def __init__(self) -> None:
         # Number of coroutines on the virtual loop that it waits for, such as a nested transaction.
         self.waits_for = 0
         self.done = False
@@ -60,7 +57,6 @@ class _VirtualTask(NamedTuple):
     result: "asyncio.Future[Any]"
     # The call from virtual time in whose context the caller runs.
     caller: _RealTimeCall | None
-    held_lock: object
 
 
 current_call: contextvars.ContextVar[_RealTimeCall | None] = contextvars.ContextVar(
@@ -85,19 +81,15 @@ class VirtualTimeBridge:
         self._context = contextvars.copy_context()
         self._tasks: dict[asyncio.Task[Any], _VirtualTask] = {}
         # The function that starts each call, in the order of their arrival.
-        self._queued_calls: dict[_RealTimeCall, Callable[[], None]] = {}
+        self._queued_calls: deque[Callable[[], None]] = deque()
         self._idle_waiters: list[asyncio.Future[None]] = []
         # Running calls, except those that wait for the virtual loop.
         self._running: set[_RealTimeCall] = set()
         self._real_tasks: set[asyncio.Task[Any]] = set()
         self._step_is_scheduled = False
 
-    async def run_in_virtual_time(
-        self, work: Coroutine[Any, Any, ResultT], held_lock: object = None
-    ) -> ResultT:
+    async def run_in_virtual_time(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the virtual loop and return its result; virtual time advances.
-
-        `held_lock` stands for a lock that the caller holds meanwhile.
 
         Raises CoordinatorUnavailable if called from another event loop than the constructor.
         """
@@ -108,7 +100,7 @@ class VirtualTimeBridge:
                 "one, for example in a fixture with the scope of the test"
             )
         task = self.loop.create_task(work)
-        entry = _VirtualTask(self._outer.create_future(), current_call.get(), held_lock)
+        entry = _VirtualTask(self._outer.create_future(), current_call.get())
         self._tasks[task] = entry
         task.add_done_callback(self._on_task_done)
         self._begin_wait(entry.caller)
@@ -120,7 +112,7 @@ class VirtualTimeBridge:
             if not task.done():
                 task.cancel()
                 self._end_wait(entry.caller)
-                self._tasks[task] = entry._replace(caller=None, held_lock=None)
+                self._tasks[task] = entry._replace(caller=None)
                 self._schedule_step()
 
     async def wait_idle(self) -> None:
@@ -135,19 +127,15 @@ class VirtualTimeBridge:
         finally:
             self._end_wait(caller)
 
-    async def run_in_real_time(
-        self, name: str, work: Work[ResultT], needed_lock: object = None
-    ) -> ResultT:
+    async def run_in_real_time(self, name: str, work: Work[ResultT]) -> ResultT:
         """Make a call from the virtual loop to real time, after all earlier ones have ended.
 
         Args:
             name: of the call, for error messages.
             work: runs in a task of the outer loop.
-            needed_lock: while a caller of `run_in_virtual_time` holds it, later calls go first.
         """
         done: asyncio.Future[asyncio.Task[ResultT]] = self.loop.create_future()
-        call = _RealTimeCall(needed_lock)
-        self._queued_calls[call] = partial(self._start_call, call, name, work, done)
+        self._queued_calls.append(partial(self._start_call, _RealTimeCall(), name, work, done))
         return (await done).result()
 
     @contextmanager
@@ -156,6 +144,10 @@ class VirtualTimeBridge:
 
         Unlike the other methods, it can be used on any thread.
         """
+        if (outer := current_call.get()) is not None and not outer.done:
+            # Time stands still already, and must continue when the outer call waits.
+            yield
+            return
         self._running.add(call := _RealTimeCall())
         token = current_call.set(call)
         try:
@@ -181,29 +173,21 @@ class VirtualTimeBridge:
 
     # ------------------------------------------------------------ callbacks of the outer loop
 
-    def _can_proceed(self, call: _RealTimeCall) -> bool:
-        lock = call.needed_lock
-        return lock is None or all(task.held_lock is not lock for task in self._tasks.values())
-
-    def _stands_still(self) -> bool:
-        # A copy, because `paused` adds calls from other threads.
-        return any(map(self._can_proceed, self._running.copy()))
-
     def _schedule_step(self) -> None:
-        if not self._step_is_scheduled and not self._stands_still():
+        if not self._step_is_scheduled and not self._running:
             self._step_is_scheduled = True
             self._outer.call_soon(self._step, context=self._context)
 
     def _step(self) -> None:
         """Run ready callbacks; then start a queued call, or advance time if a caller waits."""
         self._step_is_scheduled = False
-        if self._stands_still() or self.loop.is_closed():
+        if self._running or self.loop.is_closed():
             return
         self.loop.run_ready()
-        if self._stands_still():
+        if self._running:
             return
-        if call := next(filter(self._can_proceed, self._queued_calls), None):
-            self._queued_calls.pop(call)()
+        if self._queued_calls:
+            self._queued_calls.popleft()()
         elif self._idle_waiters:
             reached = self._idle_waiters.pop()
             if not reached.done():
@@ -276,7 +260,7 @@ class VirtualTimeBridge:
         self._fail_waiting(error)
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        result, caller, _ = self._tasks.pop(task)
+        result, caller = self._tasks.pop(task)
         self._end_wait(caller)
         if task.cancelled():
             result.cancel()

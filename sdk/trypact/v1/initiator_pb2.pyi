@@ -35,9 +35,7 @@ class _WaitUntilEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitUntil.V
     WAIT_UNTIL_BEGUN: _WaitUntil.ValueType  # 3
     """The transaction is durable. It has no decision yet."""
     WAIT_UNTIL_PIVOT_SENT: _WaitUntil.ValueType  # 4
-    """The decision is durable, or else the record after which only the pivot's answer can decide.
-    Release 0.4 rejects this value.
-    """
+    """The decision is durable, or else the record after which only the pivot's answer can decide."""
 
 class WaitUntil(_WaitUntil, metaclass=_WaitUntilEnumTypeWrapper):
     """When the coordinator answers a caller. A wait for settlement also ends when the transaction is
@@ -53,9 +51,7 @@ WAIT_UNTIL_DECIDED: WaitUntil.ValueType  # 2
 WAIT_UNTIL_BEGUN: WaitUntil.ValueType  # 3
 """The transaction is durable. It has no decision yet."""
 WAIT_UNTIL_PIVOT_SENT: WaitUntil.ValueType  # 4
-"""The decision is durable, or else the record after which only the pivot's answer can decide.
-Release 0.4 rejects this value.
-"""
+"""The decision is durable, or else the record after which only the pivot's answer can decide."""
 Global___WaitUntil: _TypeAlias = WaitUntil  # noqa: Y015
 
 @_typing.final
@@ -156,11 +152,16 @@ class ExecuteRequest(_message.Message):
     BRANCHES_FIELD_NUMBER: _builtins.int
     WAIT_UNTIL_FIELD_NUMBER: _builtins.int
     XID_IS_NEW_FIELD_NUMBER: _builtins.int
+    REJECT_IF_CANCELLED_FIELD_NUMBER: _builtins.int
     wait_until: Global___WaitUntil.ValueType
     xid_is_new: _builtins.bool
     """The xid was generated for this request, and no earlier attempt can have arrived. An overloaded
     coordinator can then reject the request without a journal lookup. Requests for existing
     transactions are never rejected.
+    """
+    reject_if_cancelled: _builtins.bool
+    """Fail with ALREADY_CANCELLED if the transaction was cancelled before this request arrived, even
+    if it has other content. The initiator can then start its next attempt with another xid.
     """
     @_builtins.property
     def begin(self) -> Global___Begin: ...
@@ -173,10 +174,11 @@ class ExecuteRequest(_message.Message):
         branches: _abc.Iterable[_transaction_pb2.Branch] | None = ...,
         wait_until: Global___WaitUntil.ValueType = ...,
         xid_is_new: _builtins.bool = ...,
+        reject_if_cancelled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "branches", b"branches", "wait_until", b"wait_until", "xid_is_new", b"xid_is_new"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "branches", b"branches", "reject_if_cancelled", b"reject_if_cancelled", "wait_until", b"wait_until", "xid_is_new", b"xid_is_new"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -184,6 +186,66 @@ Global___ExecuteRequest: _TypeAlias = ExecuteRequest  # noqa: Y015
 
 @_typing.final
 class ExecuteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    fence_id: _builtins.str
+    """If the Try of a local commit is due: the id that its fence must have, "?" while the coordinator
+    has not read that id, or "" for no check.
+    """
+    @_builtins.property
+    def outcome(self) -> _transaction_pb2.TransactionOutcome: ...
+    def __init__(
+        self,
+        *,
+        outcome: _transaction_pb2.TransactionOutcome | None = ...,
+        fence_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence_id", b"fence_id", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExecuteResponse: _TypeAlias = ExecuteResponse  # noqa: Y015
+
+@_typing.final
+class ReportLocalCommitRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    XID_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    WAIT_UNTIL_FIELD_NUMBER: _builtins.int
+    xid: _builtins.str
+    fence_id: _builtins.str
+    """The id of the fence that has given the answer."""
+    wait_until: Global___WaitUntil.ValueType
+    @_builtins.property
+    def answer(self) -> _transaction_pb2.Answer:
+        """OK or REFUSED, as the fence has committed it. Without an answer, or with the answer of another
+        fence than the participant's, the coordinator calls the pivot at once.
+        """
+
+    def __init__(
+        self,
+        *,
+        xid: _builtins.str = ...,
+        answer: _transaction_pb2.Answer | None = ...,
+        fence_id: _builtins.str = ...,
+        wait_until: Global___WaitUntil.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "fence_id", b"fence_id", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportLocalCommitRequest: _TypeAlias = ReportLocalCommitRequest  # noqa: Y015
+
+@_typing.final
+class ReportLocalCommitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOME_FIELD_NUMBER: _builtins.int
@@ -200,7 +262,7 @@ class ExecuteResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExecuteResponse: _TypeAlias = ExecuteResponse  # noqa: Y015
+Global___ReportLocalCommitResponse: _TypeAlias = ReportLocalCommitResponse  # noqa: Y015
 
 @_typing.final
 class ExecuteStreamRequest(_message.Message):
@@ -216,6 +278,9 @@ class ExecuteStreamRequest(_message.Message):
         TRY_BRANCH_FIELD_NUMBER: _builtins.int
         COMMIT_FIELD_NUMBER: _builtins.int
         ROLLBACK_FIELD_NUMBER: _builtins.int
+        WAIT_FIELD_NUMBER: _builtins.int
+        GET_DECISION_FIELD_NUMBER: _builtins.int
+        REPORT_LOCAL_COMMIT_FIELD_NUMBER: _builtins.int
         TIMEOUT_MS_FIELD_NUMBER: _builtins.int
         id: _builtins.int
         """Unique among the unanswered requests of the stream."""
@@ -233,6 +298,12 @@ class ExecuteStreamRequest(_message.Message):
         def commit(self) -> Global___CommitRequest: ...
         @_builtins.property
         def rollback(self) -> Global___RollbackRequest: ...
+        @_builtins.property
+        def wait(self) -> Global___WaitRequest: ...
+        @_builtins.property
+        def get_decision(self) -> Global___GetDecisionRequest: ...
+        @_builtins.property
+        def report_local_commit(self) -> Global___ReportLocalCommitRequest: ...
         def __init__(
             self,
             *,
@@ -242,13 +313,16 @@ class ExecuteStreamRequest(_message.Message):
             try_branch: Global___TransactionServiceTryRequest | None = ...,
             commit: Global___CommitRequest | None = ...,
             rollback: Global___RollbackRequest | None = ...,
+            wait: Global___WaitRequest | None = ...,
+            get_decision: Global___GetDecisionRequest | None = ...,
+            report_local_commit: Global___ReportLocalCommitRequest | None = ...,
             timeout_ms: _builtins.int = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "request", b"request", "rollback", b"rollback", "try_branch", b"try_branch"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "get_decision", b"get_decision", "report_local_commit", b"report_local_commit", "request", b"request", "rollback", b"rollback", "try_branch", b"try_branch", "wait", b"wait"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "id", b"id", "request", b"request", "rollback", b"rollback", "timeout_ms", b"timeout_ms", "try_branch", b"try_branch"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "get_decision", b"get_decision", "id", b"id", "report_local_commit", b"report_local_commit", "request", b"request", "rollback", b"rollback", "timeout_ms", b"timeout_ms", "try_branch", b"try_branch", "wait", b"wait"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["execute", "begin", "try_branch", "commit", "rollback"]  # noqa: Y015
+        _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["execute", "begin", "try_branch", "commit", "rollback", "wait", "get_decision", "report_local_commit"]  # noqa: Y015
         _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
         def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -283,6 +357,9 @@ class ExecuteStreamResponse(_message.Message):
         TRY_BRANCH_FIELD_NUMBER: _builtins.int
         COMMIT_FIELD_NUMBER: _builtins.int
         ROLLBACK_FIELD_NUMBER: _builtins.int
+        WAIT_FIELD_NUMBER: _builtins.int
+        GET_DECISION_FIELD_NUMBER: _builtins.int
+        REPORT_LOCAL_COMMIT_FIELD_NUMBER: _builtins.int
         id: _builtins.int
         status: _builtins.bytes
         """A serialized google.rpc.Status, the same as that of the unary method."""
@@ -296,6 +373,12 @@ class ExecuteStreamResponse(_message.Message):
         def commit(self) -> Global___CommitResponse: ...
         @_builtins.property
         def rollback(self) -> Global___RollbackResponse: ...
+        @_builtins.property
+        def wait(self) -> Global___WaitResponse: ...
+        @_builtins.property
+        def get_decision(self) -> Global___GetDecisionResponse: ...
+        @_builtins.property
+        def report_local_commit(self) -> Global___ReportLocalCommitResponse: ...
         def __init__(
             self,
             *,
@@ -306,12 +389,15 @@ class ExecuteStreamResponse(_message.Message):
             try_branch: Global___TransactionServiceTryResponse | None = ...,
             commit: Global___CommitResponse | None = ...,
             rollback: Global___RollbackResponse | None = ...,
+            wait: Global___WaitResponse | None = ...,
+            get_decision: Global___GetDecisionResponse | None = ...,
+            report_local_commit: Global___ReportLocalCommitResponse | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "reply", b"reply", "rollback", b"rollback", "status", b"status", "try_branch", b"try_branch"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "get_decision", b"get_decision", "reply", b"reply", "report_local_commit", b"report_local_commit", "rollback", b"rollback", "status", b"status", "try_branch", b"try_branch", "wait", b"wait"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "id", b"id", "reply", b"reply", "rollback", b"rollback", "status", b"status", "try_branch", b"try_branch"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "commit", b"commit", "execute", b"execute", "get_decision", b"get_decision", "id", b"id", "reply", b"reply", "report_local_commit", b"report_local_commit", "rollback", b"rollback", "status", b"status", "try_branch", b"try_branch", "wait", b"wait"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["execute", "status", "begin", "try_branch", "commit", "rollback"]  # noqa: Y015
+        _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["execute", "status", "begin", "try_branch", "commit", "rollback", "wait", "get_decision", "report_local_commit"]  # noqa: Y015
         _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
         def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
 

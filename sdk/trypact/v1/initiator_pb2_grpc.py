@@ -50,6 +50,11 @@ class TransactionServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.ExecuteStreamRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_initiator__pb2.ExecuteStreamResponse.FromString,
                 _registered_method=True)
+        self.ReportLocalCommit = channel.unary_unary(
+                '/trypact.v1.TransactionService/ReportLocalCommit',
+                request_serializer=trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitResponse.FromString,
+                _registered_method=True)
         self.Begin = channel.unary_unary(
                 '/trypact.v1.TransactionService/Begin',
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.BeginRequest.SerializeToString,
@@ -124,9 +129,21 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ExecuteStream(self, request_iterator, context):
-        """Batches of Execute, Begin, Try, Commit and Rollback. Replies have the id of their request and
-        come in any order. If the stream breaks, the outcome of its unanswered requests is unknown;
-        retry them with the same xids.
+        """Batches of an initiator's requests. Replies have the id of their request and come in any order.
+        If the stream breaks, the outcome of its unanswered requests is unknown; retry them with the
+        same xids.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportLocalCommit(self, request, context):
+        """Reports the answer to the Try of a local commit, and then waits as Wait does.
+
+        A local commit is a pivot with the id and the verb `local_commit`, whose Try the initiator runs
+        in its own fence after an Execute with WAIT_UNTIL_PIVOT_SENT. Its payload is the name of the
+        participant's database as a JSON string, "" for the only one. The coordinator calls this pivot
+        only if no report arrives in time. The caller needs the right to act as its participant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -229,6 +246,11 @@ def add_TransactionServiceServicer_to_server(servicer, server):
                     servicer.ExecuteStream,
                     request_deserializer=trypact_dot_v1_dot_initiator__pb2.ExecuteStreamRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_initiator__pb2.ExecuteStreamResponse.SerializeToString,
+            ),
+            'ReportLocalCommit': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportLocalCommit,
+                    request_deserializer=trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitResponse.SerializeToString,
             ),
             'Begin': grpc.unary_unary_rpc_method_handler(
                     servicer.Begin,
@@ -346,6 +368,33 @@ class TransactionService(object):
             '/trypact.v1.TransactionService/ExecuteStream',
             trypact_dot_v1_dot_initiator__pb2.ExecuteStreamRequest.SerializeToString,
             trypact_dot_v1_dot_initiator__pb2.ExecuteStreamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportLocalCommit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.TransactionService/ReportLocalCommit',
+            trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitRequest.SerializeToString,
+            trypact_dot_v1_dot_initiator__pb2.ReportLocalCommitResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,9 +42,17 @@ class TransactionServiceStub:
     Execute: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.ExecuteRequest, _initiator_pb2.ExecuteResponse]
     """Runs a one-shot transaction: the coordinator calls Try, decides, and calls Confirm or Cancel."""
     ExecuteStream: _grpc.StreamStreamMultiCallable[_initiator_pb2.ExecuteStreamRequest, _initiator_pb2.ExecuteStreamResponse]
-    """Batches of Execute, Begin, Try, Commit and Rollback. Replies have the id of their request and
-    come in any order. If the stream breaks, the outcome of its unanswered requests is unknown;
-    retry them with the same xids.
+    """Batches of an initiator's requests. Replies have the id of their request and come in any order.
+    If the stream breaks, the outcome of its unanswered requests is unknown; retry them with the
+    same xids.
+    """
+    ReportLocalCommit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.ReportLocalCommitRequest, _initiator_pb2.ReportLocalCommitResponse]
+    """Reports the answer to the Try of a local commit, and then waits as Wait does.
+
+    A local commit is a pivot with the id and the verb `local_commit`, whose Try the initiator runs
+    in its own fence after an Execute with WAIT_UNTIL_PIVOT_SENT. Its payload is the name of the
+    participant's database as a JSON string, "" for the only one. The coordinator calls this pivot
+    only if no report arrives in time. The caller needs the right to act as its participant.
     """
     Begin: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.BeginRequest, _initiator_pb2.BeginResponse]
     """Opens an interactive transaction, or continues the existing one with the same description.
@@ -97,9 +105,17 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     Execute: _aio.UnaryUnaryMultiCallable[_initiator_pb2.ExecuteRequest, _initiator_pb2.ExecuteResponse]  # type: ignore[assignment]
     """Runs a one-shot transaction: the coordinator calls Try, decides, and calls Confirm or Cancel."""
     ExecuteStream: _aio.StreamStreamMultiCallable[_initiator_pb2.ExecuteStreamRequest, _initiator_pb2.ExecuteStreamResponse]  # type: ignore[assignment]
-    """Batches of Execute, Begin, Try, Commit and Rollback. Replies have the id of their request and
-    come in any order. If the stream breaks, the outcome of its unanswered requests is unknown;
-    retry them with the same xids.
+    """Batches of an initiator's requests. Replies have the id of their request and come in any order.
+    If the stream breaks, the outcome of its unanswered requests is unknown; retry them with the
+    same xids.
+    """
+    ReportLocalCommit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.ReportLocalCommitRequest, _initiator_pb2.ReportLocalCommitResponse]  # type: ignore[assignment]
+    """Reports the answer to the Try of a local commit, and then waits as Wait does.
+
+    A local commit is a pivot with the id and the verb `local_commit`, whose Try the initiator runs
+    in its own fence after an Execute with WAIT_UNTIL_PIVOT_SENT. Its payload is the name of the
+    participant's database as a JSON string, "" for the only one. The coordinator calls this pivot
+    only if no report arrives in time. The caller needs the right to act as its participant.
     """
     Begin: _aio.UnaryUnaryMultiCallable[_initiator_pb2.BeginRequest, _initiator_pb2.BeginResponse]  # type: ignore[assignment]
     """Opens an interactive transaction, or continues the existing one with the same description.
@@ -161,9 +177,23 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_initiator_pb2.ExecuteStreamRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_initiator_pb2.ExecuteStreamResponse], _abc.AsyncIterator[_initiator_pb2.ExecuteStreamResponse]]:
-        """Batches of Execute, Begin, Try, Commit and Rollback. Replies have the id of their request and
-        come in any order. If the stream breaks, the outcome of its unanswered requests is unknown;
-        retry them with the same xids.
+        """Batches of an initiator's requests. Replies have the id of their request and come in any order.
+        If the stream breaks, the outcome of its unanswered requests is unknown; retry them with the
+        same xids.
+        """
+
+    @_abc_1.abstractmethod
+    def ReportLocalCommit(
+        self,
+        request: _initiator_pb2.ReportLocalCommitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_initiator_pb2.ReportLocalCommitResponse, _abc.Awaitable[_initiator_pb2.ReportLocalCommitResponse]]:
+        """Reports the answer to the Try of a local commit, and then waits as Wait does.
+
+        A local commit is a pivot with the id and the verb `local_commit`, whose Try the initiator runs
+        in its own fence after an Execute with WAIT_UNTIL_PIVOT_SENT. Its payload is the name of the
+        participant's database as a JSON string, "" for the only one. The coordinator calls this pivot
+        only if no report arrives in time. The caller needs the right to act as its participant.
         """
 
     @_abc_1.abstractmethod

@@ -251,7 +251,7 @@ async def test_violated_invariant_is_returned_and_logged(
 async def test_overloaded_error_has_retry_delay(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def overloaded(*_: object) -> None:
+    async def overloaded(*_: object, **options: object) -> None:
         raise Overloaded(retry_after_ms=250)
 
     monkeypatch.setattr(harness.coordinator.initiators, "execute", overloaded)

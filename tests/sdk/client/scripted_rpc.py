@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from google.protobuf.message import Message
+from trypact import Outcome
+from trypact._client.execution import Execution, Io, result_of
 from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, Sleep
 
 
@@ -41,6 +43,11 @@ class Script:
                     step = steps.send(self._next())
         except StopIteration as done:
             return done.value
+
+    def execute(self, request_timeout: float, *arguments: Any) -> Outcome:
+        """Run `execute` with its begin, branches, wait_until, xid and key."""
+        io = Io.blocking(self.rpc_client(request_timeout), self.run)
+        return result_of(Execution(io, None, *arguments).run())
 
     def _next(self) -> Message | RpcFailure:
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]

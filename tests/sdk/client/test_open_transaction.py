@@ -87,7 +87,7 @@ def test_client_rejects_an_open_transaction(
             transaction.set_autocommit(False, alias)
         else:
             stack.enter_context(transaction.atomic(alias))
-        with pytest.raises(trypact.errors.InvalidRequest, match=f"{alias!r}.*commit=function"):
+        with pytest.raises(trypact.errors.InvalidRequest, match=f"{alias!r}.*store=function"):
             DECISIONS[decision](mail)
 
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trypact import errors, tcc
 from trypact._client import requests
-from trypact._client.rpc import RpcClient, RpcFailure, RpcSteps
+from trypact._client.rpc import RpcFailure
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, OVERLOADED, Script, refusal
@@ -38,13 +38,13 @@ HARMLESS = (
 )
 
 
-def execute(client: RpcClient) -> RpcSteps[Any]:
+def execute(script: Script) -> None:
     begin = requests.build_begin("order", "17", None, None, "")
-    return requests.execute(client, [tcc("bank.freeze")], begin, "settled", xid_is_new=True)
+    script.execute(3.0, begin, [tcc("bank.freeze")], "settled", None, None)
 
 
-def wait(client: RpcClient) -> RpcSteps[Any]:
-    return requests.wait_for(client, "17", "settled", None)
+def wait(script: Script) -> None:
+    script.run(requests.wait_for(script.rpc_client(3.0), "17", "settled", None))
 
 
 @pytest.mark.parametrize("call", [execute, wait])
@@ -54,7 +54,7 @@ def wait(client: RpcClient) -> RpcSteps[Any]:
     after=st.lists(st.sampled_from(HARMLESS + AMBIGUOUS), min_size=1, max_size=3),
 )
 def test_client_raises_outcome_unknown_if_any_attempt_may_have_arrived(
-    call: Callable[[RpcClient], RpcSteps[Any]],
+    call: Callable[[Script], None],
     before: Sequence[Any],
     ambiguous: Any,
     after: Sequence[Any],
@@ -62,7 +62,7 @@ def test_client_raises_outcome_unknown_if_any_attempt_may_have_arrived(
     script = Script([*before, ambiguous, *after])
 
     with pytest.raises(errors.TrypactError) as caught:
-        script.run(call(script.rpc_client(3.0)))
+        call(script)
     if len(script.sent) > len(before):
         assert isinstance(caught.value, errors.OutcomeUnknown)
         assert caught.value.xid == "17"

@@ -58,11 +58,10 @@ def test_client_reports_the_xid_within_30_s_by_default_when_the_coordinator_is_s
     begin = requests.build_begin("order", "order-3", timeout, None, "")
     request_timeout = client("127.0.0.1:1")._rpc_client.request_timeout
     one_shot, interactive = Script([LATE], latency=60), Script([LATE], latency=60)
-    rpc_client = one_shot.rpc_client(request_timeout)
     tx = InitiatedTransaction(interactive.rpc_client(request_timeout), begin, True, None)
 
     with pytest.raises(errors.OutcomeUnknown, match="order-3"):
-        one_shot.run(requests.execute(rpc_client, [], begin, None, xid_is_new=True))
+        one_shot.execute(request_timeout, begin, [], None, None, None)
     with pytest.raises(errors.OutcomeUnknown, match="order-3") as caught:
         interactive.run(tx._register(tcc("inventory.reserve", id="stock")))
     interactive.run(tx._end_steps(caught.value))
@@ -99,7 +98,7 @@ def test_request_timeout_names_the_branch_without_an_answer() -> None:
 
     assert str(error) == (
         "transaction order-3 is undecided after 30 s: branch money (balance.freeze) has no answer "
-        "yet: UNAVAILABLE: no route; retry with the same xid"
+        "yet: UNAVAILABLE: no route; retry with the same xid or key"
     )
     assert error.outcome is not None
     assert error.outcome.branch("money").state is BranchState.TRYING

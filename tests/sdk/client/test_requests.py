@@ -306,7 +306,7 @@ def test_execute_sends_generated_ids() -> None:
     script = Script([initiator_pb2.ExecuteResponse(outcome=outcome())])
     begin = _requests.build_begin("order", None, None, None, "")
     branches = [tcc("bank.freeze"), tcc("bank.freeze")]
-    found = script.run(_requests.execute(script.rpc_client(), branches, begin, "decided", False))
+    found = script.execute(10.0, begin, branches, "decided", None, None)
 
     request: Any = script.sent[0].request
     assert request.begin.xid == begin.xid != ""
@@ -325,7 +325,7 @@ def test_execute_marks_xid_as_new_until_a_request_may_have_arrived(
     script = Script([*before, initiator_pb2.ExecuteResponse(outcome=outcome())])
     begin = _requests.build_begin("order", None, None, None, "")
     branches = [tcc("bank.freeze")]
-    script.run(_requests.execute(script.rpc_client(), branches, begin, "settled", True))
+    script.execute(10.0, begin, branches, "settled", None, None)
 
     request: Any = script.sent[-1].request
     assert len(script.sent) == 3

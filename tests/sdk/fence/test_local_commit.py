@@ -1,41 +1,50 @@
-"""`execute(commit=...)`, judged by the orders in each database and the payments of the bank."""
+"""`execute(store=...)`, judged by the orders in each database and the payments of the bank."""
 
 import asyncio
-import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import flask
+import grpc
 import pytest
 import trypact
+from django.db import IntegrityError as DjangoIntegrityError
 from django.db import connections, transaction
-from sqlalchemy import String, create_engine, event, make_url, text
-from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import String, make_url, text
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from trypact import errors
-from trypact._participant.calls.lock_waits import LockWaits
+from trypact._participant.local_commit import GRANT_LIFETIME_US, StoreFunction
+from trypact.contrib.http import status_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.testing import Environment, XidReused
+from trypact.testing import Environment, assert_atomic
+from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, open_store
 from tests.support import cli
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.databases import execute
-from tests.support.pages import files, sections
 from tests.support.servers.proxy import Cut
 from tests.support.waiting import SECONDS_MAX, until
-from tests.support.world import World, freeze
+from tests.support.world import Frozen, World, freeze
 
 ALL = (*ENGINES, *ASYNC, *DJANGO)
 SERVERS = tuple(name for name in ALL if "sqlite" not in name)
 UNPAID = (100, 0)
 PAID = (90, 0)
-PAY = trypact.tcc("bank.freeze", freeze(10))
+FREEZE = trypact.Action("bank.freeze", request=dict, result=Frozen)
+PAY = trypact.tcc(FREEZE, freeze(10))
+# With this timeout, the coordinator waits for a report for longer than any test runs.
+TIMEOUT_S = 3_600
 HELD = trypact.tcc("bank.freeze", freeze(10, hold=True))
 on = partial(pytest.mark.parametrize, "store", indirect=True)
 
@@ -52,7 +61,7 @@ class Order(Base):
 
 
 class Orders:
-    """An order service. Like a web framework, it commits its session again after each request."""
+    """An order service, which passes a blocking function in the form that its fence needs."""
 
     def __init__(self, store: Any, world: World, proxies: list[ProxyThread]) -> None:
         self.store = store
@@ -65,30 +74,30 @@ class Orders:
         self.client = trypact.Client(world.endpoint, **options)
         self.sync_client = trypact.SyncClient(world.endpoint, **options)
 
-    async def place(self, xid: str, *branches: trypact.Branch, orm: bool = True) -> trypact.Outcome:
-        if not self.fence.is_async:
-            return await asyncio.to_thread(self._place, xid, branches, orm)
-        engine = self.store.async_engine
-        async with AsyncSession(engine) if orm else engine.connect() as handle:
-            await handle.run_sync(write, xid)
-            try:
-                return await self.client.execute("order", branches, xid=xid, commit=handle)
-            finally:
-                await handle.commit()
+    async def place(
+        self, key: str, *branches: trypact.Branch, store: Any = None, **options: Any
+    ) -> trypact.Outcome:
+        store = store or write
+        options = {"key": key, "timeout": TIMEOUT_S, **options}
 
-    def _place(self, xid: str, branches: Any, orm: bool) -> trypact.Outcome:
-        place = partial(self.sync_client.execute, "order", branches, xid=xid)
-        if alias := getattr(self.store, "alias", ""):
+        async def with_async_session(tx: trypact.Outcome, session: AsyncSession) -> Any:
+            return await session.run_sync(partial(store, tx))
+
+        def with_session(tx: trypact.Outcome, session: Session) -> Any:
+            return store(tx, session)
+
+        def in_thread() -> trypact.Outcome:
+            alias = getattr(self.store, "alias", "")
+            function = store if alias else with_session
             try:
-                return place(commit=lambda: write(connections[alias], xid))
+                return self.sync_client.execute("order", branches, store=function, **options)
             finally:
-                connections[alias].close()
-        with Session(self.engine) if orm else self.engine.connect() as handle:
-            write(handle, xid)
-            try:
-                return place(commit=handle)
-            finally:
-                handle.commit()
+                if alias:
+                    connections[alias].close()
+
+        if self.fence.is_async:
+            return await self.client.execute("order", branches, store=with_async_session, **options)
+        return await asyncio.to_thread(in_thread)
 
     def sql(self, statement: str) -> list[Any]:
         with self.engine.begin() as connection:
@@ -100,11 +109,51 @@ class Orders:
         return self.sql("SELECT xid FROM orders ORDER BY xid")
 
 
-def write(handle: Any, xid: str) -> None:
+def write(tx: trypact.Outcome, handle: Any) -> int:
+    """Store an order as the usual helper does, and return its id."""
     if isinstance(handle, Session):
-        handle.add(Order(xid=xid))
-    else:
-        execute(handle, f"INSERT INTO orders (xid) VALUES ('{xid}')")
+        order = Order(xid=tx.xid)
+        handle.add(order)
+        handle.commit()
+        handle.refresh(order)
+        return order.id
+    execute(handle, f"INSERT INTO orders (xid) VALUES ('{tx.xid}')")
+    return 1
+
+
+def raising(error: Exception) -> Callable[[trypact.Outcome, Any], None]:
+    def store(tx: trypact.Outcome, handle: Any) -> None:
+        write(tx, handle)
+        raise error
+
+    return store
+
+
+class Stall:
+    """Stops the first thread that calls it, until it is resumed."""
+
+    def __init__(self) -> None:
+        self.reached = threading.Event()
+        self.resumed = threading.Event()
+
+    def __call__(self) -> None:
+        if not self.reached.is_set():
+            self.reached.set()
+            assert self.resumed.wait(SECONDS_MAX)
+
+
+@pytest.fixture
+def before_claim(monkeypatch: pytest.MonkeyPatch) -> Stall:
+    """Freezes the first initiator between the coordinator's reply and its local transaction."""
+    stall = Stall()
+    run = StoreFunction.run
+
+    def stalled(*arguments: Any) -> Any:
+        stall()
+        return run(*arguments)
+
+    monkeypatch.setattr(StoreFunction, "run", stalled)
+    return stall
 
 
 @pytest.fixture
@@ -134,192 +183,301 @@ async def orders(store: Any, proxies: list[ProxyThread], world: World) -> AsyncI
     orders = Orders(store, world, proxies)
     async with orders.participant.serve(coordinator=world.endpoint) as server, orders.client:
         await server.wait_registered()
-        # The coordinator has given the fence its id.
-        await until(lambda: asyncio.to_thread(orders.sql, "SELECT 1 FROM trypact_fence"))
+        assert world.coordinator is not None
+        fence_ids = world.coordinator.coordinator.fence_ids
+        await until(lambda: fence_ids.id_of("shop") != "?")
         with orders.sync_client:
             yield orders
+
+
+# ---------------------------------------------------------------- results and errors
 
 
 @on(ALL)
 async def test_order_commits_once_and_only_with_its_payment(orders: Orders, world: World) -> None:
     mail = trypact.message("bank.mail", {})
-    for xid, orm in (("a", True), ("b", False)):
-        clicks = [orders.place(xid, PAY, mail, orm=orm) for _ in range(2)]
-        assert all(each.confirmed and each.settled for each in await asyncio.gather(*clicks))
-        with pytest.raises(errors.XidConflict):
-            await orders.place(xid, PAY, orm=orm)
-        with pytest.raises(errors.TransactionCancelled, match="TOO_LITTLE"):
-            await orders.place("refused", trypact.tcc("bank.freeze", freeze(999)), orm=orm)
 
-    assert (orders.xids, world.bank.account) == (["a", "b"], (80, 0))
-    await until(lambda: world.bank.calls.count(("deliver", "mail")) == 2)
+    def store(tx: trypact.Outcome, handle: Any) -> object:
+        return [write(tx, handle), tx.result(PAY).frozen]
+
+    with pytest.raises(errors.TransactionCancelled, match="TOO_LITTLE"):
+        await orders.place("a", trypact.tcc("bank.freeze", freeze(999)))
+    click = partial(orders.place, "a", PAY, mail, store=store)
+    outcomes = [*await asyncio.gather(click(), click(), click()), await click()]
+    with pytest.raises(errors.XidConflict) as conflict:
+        await orders.place("a", PAY, store=store)
+
+    assert [(each.state, each.value) for each in outcomes] == [("confirmed", [1, 10])] * 4
+    assert conflict.value.outcome is not None
+    assert conflict.value.outcome.value == [1, 10]
+    assert (orders.xids, world.bank.account) == (["a~2"], PAID)
+    await until(lambda: world.bank.calls.count(("deliver", "mail")) == 1)
 
 
-@on(["postgresql", "mysql", "mariadb"])
-async def test_serializable_orders_and_their_duplicates_do_not_fail_each_other(
+@on(ALL)
+async def test_caller_gets_the_error_of_its_function_after_the_cancel(
     orders: Orders, world: World
 ) -> None:
-    engine = orders.engine.execution_options(isolation_level="SERIALIZABLE")
-    if engine.name == "postgresql":
-        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
-        # Any read of this small table now scans it, and so conflicts with each concurrent order.
-        orders.sql("ANALYZE trypact_fence")
-    else:
-        waiting = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'INSERT%fence%'"
+    with pytest.raises(KeyError, match="secret"):
+        await orders.place("x", PAY, store=raising(KeyError("secret")))
+    failed = await orders.client.get("x")
+    with pytest.raises(errors.TransactionCancelled) as refused:
+        await orders.place("x", PAY, store=raising(trypact.Refuse("cart_changed")))
+    await orders.place("x", PAY)
+    await asyncio.gather(orders.client.wait("x"), orders.client.wait("x~2"))
 
-    def place(xid: str, amount: int) -> str:
-        pay = trypact.tcc("bank.freeze", freeze(amount, hold=True))
-        with Session(engine) as session:
-            write(session, xid)
-            try:
-                return orders.sync_client.execute("order", [pay], xid=xid, commit=session).decision
-            except errors.TransactionCancelled as cancelled:
-                return cancelled.reason
-
-    # After the rollback of "c", its two duplicates deadlock on MySQL.
-    requests = [("a", 10)] * 2 + [("b", 10)] + [("c", 999)] * 3
-    with ThreadPoolExecutor(len(requests)) as threads:
-        placing = [asyncio.wrap_future(threads.submit(place, *each)) for each in requests]
-        await until(lambda: len(orders.sql(waiting)) >= 3)
-        world.bank.release.set()
-        answers = await asyncio.gather(*placing, return_exceptions=True)
-
-    assert answers == ["confirm"] * 3 + ["TOO_LITTLE: 999 wanted"] * 3
-    assert (orders.xids, world.bank.account) == (["a", "b"], (80, 0))
-
-
-@on(["sqlite"])
-async def test_retry_takes_no_payment_when_its_writes_were_rolled_back(
-    orders: Orders, world: World
-) -> None:
-    def check(xid: str, handle: Any) -> None:
-        place = partial(orders.sync_client.execute, "order", xid=xid, commit=handle)
-        with handle:
-            write(handle, xid)
-            with pytest.raises(errors.UnknownParticipant):
-                place([trypact.tcc("absent.pay")])
-            with pytest.raises(errors.InvalidRequest, match="nothing to commit"):
-                place([PAY])
-            write(handle, xid)
-            # After the commit, a retry needs no writes.
-            assert all(place([PAY]).confirmed for _ in range(2))
-
-    await asyncio.to_thread(check, "a", Session(orders.engine))
-    await asyncio.to_thread(check, "b", orders.engine.connect())
-
-    assert (orders.xids, world.bank.account) == (["a", "b"], (80, 0))
-
-
-def test_order_commits_when_each_sqlite_transaction_takes_the_write_lock(tmp_path: Path) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", connect_args={"isolation_level": None})
-    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
-    Base.metadata.create_all(engine)
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    shop = trypact.Participant("shop", fence=fence)
-
-    with Environment([shop], participant=shop) as env, Session(engine) as session:
-        write(session, "x")
-        assert env.execute("order", [], commit=session).confirmed
-        assert [order.xid for order in session.query(Order)] == ["x"]
-    engine.dispose()
-
-
-@on(["aiosqlite"])
-async def test_example_of_the_guide_places_one_order(
-    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("TRYPACT_SERVER", world.endpoint)
-    code = files(sections("docs/how-to/own-rows.md")["Commit with the transaction"])["orders.py"]
-    names = {"Order": Order, "engine": orders.store.async_engine}
-    exec(code.replace("from .database", "#"), names)
-
-    async with names["pact"].client, AsyncSession(names["engine"]) as session:
-        scoped = async_scoped_session(lambda: session, asyncio.current_task)
-        for each in (scoped, session):
-            async with each.begin():
-                await names["place_order"](each, "x", [PAY])
-
-    assert (orders.xids, world.bank.account) == (["x"], PAID)
-
-
-@on(SERVERS)
-async def test_decision_follows_a_commit_that_loses_its_connection(
-    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The participant keeps its fence's id, because the proxy could cut the commit of that read.
-    monkeypatch.setattr("trypact._participant.calls.runner.ID_AGE_MAX_S", 1e6)
-    await orders.place("first")
-
-    async def place(xid: str, cut: Cut, orm: bool) -> trypact.Outcome:
-        world.bank.holding.clear()
-        world.bank.release.clear()
-        placing = asyncio.create_task(orders.place(xid, HELD, orm=orm))
-        await until(world.bank.holding.is_set)
-        # MySQL's whole command, because SET AUTOCOMMIT contains the word too.
-        orders.proxies[0].cut(b"\x03COMMIT" if orders.engine.name == "mysql" else b"COMMIT", cut)
-        world.bank.release.set()
-        if cut is Cut.REQUEST:
-            # The server keeps the transaction, and so the pivot waits, until the connection ends.
-            await until(lambda: orders.proxies[0].proxy.next_cut is Cut.NOTHING)
-            orders.proxies[0].close_connections()
-        return await placing
-
-    for orm in (False, True):
-        assert (await place(f"kept-{orm}", Cut.REPLY, orm)).confirmed
-        with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED") as raised:
-            await place(f"lost-{orm}", Cut.REQUEST, orm)
-        assert raised.value.__cause__ is not None
-        await orders.client.wait(f"lost-{orm}")
-
-    assert orders.proxies[0].proxy.cuts == 4
-    assert (orders.xids, world.bank.account) == (["first", "kept-False", "kept-True"], (80, 0))
+    assert failed.cancelled
+    assert failed.reason.endswith("has failed with KeyError")
+    assert status_of(refused.value)[:2] == (409, "cart_changed")
+    assert (orders.xids, world.bank.account) == (["x~3"], PAID)
 
 
 @on(["sqlite", "aiosqlite", "django sqlite", "postgresql", "asyncpg", "django postgresql"])
-async def test_failed_commit_cancels_the_payment(orders: Orders, world: World) -> None:
+async def test_caller_gets_the_error_of_its_commit(orders: Orders, world: World) -> None:
     orders.sql("DROP TABLE orders")
     orders.sql(
-        "CREATE TABLE orders (id INTEGER DEFAULT 1,"
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY DEFAULT 1,"
         " xid VARCHAR(8) REFERENCES stock DEFERRABLE INITIALLY DEFERRED)"
     )
-    for xid, orm in (("x", True), ("y", False)):
-        with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED") as raised:
-            await orders.place(xid, PAY, orm=orm)
-        assert type(raised.value.__cause__).__name__ == IntegrityError.__name__
-        await orders.client.wait(xid)
-    orders.sql("INSERT INTO stock VALUES ('x', 0, 0, 0)")
-    with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED"):
-        await orders.place("x", PAY)
+    with pytest.raises((IntegrityError, DjangoIntegrityError)):
+        await orders.place("x", PAY, wait_until="settled")
+
+    assert (orders.xids, world.bank.account) == ([], UNPAID)
+
+
+@on(["postgresql", "mysql", "mariadb"])
+async def test_lock_with_nowait_fails_without_a_repetition(orders: Orders, world: World) -> None:
+    await orders.place("first")
+    runs = []
+
+    def store(tx: trypact.Outcome, session: Session) -> None:
+        runs.append(tx.xid)
+        session.execute(text("SELECT 1 FROM orders FOR UPDATE NOWAIT"))
+
+    with orders.engine.begin() as other:
+        other.execute(text("SELECT 1 FROM orders FOR UPDATE"))
+        with pytest.raises(OperationalError):
+            await orders.place("x", PAY, store=store, wait_until="settled")
+
+    assert (runs, world.bank.account) == (["x"], UNPAID)
+
+
+@dataclass
+class Placed:
+    number: int
+    total: Decimal
+
+
+@on(["sqlite", "django sqlite"])
+async def test_value_has_the_annotated_type_in_each_repetition(orders: Orders) -> None:
+    """The async client runs the function of a blocking fence on a thread."""
+
+    def store(tx: trypact.Outcome, connection: Any) -> Placed:
+        return Placed(write(tx, connection), Decimal("2.50"))
+
+    for _ in range(2):
+        placed = await orders.client.execute("order", [PAY], key="x", store=store)
+        empty = await orders.client.execute("order", [], key="y", store=lambda tx, db: None)
+        assert (placed.value, empty.value) == (Placed(1, Decimal("2.50")), None)
+    assert (await orders.client.get("x")).value == {"number": 1, "total": "2.50"}
+
+
+@on(["sqlite"])
+async def test_unusable_result_cancels_the_order(orders: Orders, world: World) -> None:
+    for result in (Order(), "no number", None, False, trypact.PENDING, "x" * 70_000):
+
+        def store(tx: trypact.Outcome, session: Session, result: Any = result) -> int:
+            write(tx, session)
+            return result
+
+        with pytest.raises(errors.ParticipantError, match="function of `store`"):
+            await orders.client.execute("order", [PAY], store=store, wait_until="settled")
 
     assert (orders.xids, world.bank.account) == ([], UNPAID)
 
 
 @on(["sqlite"])
-async def test_slow_commit_survives_the_deadline_an_operator_and_a_restart(
+async def test_value_outlives_the_fence_row_and_ends_with_the_retention(
     orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    committing = threading.Event()
-    resumed = threading.Event()
+    await orders.place("x", PAY)
+    await clean_fence(orders)
+    assert (await orders.place("x", PAY)).value == 1
 
-    def stall(session: Session) -> None:
-        committing.set()
-        resumed.wait(SECONDS_MAX)
+    await world.stop()
+    world.settings["retention_ms"] = world.settings["fence_retention_ms"] = 3_600_000
+    later_us = world.bank.fence.now() + 2 * 3_600 * 10**6
+    monkeypatch.setattr(
+        "trypact_coordinator.journal.sqlite.journal.wall_clock_us", lambda: later_us
+    )
+    await world.start()
+    assert world.coordinator is not None
+    await world.coordinator.coordinator.pruner.prune()
+    repeated = await orders.place("x", PAY)
 
-    with Session(orders.engine) as session:
-        event.listen(session, "before_commit", stall)
-        write(session, "x")
-        place = partial(orders.sync_client.execute, "order", [PAY], xid="x", timeout=10)
-        placing = asyncio.create_task(asyncio.to_thread(place, commit=session))
-        await until(committing.is_set)
-        await world.skip_time("x", 11, monkeypatch)
-        cancel = await cli.run("tx", "cancel", "x", "--reason", "slow", server=world.endpoint)
-        await world.stop()
-        await world.start()
-        resumed.set()
-        assert (await placing).confirmed
+    with pytest.raises(errors.AlreadyConfirmed, match="no longer has the result"):
+        _ = repeated.value
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
 
+
+async def clean_fence(orders: Orders) -> None:
+    orders.store.clock.us += 2 * 3600 * 10**6
+    await asyncio.to_thread(clean_up, orders.fence.inspect, {"x": CLOSED}, participant="shop")
+    assert not orders.store.keys()
+
+
+# ---------------------------------------------------------------- concurrent orders
+
+
+@on(["sqlite", "postgresql", "mysql"])
+async def test_order_holds_no_lock_during_its_tries(orders: Orders, world: World) -> None:
+    placing = asyncio.create_task(orders.place("slow", HELD))
+    await until(world.bank.holding.is_set)
+
+    # This waits for any open transaction that has used the table.
+    orders.sql("ALTER TABLE trypact_fence ADD COLUMN note INTEGER")
+    await orders.place("fast")
+    world.bank.release.set()
+    await placing
+
+    assert (orders.xids, world.bank.account) == (["fast", "slow"], PAID)
+
+
+@on(["postgresql", "mysql", "mariadb", "django postgresql", "django mysql"])
+async def test_function_runs_again_after_a_deadlock(orders: Orders, world: World) -> None:
+    orders.sql("INSERT INTO stock VALUES ('x', 0, 0, 0), ('y', 0, 0, 0)")
+    both_have_a_lock = threading.Barrier(2)
+    runs = []
+
+    def store(tx: trypact.Outcome, handle: Any) -> int:
+        runs.append(tx.xid)
+        connection = handle.connection() if isinstance(handle, Session) else handle
+        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[0]}' FOR UPDATE")
+        if runs.count(tx.xid) == 1:
+            both_have_a_lock.wait(SECONDS_MAX)
+        execute(connection, f"SELECT 1 FROM stock WHERE sku = '{tx.xid[1]}' FOR UPDATE")
+        return write(tx, handle)
+
+    await asyncio.gather(*(orders.place(key, PAY, store=store) for key in ("xy", "yx")))
+
+    assert len(runs) > 2
+    assert (orders.xids, world.bank.account) == (["xy", "yx"], (80, 0))
+
+
+# ---------------------------------------------------------------- slow and dead initiators
+
+
+@on(SERVERS)
+async def test_order_succeeds_once_when_its_commit_loses_its_connection(
+    orders: Orders, world: World
+) -> None:
+    (proxy,) = orders.proxies
+    # MySQL's whole command, because SET AUTOCOMMIT contains the word too.
+    commit = b"\x03COMMIT" if orders.engine.name == "mysql" else b"COMMIT"
+    runs = []
+
+    def store(cut: Cut, tx: trypact.Outcome, handle: Any) -> int:
+        if tx.xid not in runs:
+            proxy.cut(commit, cut)
+        runs.append(tx.xid)
+        return write(tx, handle)
+
+    await orders.place("kept", PAY, store=partial(store, Cut.REPLY))
+    placing = asyncio.create_task(orders.place("lost", PAY, store=partial(store, Cut.REQUEST)))
+    # The server keeps the transaction, and so its locks, until the connection ends.
+    await until(lambda: proxy.proxy.cuts == 2)
+    proxy.close_connections()
+    await placing
+
+    assert (runs.count("kept"), runs.count("lost") > 1) == (1, True)
+    assert (orders.xids, world.bank.account) == (["kept", "lost"], (80, 0))
+
+
+@on(["sqlite"])
+async def test_running_function_survives_the_deadline_an_operator_and_a_restart(
+    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stall = Stall()
+
+    def store(tx: trypact.Outcome, session: Session) -> int:
+        stall()
+        return write(tx, session)
+
+    placing = asyncio.create_task(orders.place("x", PAY, store=store))
+    await until(stall.reached.is_set)
+    explained = await cli.run("tx", "explain", "x", server=world.endpoint)
+    await world.skip_time("x", TIMEOUT_S + 1, monkeypatch)
+    cancel = await cli.run("tx", "cancel", "x", "--reason", "slow", server=world.endpoint)
+    await world.stop()
+    await world.start()
+    stall.resumed.set()
+
+    assert (await placing).value == 1
+    assert "its initiator to store its rows" in explained.out
     assert "PIVOT_SENT" in cancel.err
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
+
+
+@on(["sqlite"])
+@pytest.mark.parametrize("is_cleaned", [False, True])
+async def test_frozen_initiator_writes_nothing_after_the_coordinators_call(
+    orders: Orders,
+    world: World,
+    before_claim: Stall,
+    is_cleaned: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    placing = asyncio.create_task(orders.place("x", PAY))
+    await until(before_claim.reached.is_set)
+    await world.skip_time("x", TIMEOUT_S / 3 + 1, monkeypatch)
+    assert (await orders.client.wait("x")).cancelled
+    if is_cleaned:
+        orders.store.clock.us = max(orders.store.clock.us, world.bank.fence.now())
+        await clean_fence(orders)
+    before_claim.resumed.set()
+
+    with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED"):
+        await placing
+    assert (orders.xids, world.bank.account) == ([], UNPAID)
+
+
+@on(["sqlite"])
+async def test_delayed_initiator_keeps_its_order_while_the_coordinator_waits(
+    orders: Orders, world: World, before_claim: Stall, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    placing = asyncio.create_task(orders.place("x", PAY))
+    await until(before_claim.reached.is_set)
+    await world.skip_time("x", TIMEOUT_S / 4, monkeypatch)
+    orders.store.clock.us += 2 * GRANT_LIFETIME_US
+    before_claim.resumed.set()
+
+    assert (await placing).value == 1
+    assert (orders.xids, world.bank.account) == (["x"], PAID)
+
+
+@on(ASYNC)
+async def test_repeated_request_finishes_the_order_of_a_cancelled_task(
+    orders: Orders, world: World
+) -> None:
+    has_written = asyncio.Event()
+
+    async def hang(tx: trypact.Outcome, session: AsyncSession) -> None:
+        await session.run_sync(partial(write, tx))
+        has_written.set()
+        await asyncio.Event().wait()
+
+    placing = asyncio.create_task(
+        orders.client.execute("order", [PAY], key="x", timeout=TIMEOUT_S, store=hang)
+    )
+    await has_written.wait()
+    placing.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await placing
+    with pytest.raises(errors.XidConflict) as conflict:
+        await orders.place("x", HELD)
+    await orders.place("x", PAY)
+
+    assert status_of(conflict.value).detail.endswith("is in progress and may succeed")
     assert (orders.xids, world.bank.account) == (["x"], PAID)
 
 
@@ -341,38 +499,46 @@ async def test_local_commit_returns_when_a_confirm_is_stuck(orders: Orders, worl
     assert (outcome.confirmed, outcome.settled, orders.xids) == (True, False, ["x"])
 
 
-@on(ASYNC)
-async def test_cancelled_task_leaves_no_order_and_no_payment(orders: Orders, world: World) -> None:
-    placing = asyncio.create_task(orders.place("x", HELD))
-    await until(world.bank.holding.is_set)
-    placing.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await placing
-    world.bank.release.set()
+# ---------------------------------------------------------------- the right database and rights
 
-    assert (await orders.client.wait("x")).cancelled
+
+@on(["sqlite"])
+async def test_instance_with_another_database_stores_and_confirms_nothing(
+    orders: Orders, world: World, tmp_path: Path
+) -> None:
+    engine = sqlite_engine(tmp_path / "stray.db")
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    stray = trypact.Participant("shop", fence=fence)
+
+    async with trypact.Client(world.endpoint, participant=stray) as client:
+        with pytest.raises(errors.ParticipantError, match="was not run, because this process has"):
+            await client.execute("order", [PAY], key="x", timeout=TIMEOUT_S, store=write)
+        assert (await client.wait("x")).cancelled
+    engine.dispose()
+
     assert (orders.xids, world.bank.account) == ([], UNPAID)
 
 
 @on(["sqlite"])
-async def test_repeated_request_writes_nothing_after_cleanup(orders: Orders, world: World) -> None:
-    await orders.place("x", PAY)
+@pytest.mark.parametrize("fence_id", ["", "?", "0" * 32])
+async def test_report_without_the_participants_fence_confirms_nothing(
+    orders: Orders, world: World, before_claim: Stall, fence_id: str
+) -> None:
+    placing = asyncio.create_task(orders.place("x", PAY))
+    await until(before_claim.reached.is_set)
 
-    def place_with_another_journal() -> None:
-        with (
-            Environment([orders.participant, world.bank.participant]),
-            pytest.raises(errors.XidConflict, match="the fence has a row"),
-        ):
-            orders._place("x", [PAY], True)
+    with pytest.raises(errors.InvalidRequest, match="never pending"):
+        await orders.client.report("x", "local_commit", "try", ok=1)
+    report = initiator_pb2.ReportLocalCommitRequest(xid="x", fence_id=fence_id)
+    report.answer.ok.result = b"1"
+    async with grpc.aio.insecure_channel(world.endpoint) as channel:
+        await initiator_pb2_grpc.TransactionServiceStub(channel).ReportLocalCommit(report)
+    before_claim.resumed.set()
 
-    with pytest.raises(XidReused):
-        await asyncio.to_thread(place_with_another_journal)
-    orders.store.clock.us += 2 * 3600 * 10**6
-    await asyncio.to_thread(clean_up, orders.fence.inspect, {"x": CLOSED}, participant="shop")
-    assert not orders.store.keys()
-
-    assert (await orders.place("x", PAY)).confirmed
-    assert (orders.xids, world.bank.account) == (["x"], PAID)
+    with pytest.raises(errors.TransactionFailed, match="NOT_COMMITTED"):
+        await placing
+    assert not orders.xids
 
 
 @on(["sqlite"])
@@ -387,161 +553,131 @@ async def test_reconcile_leaves_a_lost_order_to_an_operator(orders: Orders, worl
     assert (await cli.run(*repair, server=world.endpoint)).code != 0
 
     assert "stuck" in (await cli.run("tx", "show", "x", server=world.endpoint)).out
-    with pytest.raises(errors.ParticipantError, match="lacks its commit"):
-        await orders.place("x", PAY)
+    assert (await orders.place("x", PAY)).value == 1
+    assert (orders.xids, world.bank.account) == ([], PAID)
 
 
 @on(["sqlite"])
-async def test_token_needs_the_scope_of_the_local_commit(
-    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("missing", ["initiator:shop.local_commit", "participant:shop"])
+async def test_token_without_a_scope_is_rejected_before_the_tries(
+    orders: Orders, world: World, missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def create(name: str, *scopes: str, token: str = "") -> str:
-        options = [f"--scope={scope}" for scope in scopes]
+        options = [f"--scope={scope}" for scope in scopes if scope != missing]
         created = await cli.run(
             "token", "create", name, *options, server=world.endpoint, token=token
         )
         return created.out.strip()
 
     admin = await create("admin", "admin")
-    monkeypatch.setenv("TRYPACT_TOKEN", await create("shop", "initiator:bank.*", token=admin))
+    scopes = ("initiator:bank.*", "initiator:shop.local_commit", "participant:shop")
+    monkeypatch.setenv("TRYPACT_TOKEN", await create("shop", *scopes, token=admin))
 
-    with pytest.raises(errors.NotAllowed, match=r"initiator:shop\.local_commit"):
+    with pytest.raises(errors.NotAllowed, match=missing):
         await orders.place("x", PAY)
-    assert (orders.xids, world.bank.account) == ([], UNPAID)
+    assert (orders.xids, world.bank.calls) == ([], [])
 
 
-@on(["sqlite with an ordinary engine", "postgresql", "mysql", "mariadb"])
-async def test_unsupported_session_is_rejected_before_any_request(
-    orders: Orders, world: World, tmp_path: Path
+async def test_each_tenant_stores_its_order_in_its_own_database(
+    world: World, tmp_path: Path
 ) -> None:
-    engine = orders.engine
-    other = sqlite_engine(tmp_path / "other.db")
-    option = {"isolation_level": None} if engine.name == "sqlite" else {"autocommit": True}
-    in_autocommit = create_engine(engine.url, connect_args=option)
+    engines = {name: sqlite_engine(tmp_path / f"{name}.db") for name in "ab"}
+    for engine in engines.values():
+        SqlAlchemyFence(engine).create_tables()
+        Base.metadata.create_all(engine)
+    fences = {"a": SqlAlchemyFence(engines["a"])}
+    # Each entry is used once, so a second choice for the pivot's Try would refuse it.
+    directory = {"old": "a", "new": "b"}
+    shop = trypact.Participant(
+        "shop", fence=fences, database=lambda call: directory.pop(call.metadata["tenant"])
+    )
 
-    def rejects(why: str, handle: Any, *branches: trypact.Branch, **options: Any) -> None:
-        with handle:
-            if isinstance(handle, Session):
-                write(handle, "x")
-            with pytest.raises(errors.InvalidRequest, match=why):
-                orders.sync_client.execute(
-                    "order", [PAY, *branches], xid="x", commit=handle, **options
-                )
-            handle.commit()
+    async with (
+        trypact.Client(world.endpoint, participant=shop) as client,
+        shop.serve(coordinator=world.endpoint) as server,
+    ):
+        await server.wait_registered()
+        place = partial(client.execute, "order", [PAY], timeout=TIMEOUT_S, store=write)
+        with pytest.raises(errors.InvalidRequest, match="no database"):
+            await place(metadata={"tenant": "unknown"})
+        await place(key="old", metadata={"tenant": "old"})
+        # The coordinator has not read the id of this fence.
+        fences["b"] = SqlAlchemyFence(engines["b"])
+        await place(key="new", metadata={"tenant": "new"})
+        assert (await cli.run("reconcile", server=world.endpoint)).code == 0
 
-    def check() -> None:
-        rejects("autocommit", Session(engine.execution_options(isolation_level="AUTOCOMMIT")))
-        rejects("autocommit", Session(in_autocommit))
-        rejects("same engine", Session(other))
-        rejects("savepoint", Session(engine).begin_nested().session)
-        rejects("savepoint", engine.connect().begin_nested().connection)
-        rejects("only pivot", Session(engine), trypact.saga("bank.pay", pivot=True))
-        rejects("another id", Session(engine), trypact.saga("bank.pay", id="local_commit"))
-        rejects("wait_until", Session(engine), wait_until="begun")
-        rejects("timeout", Session(engine), timeout=-1)
+    for engine, xid in zip(engines.values(), ("old", "new"), strict=True):
         with engine.connect() as connection:
-            connection.begin()
-            rejects("has joined", Session(connection))
-        with Session(engine) as session:
-            session.connection({"bind": other})
-            rejects("several engines", session)
-        if engine.name == "sqlite":
-            rejects("write lock", Session(engine), trypact.saga("shop.count"))
-            stray = create_engine(engine.url, creator=lambda: sqlite3.connect(tmp_path / "bank.db"))
-            rejects("same engine", Session(stray))
-            stray.dispose()
+            assert connection.scalars(text("SELECT xid FROM orders")).all() == [xid]
+        engine.dispose()
 
-    await asyncio.to_thread(check)
-    with pytest.raises(errors.InvalidRequest, match="SyncClient"):
-        await orders.client.execute("order", [PAY], xid="x", commit=Session(engine))
-    other.dispose()
-    in_autocommit.dispose()
+
+# ---------------------------------------------------------------- arguments and frameworks
+
+
+@on(["sqlite"])
+async def test_unusable_argument_is_rejected_before_any_request(orders: Orders) -> None:
+    async def is_async(tx: object, session: object) -> None: ...
+    def takes_async_session(tx: object, session: AsyncSession) -> None: ...
+    def returns_entity(tx: object, session: Session) -> Order:
+        return Order()
+
+    mistakes: dict[str, dict[str, Any]] = {
+        "is a Session": {"store": Session()},
+        "is a NoneType": {"store": None},
+        "takes other arguments": {"store": lambda: None},
+        "is async": {"store": is_async},
+        "allowed: Session": {"store": takes_async_session},
+        "return annotation": {"store": returns_entity},
+        "only pivot": {"branches": [trypact.saga("bank.pay", pivot=True)]},
+        "another id": {"branches": [trypact.saga("bank.pay", id="local_commit")]},
+        "wait_until": {"wait_until": "begun"},
+    }
+    for why, mistake in mistakes.items():
+        arguments: Any = {"branches": [PAY], "key": "x", "store": write, **mistake}
+        with pytest.raises(errors.InvalidRequest, match=why):
+            await orders.client.execute("order", **arguments)
 
     assert (await orders.client.decision("x")).decision == "unknown"
-    assert (orders.xids, orders.store.keys()) == ([], set())
 
 
 @on(["django sqlite"])
-async def test_django_needs_a_function_outside_of_atomic(orders: Orders) -> None:
-    place = partial(orders.sync_client.execute, "order", [PAY], xid="x")
-
-    async def asave() -> None: ...
-
+async def test_django_rejects_store_inside_atomic(orders: Orders) -> None:
     def check() -> None:
         alias = orders.store.alias
-        for unfinished in (asave, partial(asave), lambda: asyncio.to_thread(print)):
-            with pytest.raises(errors.ParticipantError, match="never awaited"):
-                place(commit=unfinished)
-        for wrong in (connections[alias], transaction.atomic(alias), None, scoped_session(Session)):
-            with pytest.raises(errors.InvalidRequest, match="a function"):
-                place(commit=wrong)
-        with pytest.raises(ZeroDivisionError):
-            place(commit=lambda: 1 / 0)
         with transaction.atomic(alias), pytest.raises(errors.InvalidRequest, match="non_atomic"):
-            place(commit=lambda: None, independent=True)
+            orders.sync_client.execute("order", [PAY], key="x", store=write, independent=True)
         connections[alias].close()
 
     await asyncio.to_thread(check)
 
     assert (await orders.client.decision("x")).decision == "unknown"
-    assert not orders.store.keys()
 
 
-def test_pivot_reads_the_database_in_which_its_tenant_has_committed(tmp_path: Path) -> None:
-    engines = {name: sqlite_engine(tmp_path / f"{name}.db") for name in "ab"}
-    fences = {name: SqlAlchemyFence(engine) for name, engine in engines.items()}
-    for name, fence in fences.items():
+def test_flask_function_has_the_requests_globals_and_the_fences_session(tmp_path: Path) -> None:
+    app = flask.Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/shop.db"
+    db = SQLAlchemy(app)
+
+    def store(tx: trypact.Outcome, session: object) -> None:
+        db.session.add(Order(xid=flask.g.buyer))
+        db.session.commit()
+        if flask.g.buyer == "bob":
+            raise trypact.Refuse("blocked")
+
+    with app.test_request_context():
+        Base.metadata.create_all(db.engine)
+        fence = SqlAlchemyFence(db.session)
         fence.create_tables()
-        Base.metadata.create_all(engines[name])
-    # Each entry is used once, so a second choice for the pivot's Try would refuse it.
-    directory = {"acme": "b", "other": "a"}
-    shop = trypact.Participant(
-        "shop", fence=fences, database=lambda call: directory.pop(call.metadata["tenant"])
-    )
+        shop = trypact.Participant("shop", fence=fence)
+        with Environment([shop], participant=shop) as env:
+            for buyer in ("ada", "bob"):
+                flask.g.buyer = buyer
+                with suppress(errors.TransactionCancelled):
+                    env.execute("order", [], store=store)
+                db.session.commit()
+            env.run(assert_atomic)
 
-    with Environment([shop], participant=shop) as env, Session(engines["b"]) as session:
-        for tenant, why in (("other", "same engine"), ("unknown", "no database")):
-            write(session, tenant)
-            with pytest.raises(errors.InvalidRequest, match=why):
-                env.execute("order", [], metadata={"tenant": tenant}, commit=session)
-        write(session, "acme")
-        scoped = scoped_session(lambda: session)
-        assert env.execute("order", [], metadata={"tenant": "acme"}, commit=scoped).confirmed
-        assert [order.xid for order in session.query(Order)] == ["acme"]
-    for engine in engines.values():
-        engine.dispose()
-
-
-async def test_waiting_pivots_leave_workers_for_other_handlers(
-    postgres_engine: Callable[..., Any], world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Neither a spare worker nor the end of a lock wait may rescue the other handlers.
-    monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_S", 1e6)
-    monkeypatch.setattr(LockWaits, "limit_ms", lambda *_: 10**6)
-    engine = postgres_engine()
-    fence = SqlAlchemyFence(engine)
-    fence.create_tables()
-    shop = trypact.Participant("shop", fence=fence, workers=2)
-    shop.saga("check", compensation=False)(lambda call, connection: None)
-    stalled: list[Session] = []
-    resumed = threading.Event()
-
-    class StallingSession(Session):
-        def commit(self) -> None:
-            stalled.append(self)
-            resumed.wait()
-            super().commit()
-
-    with trypact.SyncClient(world.endpoint, participant=shop) as client:
-        place = partial(asyncio.to_thread, client.execute, "order")
-        async with shop.serve(coordinator=world.endpoint) as server:
-            await server.wait_registered()
-            sessions = [StallingSession(engine).begin().session for _ in range(3)]
-            placing = asyncio.gather(*(place([], commit=session) for session in sessions))
-            try:
-                await until(lambda: len(stalled) == 3)
-                for _ in range(2):
-                    assert (await place([trypact.saga("shop.check")])).confirmed
-            finally:
-                resumed.set()
-            assert all(outcome.confirmed for outcome in await placing)
+        assert [order.xid for order in db.session.query(Order)] == ["ada"]
+        db.session.close()
+        db.engine.dispose()

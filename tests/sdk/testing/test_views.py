@@ -1,7 +1,6 @@
 """Views with the usual test client of each framework, beside a real coordinator."""
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
@@ -19,7 +18,7 @@ from django.db import connections
 from django.db.transaction import atomic
 from django.http import HttpResponse
 from django.urls import path
-from sqlalchemy import event, text
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 from starlette.testclient import TestClient
 from trypact.contrib import fastapi as for_fastapi
@@ -73,9 +72,10 @@ class Site:
 
         @app.put("/{xid}/{amount}")
         async def order(xid: str, amount: int) -> None:
-            async with engine.connect() as connection:
+            async def store(tx: object, connection: Any) -> None:
                 await connection.execute(text(SELL))
-                await pact.client.execute("order", branches(amount), xid=xid, commit=connection)
+
+            await pact.client.execute("order", branches(amount), xid=xid, store=store)
 
         return app
 
@@ -86,9 +86,7 @@ class Site:
 
         @app.put("/<xid>/<int:amount>")
         def order(xid: str, amount: int) -> str:
-            with self.store.engine.connect() as connection:
-                execute(connection, SELL)
-                pact.client.execute("order", branches(amount), xid=xid, commit=connection)
+            pact.client.execute("order", branches(amount), xid=xid, store=sell)
             return ""
 
         return app
@@ -97,9 +95,8 @@ class Site:
     def django(self) -> Iterator[None]:
         def order(request: object, xid: str, amount: int) -> HttpResponse:
             connection = connections[self.store.alias]
-            sell = partial(execute, connection, SELL)
             try:
-                service().sync_client.execute("order", branches(amount), xid=xid, commit=sell)
+                service().sync_client.execute("order", branches(amount), xid=xid, store=sell)
             finally:
                 connection.close()
             return HttpResponse()
@@ -140,15 +137,18 @@ class Site:
     async def audit(self, env: Environment) -> None:
         await assert_atomic(env)
         assert (self.store.stock()[2], self.bank.account) == (2, (80, 0))
-        assert env.timeline().count("reply lost") == 3
+        assert env.timeline().count("reply lost") == 2
         # A retry would hide a connection of another event loop.
         assert "returned an error" not in env.timeline()
+
+
+def sell(tx: object, connection: Any) -> None:
+    execute(connection, SELL)
 
 
 def add_faults(env: Environment) -> None:
     env.faults("bank.freeze", "try").lose_reply()
     env.faults("bank.freeze", "confirm").lose_reply()
-    env.faults("shop.local_commit").lose_reply()
 
 
 @pytest.fixture
@@ -241,44 +241,6 @@ async def test_concurrent_requests_commit_once_each(site: Site) -> None:
     await site.engine.dispose()
 
 
-@on(["sqlite"])
-@pytest.mark.parametrize("is_call_running", [False, True])
-async def test_call_that_waits_for_sqlites_lock_does_not_stop_its_holder(
-    site: Site, is_call_running: bool
-) -> None:
-    """A delivery begins before or after the request of the initiator that holds the write lock."""
-    site.own = trypact.Participant("shop", fence=site.store.fence)
-    site.own.message("note")(lambda call, connection: None)
-    has_begun = threading.Event()
-
-    @contextmanager
-    def announced() -> Iterator[None]:
-        has_begun.set()
-        yield
-
-    site.own.handler_context = announced
-
-    def blocking_part() -> None:
-        with (
-            trypact.SyncClient(site.server, participant=site.own) as client,
-            site.environment() as env,
-            site.store.engine.connect() as connection,
-            ThreadPoolExecutor() as threads,
-        ):
-            env.execute("note", [trypact.message("shop.note", delay=1)])
-            env.faults("bank.freeze", "try").delay(2)
-            execute(connection, SELL)
-            if is_call_running:
-                threads.submit(env.advance, seconds=1.5)
-                assert has_begun.wait(30)
-            client.execute("order", branches(10), commit=connection)
-            assert not env.run_until_idle()
-            assert "returned an error" not in env.timeline()
-
-    await asyncio.to_thread(blocking_part)
-    assert (site.store.stock()[2], site.bank.account) == (1, (90, 0))
-
-
 @on(["sqlite", "postgresql"])
 async def test_flask_client_calls_the_environment_and_shows_a_reused_xid(site: Site) -> None:
     def blocking_part() -> None:
@@ -325,21 +287,21 @@ async def test_django_async_client_calls_the_environment(site: Site) -> None:
 
 @on(["sqlite"])
 async def test_virtual_time_stands_still_during_a_local_commit(site: Site) -> None:
+    """Another thread advances the time, which would end the coordinator's wait for the report."""
+    site.own = trypact.Participant("shop", fence=site.store.fence)
+
     def blocking_part() -> None:
-        web = site.flask().test_client()
-        view_thread = threading.current_thread()
-        seen = set()
+        with (
+            trypact.SyncClient(site.server, participant=site.own) as client,
+            site.environment() as env,
+            ThreadPoolExecutor() as threads,
+        ):
 
-        def commit_slowly(connection: object) -> None:
-            if threading.current_thread() is view_thread:
+            def count_instants(tx: object, connection: object) -> int:
+                threads.submit(env.advance, minutes=1)
                 # Each reading lets the environment's event loop run.
-                seen.update(env.run(lambda env: env.elapsed) for _ in range(20))
+                return len({env.run(lambda env: env.elapsed) for _ in range(50)})
 
-        event.listen(site.store.engine, "commit", commit_slowly)
-        with site.environment() as env:
-            # Otherwise the pivot's Try would stop the time, by waiting for the commit.
-            env.faults("shop.local_commit").fail()
-            assert web.put("/a/10").status_code == 200
-        assert len(seen) == 1
+            assert client.execute("order", branches(10), store=count_instants).value == 1
 
     await asyncio.to_thread(blocking_part)

@@ -54,8 +54,28 @@ def steps_without_a_loop(client: trypact.SyncClient) -> None:
         assert_type(joined.try_(RESERVE, Reserve("a")), Held)
 
 
+async def orders(client: trypact.Client, sync_client: trypact.SyncClient) -> None:
+    reserve = tcc(RESERVE, Reserve("a"))
+    untyped = tcc("inventory.reserve", {"sku": "a"})
+    listed = [reserve, untyped, trypact.saga(FREEZE, Struct())]
+
+    def store(tx: trypact.Outcome, session: Session) -> int:
+        assert_type(tx.result(untyped), Any)
+        return assert_type(tx.result(reserve), Held).pieces
+
+    async def store_async(tx: trypact.Outcome, session: AsyncSession) -> Held:
+        return tx.result(reserve)
+
+    assert_type(sync_client.execute("order", listed, key="a", store=store).value, int)
+    assert_type((await client.execute("order", listed, store=store)).value, int)
+    assert_type((await client.execute("order", listed, store=store_async)).value, Held)
+    assert_type((await client.execute("order", listed)).result(reserve), Held)
+    sync_client.execute("order", listed, store=Session())  # rejected
+    sync_client.execute("order", listed, commit=Session())  # rejected
+
+
 def branches() -> None:
-    assert_type(tcc(RESERVE, Reserve("a")), Branch)
+    assert_type(tcc(RESERVE, Reserve("a")), Branch[Held])
     tcc("inventory.reserve", {"sku": "a"})
     tcc(RESERVE, {"sku": "a"})  # rejected
     trypact.saga(RESERVE, Held(1))  # rejected

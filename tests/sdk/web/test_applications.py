@@ -107,13 +107,13 @@ def test_flask_keeps_the_error_handler_of_the_application() -> None:
 @pytest.mark.parametrize(
     ("names", "message"), [("", "needs a participant"), ("ab", "each of a, b; choose it")]
 )
-def test_commit_is_rejected_unless_one_participant_fits(
+def test_store_is_rejected_unless_one_participant_fits(
     engine: Engine, names: str, message: str
 ) -> None:
     pact = flask.Trypact(participants=[participant(engine, name) for name in names])
 
-    with engine.connect() as connection, pytest.raises(InvalidRequest, match=message):
-        pact.client.execute("order", [trypact.tcc("bank.pay")], commit=connection)
+    with pytest.raises(InvalidRequest, match=message):
+        pact.client.execute("order", [trypact.tcc("bank.pay")], store=lambda tx, session: None)
 
 
 def test_status_of_logs_the_cause_that_its_answer_hides(caplog: pytest.LogCaptureFixture) -> None:

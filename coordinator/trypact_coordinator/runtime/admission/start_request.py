@@ -5,7 +5,8 @@ from abc import ABC, abstractmethod
 
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.scopes import Rights
-from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
+from trypact_coordinator.core.sentences import already_cancelled
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Spec, Transaction
 from trypact_coordinator.runtime.transactions.active_transaction import Condition
 from trypact_coordinator.runtime.transactions.wait_conditions import exists, require_same_content
 
@@ -20,7 +21,16 @@ class StartRequest(ABC):
             contain it.
     """
 
-    __slots__ = ("branches", "cancelled", "condition", "rights", "spec", "xid", "xid_is_new")
+    __slots__ = (
+        "_rejects_cancelled",
+        "branches",
+        "cancelled",
+        "condition",
+        "rights",
+        "spec",
+        "xid",
+        "xid_is_new",
+    )
 
     spec: Spec
     branches: tuple[BranchSpec, ...]
@@ -32,6 +42,7 @@ class StartRequest(ABC):
         self.rights = rights
         self.xid_is_new = xid_is_new
         self.cancelled = False
+        self._rejects_cancelled = False
 
     @abstractmethod
     def parse(self) -> None:
@@ -45,6 +56,17 @@ class StartRequest(ABC):
     def reply(self, result: Transaction | Exception) -> None:
         """Send the transaction or the error to the initiator. Called once."""
 
+    def reject_if_cancelled(self) -> None:
+        """Reply with AlreadyCancelled if the first state that this request finds is cancelled."""
+        self._rejects_cancelled = True
+        is_reached = self.condition
+
+        def holds(tx: Transaction) -> bool:
+            self._rejects_cancelled &= tx.decision is Decision.CANCEL
+            return self._rejects_cancelled or is_reached(tx)
+
+        self.condition = holds
+
     def on_result(self, result: Transaction | CoordinatorError) -> None:
         """Reply, with an error if the transaction has another owner or other content."""
         if isinstance(result, Transaction):
@@ -52,6 +74,8 @@ class StartRequest(ABC):
             branches, self.branches, self.condition = self.branches, (), exists
             try:
                 self.rights.require_owner(result)
+                if self._rejects_cancelled:
+                    raise already_cancelled(result)
                 require_same_content(result, self.spec, branches)
             except CoordinatorError as error:
                 self.reply(error)

@@ -70,6 +70,7 @@ class Starter:
         self._admission = admission
         self._registry = registry
         self._xid_lookup = XidLookup(journal)
+        self._prompt_lookup = XidLookup(journal, delay_s=0)
         self._registry_exchange = registry_exchange
         self._readiness = readiness
         self._reserved_prefixes = reserved_prefixes
@@ -99,10 +100,18 @@ class Starter:
         self._reject_unless_stored(rejections)
 
     async def submit_and_wait(
-        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition, rights: Rights
+        self,
+        spec: Spec,
+        branches: tuple[BranchSpec, ...],
+        condition: Condition,
+        rights: Rights,
+        *,
+        reject_if_cancelled: bool = False,
     ) -> Transaction:
         """Start or join a transaction, and return it when it fulfils the condition."""
         request = LocalStartRequest(spec, branches, condition, rights)
+        if reject_if_cancelled:
+            request.reject_if_cancelled()
         self.submit((request,))
         try:
             return await request.result
@@ -111,6 +120,10 @@ class Starter:
                 self.cancel(request)
             # Otherwise an error, its traceback and the request reference each other.
             del request
+
+    async def is_started(self, xid: str) -> bool:
+        """Return whether a transaction exists. Concurrent callers share a query of the journal."""
+        return xid in self._driver or await self._prompt_lookup.exists(xid)
 
     def cancel(self, request: StartRequest) -> None:
         """Stop waiting for a request's transaction. The transaction continues."""
@@ -123,6 +136,7 @@ class Starter:
     async def close(self) -> None:
         """Fail the requests that wait for a lookup with ShuttingDown."""
         await self._xid_lookup.close()
+        await self._prompt_lookup.close()
 
     def _start_or_join(self, requests: Sequence[StartRequest]) -> list[Rejection]:
         """Return the requests that were neither started nor joined, with their errors."""

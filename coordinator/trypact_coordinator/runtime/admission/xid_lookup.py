@@ -15,7 +15,7 @@ from trypact_coordinator.ports import Journal
 
 log = structlog.get_logger(__name__)
 
-# How long the first lookup of a batch waits for others.
+# A rejection can wait this long for others, so that overload causes few queries.
 BATCH_DELAY = 0.02
 # No lookup is added to a batch of this size. A single larger lookup is not split.
 XIDS_IN_QUERY_MAX = 1024
@@ -30,9 +30,11 @@ class XidLookup:
 
     Args:
         journal: must be open before the first lookup.
+        delay_s: how long the first lookup of a batch waits for others.
     """
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: Journal, delay_s: float = BATCH_DELAY) -> None:
+        self._delay_s = delay_s
         self._journal = journal
         self._loop = asyncio.get_running_loop()
         self._queue: deque[tuple[Sequence[str], LookupCallback]] = deque()
@@ -51,6 +53,14 @@ class XidLookup:
         if self._task is None:
             self._task = self._loop.create_task(self._run())
 
+    async def exists(self, xid: str) -> bool:
+        """Return whether the journal has an xid. Raises JournalError or ShuttingDown."""
+        result: asyncio.Future[LookupResult] = self._loop.create_future()
+        self.submit((xid,), lambda found: None if result.done() else result.set_result(found))
+        if isinstance(found := await result, CoordinatorError):
+            raise found
+        return xid in found
+
     async def close(self) -> None:
         """Fail queued and later lookups with ShuttingDown."""
         self._closed = True
@@ -63,7 +73,7 @@ class XidLookup:
     async def _run(self) -> None:
         try:
             while self._queue:
-                await asyncio.sleep(BATCH_DELAY)
+                await asyncio.sleep(self._delay_s)
                 lookups, xids = self._next_batch()
                 try:
                     result = await self._query(xids)

@@ -26,6 +26,7 @@ from trypact_coordinator.core.events import (
     CallEnded,
     CancelDeliveryRequested,
     CommitRequested,
+    LocalCommitReported,
     Ok,
     Refused,
     Registered,
@@ -46,6 +47,7 @@ from trypact_coordinator.core.transaction import (
     Operation,
     Spec,
     Transaction,
+    fence_of,
 )
 from trypact_coordinator.core.validation import check_deliveries, check_size, check_xid
 from trypact_coordinator.ports import DecisionStatus, Journal
@@ -53,6 +55,7 @@ from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.starter import Starter
 from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.participants.fence_ids import FenceIds
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.transactions.driver import Driver
@@ -86,6 +89,7 @@ class Initiators:
         admission: detects an overloaded participant.
         registry: has the participants and topics.
         registry_exchange: loads the registrations with other coordinators.
+        fence_ids: has the known fences; None if any fence may answer.
         tokens: reserve prefixes of xids.
         clock: the journal's time.
         policy: the core's durations and budgets.
@@ -99,6 +103,7 @@ class Initiators:
         admission: AdmissionController,
         registry: Registry,
         registry_exchange: RegistryExchange,
+        fence_ids: FenceIds | None,
         tokens: Tokens,
         clock: JournalClock,
         policy: Policy,
@@ -109,6 +114,7 @@ class Initiators:
         self._admission = admission
         self._registry = registry
         self._registry_exchange = registry_exchange
+        self._fence_ids = fence_ids
         self._tokens = tokens
         self._clock = clock
         self._policy = policy
@@ -119,15 +125,50 @@ class Initiators:
         branches: tuple[BranchSpec, ...],
         until: WaitUntil,
         rights: Rights = UNRESTRICTED,
+        *,
+        reject_if_cancelled: bool = False,
     ) -> Transaction:
         """Run a one-shot transaction, or join the existing one with the same xid and content.
 
         Returns it when it is decided or settled. Raises CallerError, Overloaded, ShuttingDown or
         JournalError.
         """
+        condition = settled_or_conflicting(spec, branches, until, rights)
         return await self._starter.submit_and_wait(
-            spec, branches, settled_or_conflicting(spec, branches, until, rights), rights
+            spec, branches, condition, rights, reject_if_cancelled=reject_if_cancelled
         )
+
+    def local_commit_fence(self, tx: Transaction) -> str:
+        """Return the id that the fence of a due local commit must have; "" for no check."""
+        branch = tx.local_commit if tx.pivot_sent else None
+        if branch is None or self._fence_ids is None:
+            return ""
+        return self._fence_ids.id_of(fence_of(branch.spec.participant, branch.database))
+
+    async def report_local_commit(
+        self,
+        xid: str,
+        answer: Ok | Refused | None,
+        fence_id: str,
+        until: WaitUntil,
+        rights: Rights = UNRESTRICTED,
+    ) -> Transaction:
+        """Apply the answer that the initiator has got from its fence, and wait for the outcome.
+
+        The answer counts only if it comes from the fence that a call would have to reach. Raises
+        UnknownTransaction, and UnknownBranch if the transaction has no local commit.
+        """
+        tx = await self.get(xid, rights)
+        rights.require_participant(_local_commit_of(tx).spec.participant)
+        # The pivot is not yet due again if the journal has lost its record.
+        tx = await self._driver.wait(xid, CONDITION_FOR[WaitUntil.PIVOT_SENT])
+        if not tx.decided:
+            branch = _local_commit_of(tx)
+            name = fence_of(branch.spec.participant, branch.database)
+            if answer and self._fence_ids and not await self._fence_ids.has_id(name, fence_id):
+                answer = None
+            await self._driver.initiator_request(xid, LocalCommitReported(answer))
+        return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def begin(
         self, spec: Spec, rights: Rights = UNRESTRICTED, deliveries: tuple[BranchSpec, ...] = ()
@@ -324,7 +365,7 @@ class Initiators:
         check_xid(xid)
         if cancel_if_unknown:
             rights.require(INITIATOR)
-        if xid not in self._driver and await self._journal.load(xid) is None:
+        if not await self._starter.is_started(xid):
             if not cancel_if_unknown:
                 return DecisionStatus(Decision.UNKNOWN)
             if xid not in self._driver:
@@ -380,6 +421,8 @@ class Initiators:
         if branch is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch_id!r}")
         rights.require_participant(branch.spec.participant)
+        if branch.spec.is_local_commit:
+            raise InvalidArgument("branch_id", "is a local commit, which is never pending")
         is_outstanding = OUTSTANDING_OPERATION.get(branch.state) is operation
         tx = await self._driver.request(xid, Reported(branch_id, operation, answer))
         return tx.decision, is_outstanding
@@ -403,6 +446,13 @@ class Initiators:
         expanded = self._registry.expand_topics(deliveries, "deliveries")
         self._registry.check(expanded)
         return expanded
+
+
+def _local_commit_of(tx: Transaction) -> Branch:
+    branch = tx.local_commit
+    if branch is None:
+        raise UnknownBranch(f"transaction {tx.xid} has no local commit")
+    return branch
 
 
 def _check_joining(

@@ -6,6 +6,7 @@ from functools import partial
 
 import structlog
 from msgspec.structs import replace
+from trypact._protocol.ids import UNKNOWN_FENCE
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, JournalError, UnknownParticipant
@@ -28,8 +29,6 @@ from trypact_coordinator.runtime.participants.registry import Registry
 
 log = structlog.get_logger(__name__)
 
-# No fence has this id, so each answers with its own.
-_ASK = "?"
 _NOT_COMPARED = Unknown(
     "the fence's id was not compared with the journal", Failure.PARTICIPANT_ERROR
 )
@@ -71,7 +70,7 @@ class FenceIds:
     ) -> None:
         """Send a call until it reaches its fence, or all instances have proved `wrong`."""
         name = fence_of(call.branch.participant, call.database)
-        named = replace(call, fence_id=self._id_of(name))
+        named = replace(call, fence_id=self.id_of(name))
         self._transport.send(named, endpoint, partial(self._on_answer, (*wrong, endpoint), done))
 
     def _on_answer(
@@ -107,7 +106,7 @@ class FenceIds:
     ) -> FencePage | Unknown:
         """Read rows. Those of an earlier fence count as cleaned up, so that none is replayed."""
         name, read = fence_of(query.participant, query.database), self._transport.inspect
-        page = await read(replace(query, fence_id=self._id_of(name)), endpoint, timeout_ms)
+        page = await read(replace(query, fence_id=self.id_of(name)), endpoint, timeout_ms)
         if isinstance(page, Unknown) and (found := page.fence_id):
             error = await self._check(query.participant, query.database, endpoint, found)
             page = error or await read(replace(query, fence_id=found), endpoint, timeout_ms)
@@ -146,9 +145,17 @@ class FenceIds:
         names = () if database else page.databases or ()
         return all([await self._identify(participant, endpoint, name) for name in names if name])
 
-    def _id_of(self, name: str) -> str:
+    async def has_id(self, name: str, fence_id: str) -> bool:
+        """Return whether the known fence with a name has this id. Raises JournalError."""
+        if self.id_of(name) != fence_id:
+            async with self._turn:
+                await self._load(name)
+        return name in self._known and self.id_of(name) == fence_id
+
+    def id_of(self, name: str) -> str:
+        """Return the id that the fence with a name must have, or UNKNOWN_FENCE."""
         known = self._known.get(name)
-        return known.id if known else _ASK
+        return known.id if known else UNKNOWN_FENCE
 
     def _database_with(self, participant: str, fence_id: str) -> KnownFence | None:
         """Return the fence with this id among the named databases of a participant."""
@@ -163,7 +170,7 @@ class FenceIds:
         instance = f"the instance {self._registry.instance_at(participant, endpoint.address)}"
         try:
             async with self._turn:
-                if self._id_of(name) != found:
+                if self.id_of(name) != found:
                     await self._load(participant)
                 if name not in self._known:
                     # A router that falls back to its default would write to another tenant.
@@ -174,11 +181,11 @@ class FenceIds:
                         await self._load(name)
         except JournalError:
             return _NOT_COMPARED
-        if self._id_of(name) == found:
+        if self.id_of(name) == found:
             return None
         if not database and (route := self._registry.route(participant)):
             route.on_unreachable(endpoint)
-        how = f"which is that of {twin.key}" if twin else f"and not {self._id_of(name)}"
+        how = f"which is that of {twin.key}" if twin else f"and not {self.id_of(name)}"
         if (known := twin or self._known.get(name)) and known.source:
             how += f", as supplied by {known.source}"
         error = (

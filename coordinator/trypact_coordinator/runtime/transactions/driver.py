@@ -433,6 +433,9 @@ class Driver:
             return
         if any(branch.in_flight for branch in tx.branches):
             return
+        # The report usually follows within milliseconds, as the answer to a call would.
+        if active.wake_at is not None and any(branch.awaits_initiator for branch in tx.branches):
+            return
         if tx is active.last_recorded or tx.due_at is None or tx == active.last_recorded:
             self._drop(active)
         elif active.idle_timer is None:

@@ -395,6 +395,11 @@ def _awaited(tx: Transaction, branch: Branch, now: int) -> str:
     call, participant = _call(tx, branch), branch.spec.participant
     if _awaits_end_of_try(tx, branch):
         return f"{call}, which is sent when its Try can no longer be running"
+    if branch.awaits_initiator:
+        return (
+            "its initiator to store its rows. Without a report, the coordinator reads the result "
+            f"from {participant} {_next_attempt(tx, branch, now)}."
+        )
     if branch.pending:
         return f"the result of {call}, which {participant} has accepted"
     if branch.in_flight and branch.due_at < now:

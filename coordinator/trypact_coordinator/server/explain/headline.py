@@ -62,6 +62,8 @@ def outstanding_call(tx: Transaction, branch: Branch) -> str:
     """Describe the call for which a branch waits, with its last error."""
     participant = branch.spec.participant
     operation = operation_name(tx, branch)
+    if branch.awaits_initiator:
+        return "Waits for its initiator to store its rows"
     if branch.pending:
         return f"{participant} accepted {operation} and has not reported the result"
     if branch.last_answer is AnswerKind.REFUSED:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
-from contextvars import ContextVar
 from functools import cache, partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -36,6 +35,7 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
+from trypact._database.running_handler import is_users_thread
 from trypact._database.schema import create_table
 from trypact._database.time_limits import TimeLimits
 from trypact.errors import InvalidRequest, ParticipantError
@@ -44,18 +44,6 @@ if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import DBAPIConnection
 
 ResultT = TypeVar("ResultT")
-
-_in_users_thread = ContextVar("trypact_in_users_thread", default=False)
-
-
-@contextmanager
-def in_users_thread() -> Iterator[None]:
-    """Keep the thread's working connections open, because the caller may have cursors on them."""
-    token = _in_users_thread.set(True)
-    try:
-        yield
-    finally:
-        _in_users_thread.reset(token)
 
 
 class DjangoDatabase(SqlDatabase):
@@ -297,7 +285,7 @@ def _send(connection: BaseDatabaseWrapper, driver: "DBAPIConnection", text: str)
 def _close_expired() -> None:
     """Close the thread's broken and expired connections, which Django does only for requests."""
     for each in connections.all(initialized_only=True):
-        if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
+        if not each.in_atomic_block and (each.errors_occurred or not is_users_thread.get()):
             each.close_if_unusable_or_obsolete()
 
 

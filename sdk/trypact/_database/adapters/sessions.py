@@ -26,7 +26,12 @@ from trypact._database.adapters.covered_engines import CoveredEngines
 from trypact._database.adapters.guard import SqlTransaction, savepoint_problem
 from trypact._database.adapters.session_events import defer_commit_events
 from trypact._database.loaded_types import is_loaded_type
-from trypact._database.running_handler import others_allowed, release_tasks, running_sessions
+from trypact._database.running_handler import (
+    is_users_thread,
+    others_allowed,
+    release_tasks,
+    running_sessions,
+)
 
 EitherSession: TypeAlias = Session | AsyncSession
 
@@ -70,7 +75,7 @@ class SessionFactory:
         # Surrounds each local transaction, including its commit hooks.
         self.context: Callable[[], AbstractContextManager[object]] = nullcontext
         if is_loaded_type(session, "flask_sqlalchemy.session", "Session"):
-            self.context = sys.modules["flask"].current_app.app_context
+            self.context = partial(_flask_context, sys.modules["flask"].current_app.app_context)
         if is_scoped and not isinstance(source.registry, _Registry):
             source.registry = _Registry(source.registry)
             if isinstance(source, async_scoped_session):
@@ -78,6 +83,14 @@ class SessionFactory:
                 unchecked: type = type(source)
                 source.__class__ = with_checked_awaits(unchecked)
         self.registry = source.registry if is_scoped else None
+
+
+def _flask_context(
+    new_context: Callable[[], AbstractContextManager[object]],
+) -> AbstractContextManager[object]:
+    """Return a new application context, unless that would hide the `g` of the caller's request."""
+    has_own = is_users_thread.get() and sys.modules["flask"].has_app_context()
+    return nullcontext() if has_own else new_context()
 
 
 class _Registry:

@@ -13,6 +13,7 @@ from trypact._participant.calls.forms import Rehearsed
 from trypact._participant.calls.scheduler import Overloaded
 from trypact._participant.calls.transient import is_transient
 from trypact._participant.handlers.actions import Actions, HandlerNotFound
+from trypact._protocol.ids import UNKNOWN_FENCE
 from trypact._protocol.limits import EXCEPTION_BYTES_MAX, EXCEPTION_MESSAGE_BYTES_MAX
 from trypact._protocol.text import shorten
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
@@ -63,7 +64,7 @@ def to_wire(
         case DatabaseChosen():
             return transaction_pb2.Answer(database=result.name)
         case OtherFence():
-            if call.fence_id != "?":
+            if call.fence_id != UNKNOWN_FENCE:
                 why = f"{result}, but the coordinator expects {call.fence_id}; check the database"
                 outage_log.warn(_describe(call), why)
             return other_fence_answer(result)

@@ -116,7 +116,7 @@ class Runner:
         try:
             argument = handler.argument(call)
             if call.action == self.actions.local_commit:
-                # Even if this instance lacks the database, because the initiator may commit in it.
+                # The journal lacks this name only for an open order that release 0.5 has left.
                 raise DatabaseChosen(str(argument.request))
             raise self.databases.choose(argument)
         except Refuse as refusal:

@@ -9,8 +9,7 @@ has not started in time is returned to the coordinator, which calls again after 
 
 The calls of each handler wait in a queue of their own, and a free worker goes to the queue with the
 fewest running calls. While the calls of a queue have stalled, a queue without a running call may
-use a spare worker. So a slow handler delays neither other actions nor its own Confirms. The
-pivots of `execute(commit=...)` wait for their initiators, so they get only half of the workers.
+use a spare worker. So a slow handler delays neither other actions nor its own Confirms.
 
 Calls that may share a local transaction wait in one queue, and a batch contains all calls that
 arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
@@ -113,14 +112,11 @@ class _Database:
 class _Queue:
     """The calls of one database with one batch key, or the individual calls of one handler."""
 
-    def __init__(
-        self, database: _Database, batch_key: BatchKey | None, batch_size: int, running_max: float
-    ) -> None:
+    def __init__(self, database: _Database, batch_key: BatchKey | None, batch_size: int) -> None:
         self.database = database
         self.batch_key = batch_key
         # The largest number of calls that a worker takes at once.
         self.size = min(batch_size, batch_key.calls_max) if batch_key else 1
-        self.running_max = running_max
         self.running = 0
         # The last end of a call, or else the start of the first running call.
         self.progressed_at = 0.0
@@ -281,11 +277,8 @@ class Scheduler:
         database = queued.call.database
         key = (database, (call.action, call.operation) if batch_key is None else batch_key)
         if key not in self._queues:
-            runner = self._runner
-            is_pivot = call.action == runner.actions.local_commit
-            running_max = max(1, runner.workers // 2) if is_pivot else math.inf
             self._queues[key] = _Queue(
-                self._databases[database], batch_key, runner.batch_size, running_max
+                self._databases[database], batch_key, self._runner.batch_size
             )
         return self._queues[key]
 
@@ -328,7 +321,7 @@ class Scheduler:
         return None
 
     def _is_ready(self, queue: _Queue) -> bool:
-        if not queue.calls or queue.blocking is not None or queue.running >= queue.running_max:
+        if not queue.calls or queue.blocking is not None:
             return False
         return queue.delay is None or queue.has_full_batch()
 

@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING
 from trypact._call import IncomingCall
 from trypact._enums import Kind, Operation
 from trypact._participant.handlers.bound import BoundHandler
+from trypact._protocol.ids import LOCAL_COMMIT
 
 if TYPE_CHECKING:
     from trypact._participant.sql.action import SqlAction
-
-# The verb and the branch id of the pivot that `execute(commit=...)` adds.
-LOCAL_COMMIT = "local_commit"
 
 
 class HandlerNotFound(LookupError):
@@ -24,7 +22,7 @@ class Actions:
 
     Attributes:
         participant: its name.
-        local_commit: the name of the action that is reserved for `execute(commit=...)`.
+        local_commit: the name of the action that is reserved for `execute(store=...)`.
         handlers: by the verb and the kind of an action, and by operation.
         topics: the verb that receives the messages of each topic.
         call_timeouts: the verbs with a timeout of their own, in seconds.

@@ -2,10 +2,10 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from types import SimpleNamespace
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Never, NoReturn, TypeVar, get_args, get_origin, get_type_hints
 
 from trypact._call import Call
 from trypact._participant.handlers.marks import is_batch_handler, is_statement
@@ -149,11 +149,24 @@ def annotated_type(handler: Callable[..., object], position: int) -> object:
     annotation = annotation_of(handler, position)
     if annotation is inspect.Parameter.empty:
         return None
+    hint = _evaluated(annotation, handler)
+    return get_args(hint)[0] if get_origin(hint) is Annotated else hint
+
+
+def return_type(function: Callable[..., object]) -> object:
+    """Return the annotated type of a function's result; Any if it has none. Raises NameError."""
+    annotation = inspect.signature(function).return_annotation
+    hint = Any if annotation is inspect.Signature.empty else _evaluated(annotation, function)
+    if get_origin(hint) in (Awaitable, Coroutine):
+        hint = (Any, *get_args(hint))[-1]
+    return Any if hint in (object, NoReturn, Never) else hint
+
+
+def _evaluated(annotation: object, handler: Callable[..., object]) -> Any:
     names = getattr(_function(handler), "__globals__", {})
     alone = SimpleNamespace(__annotations__={"parameter": annotation})
     # The request's type keeps its `Places`.
-    hint = get_type_hints(alone, dict(names), include_extras=True)["parameter"]
-    return get_args(hint)[0] if get_origin(hint) is Annotated else hint
+    return get_type_hints(alone, dict(names), include_extras=True)["parameter"]
 
 
 def annotation_of(handler: Callable[..., object], position: int) -> object:

@@ -14,11 +14,11 @@ from sqlalchemy.util import greenlet_spawn
 from trypact._clock import now_us
 from trypact._database.adapters.sqlalchemy import AsyncSource
 from trypact._enums import Operation
-from trypact.fence._sql.local_commit import EngineFence
+from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.sqlalchemy import database_and_table
 
 
-class AsyncSqlAlchemyFence(EngineFence[AsyncConnection]):
+class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
     """A fence in the database of an engine of SQLAlchemy's asyncio extension.
 
     It uses a second pool and the application's sessions as `SqlAlchemyFence` does.
@@ -38,6 +38,8 @@ class AsyncSqlAlchemyFence(EngineFence[AsyncConnection]):
     >>> purse = Participant("purse", fence=fence)
     >>> await engine.dispose()
     """
+
+    runs_local_commits = True
 
     def __init__(
         self,

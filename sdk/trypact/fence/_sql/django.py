@@ -1,21 +1,17 @@
 """A fence in the database of a Django application, for handlers that use Django's ORM."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
-from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.transaction import Atomic, atomic
 from sqlalchemy import MetaData
 
-from trypact._call import IncomingCall, Ok, Refused
+from trypact._call import Ok, Refused
 from trypact._clock import now_us
-from trypact._database.adapters.django import DjangoDatabase, in_users_thread
-from trypact._database.loaded_types import is_orm_session
-from trypact._enums import Decision, Operation
-from trypact.errors import InvalidRequest, Refuse
+from trypact._database.adapters.django import DjangoDatabase
+from trypact._database.running_handler import in_users_thread
+from trypact._enums import Operation
+from trypact.errors import Refuse
 from trypact.fence._sql.fence import SqlFence
-from trypact.fence._sql.local_commit import Claimed, claim_pivot
 from trypact.fence._sql.table import fence_table
 
 
@@ -44,6 +40,7 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
     """
 
     runs_batch_handlers = False
+    runs_local_commits = True
 
     def __init__(
         self,
@@ -53,29 +50,6 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         now: Callable[[], int] = now_us,
     ) -> None:
         super().__init__(DjangoDatabase(using), fence_table(MetaData(), table), now=now)
-        self._using = using
-
-    @contextmanager
-    def claim_for_initiator(self, commit: object, call: IncomingCall) -> Iterator[Claimed]:
-        """Write a pivot's row, and run the function of `execute(commit=...)`, in one `atomic()`."""
-        # These are callable too, but their call would write nothing.
-        is_transaction = commit is atomic or isinstance(commit, Atomic) or is_orm_session(commit)
-        if is_transaction or not callable(commit):
-            raise InvalidRequest(
-                f"commit: is a {type(commit).__name__}; allowed with a DjangoFence: a function "
-                "without arguments that writes your rows, such as `order.save`"
-            )
-        if connections[self._using].in_atomic_block:
-            raise InvalidRequest(
-                "commit: an open atomic() would delay the commit; leave it first, exempt the view "
-                "from ATOMIC_REQUESTS with @transaction.non_atomic_requests, and test it with "
-                "TransactionTestCase or transactional_db"
-            )
-        with in_users_thread(), self._rows.begin([call]) as rows:
-            stored = claim_pivot(self, rows, call)
-            if stored is Decision.UNDECIDED:
-                rows.run(lambda connection: commit(), "the function of `commit`")
-            yield Claimed(stored, rows.commit)
 
     def run_and_complete(
         self,

@@ -49,7 +49,7 @@ class FenceTable(Generic[HandleT]):
         self.sql = Statements(table, self._dialect)
         self._upserts = UPSERTS[self._dialect](self.name, database)
         # Last, because other threads then use the statements.
-        self.has_schema = bool(dict(database.schemas).get(table.schema, table.schema))
+        self._has_schema = bool(dict(database.schemas).get(table.schema, table.schema))
 
     @contextmanager
     def transaction(self, limits: TimeLimits, **options: bool) -> Iterator[SqlTransaction]:
@@ -60,7 +60,7 @@ class FenceTable(Generic[HandleT]):
         """
         with self.database.begin(limits, **options) as transaction:
             transaction.fence_table = name = self.table.name
-            if not self.has_schema:
+            if not self._has_schema:
                 found = transaction.execute(transaction.backend.find_schema, {"name": name}).rows
                 if found:
                     self._use(self.table.to_metadata(MetaData(), schema=found[0][0]))
@@ -82,8 +82,8 @@ class FenceTable(Generic[HandleT]):
         with self.transaction(limits) as opened:
             yield SqlRows(opened, self._upserts, limits)
 
-    def join(self, handle: HandleT, limits: TimeLimits | None = None) -> SqlRows[HandleT]:
-        return SqlRows(self.database.join(handle), self._upserts, limits)
+    def join(self, handle: HandleT) -> SqlRows[HandleT]:
+        return SqlRows(self.database.join(handle), self._upserts, None)
 
     def classify_error(self, error: Exception) -> ErrorClass:
         return self.database.classify_error(error)

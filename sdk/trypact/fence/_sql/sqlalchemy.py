@@ -12,11 +12,11 @@ from trypact._database.engine_connections import EngineConnections
 from trypact._database.fence_pool import requires_one_connection
 from trypact._database.time_limits import TimeLimits
 from trypact.fence._sql.engines import is_in_memory, require_file
-from trypact.fence._sql.local_commit import EngineFence
+from trypact.fence._sql.fence import SqlFence
 from trypact.fence._sql.table import fence_table
 
 
-class SqlAlchemyFence(EngineFence[Connection]):
+class SqlAlchemyFence(SqlFence[Connection]):
     """A fence in the database of a SQLAlchemy engine.
 
     The fences of an engine share a second pool with the engine's settings and listeners, so the
@@ -36,6 +36,8 @@ class SqlAlchemyFence(EngineFence[Connection]):
     >>> fence.create_tables()
     >>> inventory = Participant("inventory", fence=fence)
     """
+
+    runs_local_commits = True
 
     def __init__(
         self,

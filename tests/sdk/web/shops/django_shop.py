@@ -17,13 +17,13 @@ def write(call: Any, _: Any) -> None:
 
 
 def order(request: HttpRequest, verb: str, xid: str) -> HttpResponse:
-    def save() -> None:
+    def save(tx: object, _: object) -> None:
         with connection.cursor() as cursor:
             cursor.execute(INSERT, (xid, "order"))
 
     with connection.cursor() as cursor:
         cursor.execute(GATE)
-    client.execute("order", branches(verb), xid=xid, commit=save)
+    client.execute("order", branches(verb), xid=xid, store=save)
     return HttpResponse()
 
 

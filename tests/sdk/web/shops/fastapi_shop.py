@@ -22,7 +22,9 @@ pact = Trypact(app, participants=[participant_with(AsyncSqlAlchemyFence(engine),
 
 @app.post("/{verb}/{xid}")
 async def order(verb: str, xid: str) -> None:
+    async def save(tx: object, connection: Any) -> None:
+        await connection.exec_driver_sql(INSERT, (xid, "order"))
+
     async with engine.connect() as connection:
         await connection.exec_driver_sql(GATE)
-        await connection.exec_driver_sql(INSERT, (xid, "order"))
-        await pact.client.execute("order", branches(verb), xid=xid, commit=connection)
+        await pact.client.execute("order", branches(verb), xid=xid, store=save)

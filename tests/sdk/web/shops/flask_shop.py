@@ -26,10 +26,12 @@ app.post("/fork")(run_child)
 
 @app.post("/<verb>/<xid>")
 def order(verb: str, xid: str) -> str:
+    def save(tx: object, connection: Any) -> None:
+        connection.exec_driver_sql(INSERT, (xid, "order"))
+
     with engine.connect() as connection:
         connection.exec_driver_sql(GATE)
-        connection.exec_driver_sql(INSERT, (xid, "order"))
-        pact.client.execute("order", branches(verb), xid=xid, commit=connection)
+        pact.client.execute("order", branches(verb), xid=xid, store=save)
     return ""
 
 

@@ -1,0 +1,48 @@
+"""A branch as its initiator describes it."""
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from trypact._enums import DeliverOn, Kind
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # With the default, `Branch` alone is a valid type.
+    ResultT_co = typing_extensions.TypeVar("ResultT_co", covariant=True, default=Any)
+else:
+    ResultT_co = TypeVar("ResultT_co", covariant=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Branch(Generic[ResultT_co]):
+    """One branch of a transaction; created by `tcc`, `saga`, `message` and `notice`.
+
+    The parameter of its type is the result of its `Action`, which `Outcome.result` returns.
+    """
+
+    kind: Kind
+    # "participant.verb".
+    action: str
+    payload: bytes = b""
+    # Unique in its transaction. If empty, the transaction derives one from the action's verb.
+    id: str = ""
+    # Ids of branches that must be tried (for a delivery: settled) first.
+    after: tuple[str, ...] = ()
+    on: DeliverOn = DeliverOn.CONFIRM
+    delay_ms: int = 0
+    pivot: bool = False
+    attempts_max: int = 0
+    retry_for_ms: int = 0
+    # For a message without an action: it is delivered to all subscribers.
+    topic: str = ""
+    share_result: bool = False
+    result_type: Any = field(default=Any, compare=False, repr=False)
+
+    @property
+    def is_delivery(self) -> bool:
+        """Whether the branch is a message or notice, delivered after the decision."""
+        return self.kind in _DELIVERIES
+
+
+_DELIVERIES = (Kind.MESSAGE, Kind.NOTICE)
