@@ -8,6 +8,7 @@ from typing import Any
 from tests.coordinator.model.configurations import (
     configurations,
     joined_calls_models,
+    local_commit_models,
     lost_history_models,
     ownership_models,
     restore_models,
@@ -27,6 +28,7 @@ def main() -> int:
     models: dict[str, Explorable[Any]] = {
         **protocol,
         **lost_history_models(),
+        **local_commit_models(),
         **restore_models(),
         **joined_calls_models(),
         **ownership_models(arguments.branches),

@@ -3,6 +3,7 @@
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 
 from tests.coordinator.model.joined_calls import JoinedCallsModel
+from tests.coordinator.model.local_commit import LocalCommitModel, LostLocalCommitModel
 from tests.coordinator.model.lost_history import LostHistoryModel
 from tests.coordinator.model.ownership import OwnershipModel, Standby
 from tests.coordinator.model.restore import RestoreModel
@@ -120,6 +121,16 @@ def lost_history_models() -> dict[str, LostHistoryModel]:
         "interactive": Config((tcc("a"), saga("b")), faults=0, interactive=True),
     }
     return {f"lost history, {name}": LostHistoryModel(each) for name, each in configs.items()}
+
+
+def local_commit_models() -> dict[str, LocalCommitModel]:
+    """Return the models with an initiator that stores its own rows, by name."""
+    commit = BranchSpec("local_commit", Kind.SAGA, "p.local_commit", b'""', ("a",), pivot=True)
+    branches = (tcc("a"), commit)
+    return {
+        "a local commit": LocalCommitModel(Config(branches, faults=2, operator=True)),
+        "lost history, a local commit": LostLocalCommitModel(Config(branches, faults=0)),
+    }
 
 
 def restore_models() -> dict[str, RestoreModel]:

@@ -111,6 +111,8 @@ class World(NamedTuple):
     # For `RestoreModel`: the fence rows in the backup, and whether it was restored.
     backup: tuple[Fence, ...] | None = None
     is_restored: bool = False
+    # For `LocalCommitModel`: whether the initiator has got the reply that lets its function run.
+    may_store: bool = False
 
 
 class Violation(Exception):

@@ -9,12 +9,13 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     timeout ACTION 30s                          register a timeout for the calls of an action
     begin NAME [timeout=10s] [interactive]      + branch lines
         ID KIND [ACTION] [after=A,B] [on=confirm|cancel|any] [delay=5s] [pivot]
-                         [attempts=3] [retry_for=30s] [topic=order.paid]
+                         [attempts=3] [retry_for=30s] [topic=order.paid] [payload=TEXT]
     subscribe TOPIC [ACTION ...]                replace the subscribers of a topic
     answer ID OPERATION ok [until=30s] [RESULT] | refused REASON | retry 2s | pending
                         | failed REASON | unknown [ERROR] | database NAME
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
+    report-commit [ok [RESULT] | refused REASON]
     register                                    + one branch line
     end-call ID [BRANCH ...] [calls=C,D] [run=ID] [caller=ID] [requires=P,Q]
                                                 the ids of the service's run and of the calling run
@@ -44,6 +45,7 @@ from trypact_coordinator.core.events import (
     DatabaseChosen,
     DecideCommand,
     Event,
+    LocalCommitReported,
     Ok,
     PauseCommand,
     Pending,
@@ -158,6 +160,7 @@ def read_branch(line: str) -> BranchSpec:
         id=branch_id,
         kind=Kind[kind.upper()],
         action=action,
+        payload=options.get("payload", "").encode(),
         after=tuple(options.get("after", "").split(",")) if "after" in options else (),
         on=DeliverOn[options.get("on", "confirm").upper()],
         delay_ms=duration_us(options.get("delay", "0s")) // 1000,
@@ -288,6 +291,10 @@ class Scenario:
                 result = read_answer(answer, self.now)
                 assert isinstance(result, Ok | Refused)
                 return Reported(branch_id, Operation[operation.upper()], result)
+            case ["report-commit", *answer]:
+                stored = read_answer(answer, self.now) if answer else None
+                assert isinstance(stored, Ok | Refused | None)
+                return LocalCommitReported(stored)
             case ["register"]:
                 return Registered(branches[0])
             case ["end-call", call_id, *arguments]:

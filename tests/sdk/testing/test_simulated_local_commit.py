@@ -1,5 +1,6 @@
-"""`execute(commit=...)` under the simulator's faults, and with planted bugs."""
+"""`execute(store=...)` under the simulator's faults, and with planted bugs."""
 
+import asyncio
 import random
 from collections import Counter
 from collections.abc import Iterable
@@ -9,12 +10,14 @@ from typing import Any
 
 import pytest
 import trypact
-from sqlalchemy import event, text
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from trypact import errors
-from trypact._enums import Decision
+from trypact._call import Refused
+from trypact._client import rpc
+from trypact._participant.local_commit import StoreFunction
 from trypact.fence import AsyncSqlAlchemyFence, async_sqlite_engine, sqlite_engine
-from trypact.fence._sql import local_commit
+from trypact.fence import _rules as rules
 from trypact.testing import Environment, assert_atomic
 from trypact.testing._simulation import FaultInjector
 from trypact_coordinator.runtime.transactions.wait_conditions import (
@@ -24,6 +27,9 @@ from trypact_coordinator.runtime.transactions.wait_conditions import (
 )
 
 from tests.support.world import Bank, freeze
+
+TIMEOUT_S = 3
+AMOUNTS = {"a": 10, "b": 10, "c": 999, "d": 10}
 
 
 class Shop:
@@ -48,24 +54,61 @@ class Shop:
         self.bank.engine.dispose()
 
     async def place(
-        self, env: Environment, xid: str, amount: int = 10, fails_at: str = "", **options: Any
-    ) -> None:
-        async with AsyncSession(self.engine) as session:
-            if fails_at:
-                event.listen(session.sync_session, fails_at, lambda session: 1 / 0)
-            await session.execute(text("INSERT INTO orders VALUES (:xid)"), {"xid": xid})
-            pay = trypact.tcc("bank.freeze", freeze(amount))
-            await env.execute("order", [pay], xid=xid, commit=session, **options)
+        self, env: Environment, key: str, amount: int = 10, fails: bool = False, timeout: int = 60
+    ) -> str:
+        async def store(tx: trypact.Outcome, session: AsyncSession) -> str:
+            await session.execute(text("INSERT INTO orders VALUES (:xid)"), {"xid": tx.xid})
+            await session.commit()
+            if fails:
+                raise LookupError
+            return tx.xid
+
+        pay = trypact.tcc("bank.freeze", freeze(amount))
+        return (await env.execute("order", [pay], key=key, timeout=timeout, store=store)).value
 
     async def audit(self, env: Environment) -> list[str]:
         """Require one order and one payment for each confirmed transaction; return the xids."""
-        await assert_atomic(env)
+        await env.run_until_idle()
         async with self.engine.connect() as connection:
             orders = sorted(await connection.scalars(text("SELECT xid FROM orders")))
         confirmed = [tx.xid for tx in env.transactions() if tx.decision.name == "CONFIRM"]
         assert orders == confirmed, f"the orders differ from the decisions\n{env.timeline()}"
         assert self.bank.account == (100 - 10 * len(orders), 0)
+        await assert_atomic(env)
         return orders
+
+
+class InitiatorKilled(Exception):
+    """Ends an `execute` between two of its steps."""
+
+
+class UnreliableInitiators(FaultInjector):
+    """Also delays and kills initiators, so that they race with the coordinator's own call."""
+
+    async def _send(self, send: rpc.SendRequest) -> Any:
+        if send.rpc is rpc.REPORT_LOCAL_COMMIT:
+            await self._disturb()
+        response = await super()._send(send)
+        if send.rpc is rpc.EXECUTE:
+            await self._disturb()
+        return response
+
+    async def _disturb(self) -> None:
+        if self._rng.random() < 0.1:
+            raise InitiatorKilled
+        # The coordinator calls the pivot after `TIMEOUT_S`.
+        await asyncio.sleep(self._rng.choice((0, 0, 1, TIMEOUT_S, 2 * TIMEOUT_S)))
+        await self._sleep_up_to(2 * self._latency_s)
+
+
+async def buy(shop: Shop, env: Environment, key: str, failures: list[bool]) -> set[str]:
+    """Click once for each item of `failures`; return the orders that were shown as placed."""
+    shown = set()
+    for fails in failures:
+        # The audit finds the contradiction of a planted bug without the client's help.
+        with suppress(errors.TrypactError, InitiatorKilled, LookupError):
+            shown.add(await shop.place(env, key, AMOUNTS[key], fails, TIMEOUT_S))
+    return shown
 
 
 async def simulate(folder: Path, seeds: Iterable[int]) -> Counter[str]:
@@ -74,48 +117,50 @@ async def simulate(folder: Path, seeds: Iterable[int]) -> Counter[str]:
         rng = random.Random(seed)
         async with (
             Shop(folder / str(seed)) as shop,
-            FaultInjector(shop.participants, seed, participant=shop.own) as env,
+            UnreliableInitiators(shop.participants, seed, participant=shop.own) as env,
         ):
-            answers = []
-            for xid, amount in zip("abcd", (10, 10, 999, 10), strict=True):
-                for _ in range(2):
-                    fails_at = rng.choice(("", "", "before_commit", "after_commit"))
-                    # The audit finds the contradiction of a planted bug without the client's help.
-                    with suppress(errors.OutcomeUnknown, errors.ParticipantError):
-                        try:
-                            await shop.place(
-                                env, xid, amount, fails_at, timeout=rng.choice((3, 60))
-                            )
-                            answers.append((xid, True))
-                        except errors.TransactionCancelled:
-                            answers.append((xid, False))
-                    # A late duplicate would wait on real time for the next order's write lock.
-                    await env.advance(seconds=15 * (xid in dict(answers)))
+            # Each buyer has two windows.
+            windows = [
+                buy(shop, env, key, [rng.random() < 0.3 for _ in range(2)])
+                for key in (*AMOUNTS, *AMOUNTS)
+            ]
+            shown = set[str]().union(*await asyncio.gather(*windows))
             await env.stop_faults()
             orders = await shop.audit(env)
-            assert all((xid in orders) == is_placed for xid, is_placed in answers), seed
+            assert shown <= set(orders), seed
+            assert len({xid.partition("~")[0] for xid in orders}) == len(orders), seed
             totals.update(orders=len(orders), crashes=env.crashes, faults=env.injected_faults)
+            for tx in env.transactions():
+                assert tx.local_commit is not None
+                totals[f"{tx.decision.name} after a call"] += tx.local_commit.attempt > 0
     return totals
 
 
-@pytest.mark.soak
-async def test_orders_agree_with_decisions_under_random_faults(tmp_path: Path) -> None:
-    totals = await simulate(tmp_path, range(40))
+@pytest.mark.parametrize("seeds", [6, pytest.param(200, marks=pytest.mark.soak)])
+@pytest.mark.timeout(900)
+async def test_orders_agree_with_decisions_under_random_faults(seeds: int, tmp_path: Path) -> None:
+    totals = await simulate(tmp_path, range(seeds))
 
     assert min(totals.values()) > 0, totals
 
 
-@pytest.mark.parametrize("bug", ["answers before the pivot's record", "writes no row"])
+@pytest.mark.parametrize("bug", ["early reply", "fence forgets a refusal", "unstored refusal"])
 async def test_simulation_finds_a_planted_bug(
     bug: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if bug == "writes no row":
-        monkeypatch.setattr(local_commit, "claim_pivot", lambda *_: Decision.UNDECIDED)
-    else:
+    if bug == "early reply":
         monkeypatch.setitem(CONDITION_FOR, WaitUntil.PIVOT_SENT, exists)
+        # The environment would take the early row for that of an earlier test.
+        monkeypatch.setattr(Environment, "_raise_first_mistake", lambda env: None)
+    elif bug == "fence forgets a refusal":
+        monkeypatch.setattr(rules, "_refused_row", lambda row, refusal: None)
+    else:
+        monkeypatch.setattr(
+            StoreFunction, "give_up", lambda _, grant, failed: failed._replace(answer=Refused("no"))
+        )
 
     with pytest.raises(AssertionError, match="the orders differ"):
-        await simulate(tmp_path, range(4))
+        await simulate(tmp_path, range(40))
 
 
 @pytest.mark.parametrize(

@@ -1,29 +1,39 @@
-"""An initiator that places one order, and kills itself at an event of its session."""
+"""An initiator that places one order, and kills itself at a moment of its local commit."""
 
 import os
 import signal
 import sys
 
 import trypact
-from sqlalchemy import Engine, create_engine, event, text
-from sqlalchemy.orm import Session
-from trypact.fence import SqlAlchemyFence
-from trypact.fence._sql import local_commit
+from sqlalchemy import Connection, Engine, create_engine, text
+from trypact.fence import SqlAlchemyFence, after_transaction, allow_other_connections
 
 
-def place(engine: Engine, coordinator: str, xid: str, killed_at: str = "") -> None:
+def kill() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def place(engine: Engine, coordinator: str, key: str, timeout: float, killed: str = "") -> str:
+    """Return the xid that the function has stored."""
+
+    def store(tx: trypact.Outcome, connection: Connection) -> str:
+        insert = text("INSERT INTO orders VALUES (:xid)").bindparams(xid=tx.xid)
+        connection.execute(insert)
+        if killed == "after a write beside the fence":
+            with allow_other_connections(), engine.begin() as other:
+                other.execute(insert)
+        if killed == "after the commit":
+            after_transaction(kill)
+        elif killed:
+            kill()
+        return tx.xid
+
     shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
-    client = trypact.SyncClient(coordinator, participant=shop, request_timeout=60)
-    with client, Session(engine) as session:
-        if killed_at:
-            event.listen(session, killed_at, lambda _: os.kill(os.getpid(), signal.SIGKILL))
-        session.execute(text("INSERT INTO orders VALUES (:xid)"), {"xid": xid})
+    with trypact.SyncClient(coordinator, participant=shop, request_timeout=60) as client:
         pay = trypact.tcc("bank.freeze", {"amount": 10})
-        client.execute("order", [pay], xid=xid, commit=session)
+        return client.execute("order", [pay], key=key, timeout=timeout, store=store).value
 
 
 if __name__ == "__main__":
-    url, coordinator, xid, killed_at = sys.argv[1:]
-    if xid == "planted-bug":
-        local_commit.claim_pivot = lambda fence, rows, call: trypact.Decision.UNDECIDED
-    place(create_engine(url), coordinator, xid, killed_at)
+    url, coordinator, key, timeout, killed = sys.argv[1:]
+    place(create_engine(url), coordinator, key, float(timeout), killed)

@@ -1,10 +1,10 @@
-"""The initiator or the coordinator is killed (SIGKILL) during `execute(commit=...)`."""
+"""The initiator, the coordinator or both are killed (SIGKILL) during `execute(store=...)`."""
 
 import asyncio
 import signal
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -13,13 +13,14 @@ from sqlalchemy import create_engine, text
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 from tests.support.repository import ROOT
-from tests.support.servers.process import ServerProcess, start_coordinator
+from tests.support.servers.process import ServerProcess
 from tests.support.world import Bank
 from tests.system.crash import committing_initiator
 from tests.system.crash.coordinators import Coordinators
-from tests.system.upgrade.last_release import environment_of
 
-pytestmark = [pytest.mark.soak, pytest.mark.parametrize("journal", ["sqlite"], indirect=True)]
+pytestmark = pytest.mark.parametrize("journal", ["sqlite"], indirect=True)
+# With this timeout, the coordinator waits for a report for longer than any test runs.
+LONG_TIMEOUT_S = 3_600
 
 
 class Services:
@@ -46,8 +47,15 @@ class Services:
             server = await self.stack.enter_async_context(each.serve(coordinator=self.address))
             await server.wait_registered()
 
-    async def place(self, xid: str) -> None:
-        await asyncio.to_thread(committing_initiator.place, self.engine, self.address, xid)
+    async def place(self, key: str) -> str:
+        arguments = (self.engine, self.address, key, LONG_TIMEOUT_S)
+        return await asyncio.to_thread(committing_initiator.place, *arguments)
+
+    async def place_and_die(self, key: str, timeout: int, killed: str) -> None:
+        arguments = (self.url, self.address, key, str(timeout), killed)
+        command = [sys.executable, "-m", committing_initiator.__name__, *arguments]
+        process = ServerProcess(command, folder=ROOT)
+        assert await asyncio.to_thread(process.wait) == -signal.SIGKILL, process.output
 
     def orders_and_payments(self) -> tuple[int, float]:
         with self.engine.connect() as connection:
@@ -65,27 +73,51 @@ async def services(
         yield Services(postgres_url, tmp_path, coordinators.address, stack)
 
 
-async def test_payment_follows_the_commit_of_a_killed_initiator(
+async def test_repeated_request_finishes_the_order_after_a_kill_of_both(
     services: Services, coordinators: Coordinators
 ) -> None:
     await coordinators.start()
     await services.serve()
-    for xid, killed_at, expected in (
-        ("early", "before_commit", (0, 0)),
-        ("late", "after_commit", (1, 1)),
-        # This initiator writes no fence row, so the comparison must show an unpaid order.
-        ("planted-bug", "after_commit", (2, 1)),
-    ):
-        arguments = (committing_initiator.__name__, services.url, services.address, xid, killed_at)
-        process = ServerProcess([sys.executable, "-m", *arguments], folder=ROOT)
-        assert await asyncio.to_thread(process.wait) == -signal.SIGKILL, process.output
-        await services.client.wait(xid)
-        with suppress(trypact.errors.TransactionCancelled):
-            await services.place(xid)
+    await services.place_and_die("early", LONG_TIMEOUT_S, "before the commit")
+    await services.place_and_die("late", LONG_TIMEOUT_S, "after the commit")
+    await coordinators.kill_all()
+    await coordinators.start()
 
-        assert services.orders_and_payments() == expected
+    assert [await services.place(key) for key in ("early", "late")] == ["early", "late"]
+    assert services.orders_and_payments() == (2, 2)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("killed", "kills_both", "expected"),
+    [
+        ("before the commit", False, (0, 0)),
+        ("before the commit", True, (0, 0)),
+        ("after the commit", False, (1, 1)),
+        ("after the commit", True, (1, 1)),
+        # A planted bug, for which the comparison must show an unpaid order.
+        ("after a write beside the fence", False, (1, 0)),
+    ],
+)
+async def test_payment_follows_the_commit_of_a_killed_initiator(
+    services: Services,
+    coordinators: Coordinators,
+    killed: str,
+    kills_both: bool,
+    expected: tuple[int, int],
+) -> None:
+    await coordinators.start()
+    await services.serve()
+    await services.place_and_die("x", 10, killed)
+    if kills_both:
+        await coordinators.kill_all()
+        await coordinators.start()
+
+    assert (await services.client.wait("x")).settled
+    assert services.orders_and_payments() == expected
+
+
+@pytest.mark.soak
 async def test_order_commits_once_when_the_coordinator_is_killed(
     services: Services, coordinators: Coordinators
 ) -> None:
@@ -98,19 +130,3 @@ async def test_order_commits_once_when_the_coordinator_is_killed(
     await placing
 
     assert services.orders_and_payments() == (1, 1)
-
-
-async def test_released_coordinator_rejects_a_local_commit(
-    services: Services, release: Path
-) -> None:
-    process, _ = await asyncio.to_thread(
-        start_coordinator, "memory:", services.address, environment_of(release)
-    )
-    services.stack.callback(process.kill)
-    await services.serve()
-
-    with pytest.raises(trypact.errors.InvalidRequest, match="too old"):
-        await services.place("x")
-
-    assert (await services.client.decision("x")).decision == "unknown"
-    assert services.orders_and_payments() == (0, 0)
