@@ -13,9 +13,12 @@ from pathlib import Path
 
 import pytest
 import trypact
+from sqlalchemy import Connection
+from sqlalchemy.exc import IntegrityError
 from trypact import Branch, saga
+from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-from tests.sdk.languages.abilities.participants import EFFECTS, command_of
+from tests.sdk.languages.abilities.participants import command_of
 from tests.sdk.languages.provider import CARD_LIMIT_CENTS, Card, Fault, Provider
 from tests.sdk.languages.values import Fronts
 from tests.support import cli
@@ -23,7 +26,6 @@ from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
     Service,
-    execute,
     install_fence,
 )
 from tests.support.pages import sections
@@ -53,11 +55,6 @@ actions = ["prepare:saga", "charge:saga", "one_step:saga", "order:saga"]
 # The Cancel of a failed Try waits for the call timeout.
 call-timeouts = ["charge:1s", "one_step:1s"]
 secret-variable = "SECRET"
-
-[participants.library]
-url = "{url}"
-actions = ["work:saga"]
-secret-variable = "SECRET"
 """
 
 BILL = {"cents": 500}
@@ -71,6 +68,10 @@ PAID: Ending = ("confirmed", ["paid 500"])
 REFUNDED: Ending = ("cancelled", ["refunded 500"])
 NEVER_CHARGED: Ending = ("cancelled", [])
 STAYS_CHARGED: Ending = ("cancelled", ["paid 500"])
+
+
+def shown_code(language: str) -> list[str]:
+    return [block.text for block in sections(PAGE)[SECTION] if block.language == language]
 
 
 class Processes:
@@ -136,7 +137,6 @@ async def shop(
     request: pytest.FixtureRequest, postgres_url: str, tmp_path: Path
 ) -> AsyncIterator[Shop]:
     install_fence(postgres_url)
-    execute(postgres_url, EFFECTS)
     provider = Provider()
     processes = Processes(request.param, postgres_url, provider.url, tmp_path)
     try:
@@ -173,11 +173,36 @@ async def check_charge_needs_its_key(shop: Shop) -> None:
         assert not card.requests["charge"]
 
 
-async def check_stored_orders(shop: Shop) -> None:
-    for xid, then, ending in [("stored", "", PAID), ("not-stored", "refuse", REFUNDED)]:
-        pivot = saga("library.work", BILL | {"then": then}, after=["charge"], pivot=True)
-        await shop.order(xid, [*TWO_STEPS, pivot])
-        assert await shop.ending(xid) == ending
+async def check_stored_orders(shop: Shop, folder: Path) -> None:
+    """Run the guide's order service twice. The row of the second order violates a constraint."""
+
+    def store(tx: trypact.Outcome, connection: Connection) -> None:
+        connection.exec_driver_sql("INSERT INTO orders VALUES (1, ?)", (tx.xid,))
+
+    async def place(key: str) -> None:
+        shop.provider.cards[key] = Card({})
+        names = {"saga": saga, "client": client, "key": key, "store": store}
+        await asyncio.to_thread(exec, view, names)
+
+    (view,) = shown_code("python")
+    engine = sqlite_engine(folder / "orders.db")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE orders (basket INT UNIQUE, xid TEXT)")
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    orders = trypact.Participant("orders", fence=fence)
+    server = shop.processes.fronts.grpc
+    with trypact.SyncClient(server, participant=orders, request_timeout=4 * SECONDS_MAX) as client:
+        async with orders.serve(coordinator=server) as served:
+            await served.wait_registered()
+            await place("stored")
+            with pytest.raises(IntegrityError):
+                await place("not-stored")
+            assert await shop.ending("stored") == PAID
+            assert await shop.ending("not-stored") == REFUNDED
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT xid FROM orders").all() == [("stored",)]
+    engine.dispose()
 
 
 async def check_lost_answers(shop: Shop) -> None:
@@ -237,9 +262,11 @@ async def check_kills(shop: Shop) -> None:
 
 @pytest.mark.processes
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-async def test_provider_recipe_leaves_no_cancelled_order_charged(shop: Shop) -> None:
+async def test_provider_recipe_leaves_no_cancelled_order_charged(
+    shop: Shop, tmp_path: Path
+) -> None:
     await check_orders_without_faults(shop)
-    await check_stored_orders(shop)
+    await check_stored_orders(shop, tmp_path)
     async with asyncio.TaskGroup() as checks:
         checks.create_task(check_charge_needs_its_key(shop))
         checks.create_task(check_lost_answers(shop))
@@ -253,7 +280,7 @@ async def test_provider_recipe_leaves_no_cancelled_order_charged(shop: Shop) -> 
 @pytest.mark.parametrize("language", PROGRAMS, ids=lambda name: Path(PROGRAMS[name]).name)
 def test_provider_guide_quotes_the_code_that_runs(language: str) -> None:
     code = " ".join((ROOT / PROGRAMS[language]).read_text().split())
-    quoted = [block.text for block in sections(PAGE)[SECTION] if block.language == language]
+    quoted = shown_code(language)
 
     assert quoted
     assert [text for text in quoted if " ".join(text.split()) not in code] == []
