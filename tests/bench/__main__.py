@@ -21,6 +21,7 @@ from tests.bench import results as results_file
 from tests.bench.basket.case import basket
 from tests.bench.budgets import budgets
 from tests.bench.burst import burst
+from tests.bench.checkout.case import checkout
 from tests.bench.coordinators import coordinators
 from tests.bench.host_info import describe_host
 from tests.bench.overload import overload
@@ -44,6 +45,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,
     "handlers": handlers,
     "basket": basket,
+    "checkout": checkout,
     "blocks": blocks,
     "release": release,
     "tcc": tcc,
@@ -63,6 +65,7 @@ PUBLISHED = {
     "transfer": ["transfers"],
     "handlers": ["handlers", "ratios"],
     "basket": ["baskets"],
+    "checkout": ["checkouts"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],
@@ -74,6 +77,7 @@ PUBLISHED = {
 }
 # The peers are installed only on request.
 DEFAULT_CASES = tuple(case for case in PUBLISHED if case != "peers")
+PEER_CASES = ("peers", "checkout")
 BUSY_NOTE = " **Other processes were running, so rates are low and vary between loads.**"
 PAGE = ROOT / "docs/benchmarks/latest.md"
 DEFAULT_PLAN = Plan()
@@ -92,8 +96,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run a few cases within a minute")
     parser.add_argument(
-        "--peers", dest="cases", action="store_const", const=("peers",),
-        help="install DBOS and Restate, and run the same saga on them and on trypact",
+        "--peers", action="store_true",
+        help="install DBOS and Restate, and compare a saga and the checkout with them",
     )  # fmt: skip
     parser.add_argument("--cases", type=_words, help=f"any of {','.join(CASES)}")
     parser.add_argument(
@@ -193,15 +197,17 @@ def main() -> int:
         page = options.out or PAGE
         write(results_file.load(page.with_suffix(".json")), page)
         return 0
-    cases = options.cases or (QUICK_CASES if options.quick else DEFAULT_CASES)
+    usual_cases = QUICK_CASES if options.quick else DEFAULT_CASES
+    cases = options.cases or (PEER_CASES if options.peers else usual_cases)
     plan = plan_for(options)
     results = run(cases, plan, console)
     terminal = Console(width=None if sys.stdout.isatty() else 160)
     for table in report.tables(results):
         terminal.print(rich_table(table))
+    has_usual_loads = dataclasses.replace(plan, peers=False) == DEFAULT_PLAN
     if options.out:
         write(results, options.out)
-    elif plan == DEFAULT_PLAN and PUBLISHED.keys() >= set(cases) and results.runs:
+    elif has_usual_loads and PUBLISHED.keys() >= set(cases) and results.runs:
         write(with_other_cases(results, PAGE), PAGE)
         console.print(f"{', '.join(results.runs)}: written to {PAGE}", style="dim")
     crept = [one for one in budgets(results) if one.is_count and one.is_unexplained]

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from tests.bench.basket.loads import FORMS_WITH_EACH, USUAL_LINES
+from tests.bench.checkout import loads as checkout_loads
 from tests.bench.misses import reason_for
 from tests.bench.overload import JUDGED_TIMES
 from tests.bench.results import BenchmarkResults, Load
@@ -34,6 +35,12 @@ BASKET_ROUND_TRIPS_MAX = 1.5
 REFUSALS_CPU_RATIO_MAX = 2.0
 # The CPU for a line of a long order, as a multiple of that of a usual order.
 LINE_CPU_RATIO_MAX = 1.0
+# The rate of a checkout with a `def` view, as a multiple of the rate of each other system.
+CHECKOUT_RATIOS_MIN = {
+    "64 clients": {"DBOS": 2.0, "unprotected": 0.8},
+    "64 clients, sold out": {"DBOS": 3.0, "unprotected": 0.9},
+    "1 client": {"DBOS": 1.2, "unprotected": 0.5},
+}
 # The rate of an interactive block in Spring, as a multiple of that of a one-shot transaction.
 BLOCK_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
@@ -198,6 +205,15 @@ def _baskets(results: BenchmarkResults) -> Iterator[Budget]:
             yield at_most(name, one.cpu_ratio, LINE_CPU_RATIO_MAX, "{:.2f} x")
 
 
+def _checkouts(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.checkouts:
+        if one.load.view == "def":
+            load = checkout_loads.describe(one.load)
+            for system, ratio in one.ratios.items():
+                least = CHECKOUT_RATIOS_MIN[load][system]
+                yield at_least(f"checkout, {load}: rate / {system}", ratio, least, "{:.2f} x")
+
+
 def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
     for ratio in results.block_ratios:
         if ratio.load.handler == "spring":
@@ -288,6 +304,7 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _transfers,
     _handlers,
     _baskets,
+    _checkouts,
     _blocks,
     _records,
     _tail,

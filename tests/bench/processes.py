@@ -30,8 +30,8 @@ DURABLE = {
     "full_page_writes": "on",
     "autovacuum": "on",
     "shared_buffers": "128MB",
-    # For the connection pools of all banks of the transfer.
-    "max_connections": "600",
+    # For the connection pools of all banks of the transfer, or all services of the checkout.
+    "max_connections": "800",
     "min_wal_size": "1GB",
     # Large enough for all segments below before a checkpoint.
     "max_wal_size": "2GB",

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from tests.bench import coordinators
 from tests.bench.budgets import Budget, budgets, release_budgets
+from tests.bench.checkout import tables as checkout_tables
 from tests.bench.misses import reason_for
 from tests.bench.participant_isolation import CLIENTS, RATE, SLOW_PARTICIPANTS
 from tests.bench.peers.by_hand import dtm_and_seata
@@ -58,6 +59,9 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
     if results.sagas:
         yield dtm_and_seata()
         yield dbos_and_restate(results.sagas)
+    if results.checkouts:
+        yield checkout_tables.rates(results.checkouts)
+        yield checkout_tables.costs(results.checkouts)
     if results.transfers:
         yield transfer_tables.costs(results.transfers)
         yield transfer_tables.references(results.transfers)

@@ -93,6 +93,32 @@ class Basket(msgspec.Struct, frozen=True):
     cpu_ratio: float | None = None
 
 
+class CheckoutLoad(msgspec.Struct, frozen=True):
+    """A load of the checkout case."""
+
+    # "trypact", "unprotected" or "DBOS".
+    system: str
+    # "def" or "async".
+    view: str
+    clients: int
+    # Whether nine of ten orders are refused, and trypact's payment is `after` its stock.
+    is_sold_out: bool
+
+
+class Checkout(msgspec.Struct, frozen=True):
+    """The result of a load of the checkout case."""
+
+    load: CheckoutLoad
+    # Placed and refused orders per second.
+    rate: float
+    p50_ms: float
+    p99_ms: float
+    # Process -> milliseconds of CPU per order.
+    cpu_ms: dict[str, float]
+    # For trypact: another system -> the rate as a multiple of that system's rate.
+    ratios: dict[str, float] = {}
+
+
 class Saga(msgspec.Struct, frozen=True):
     """The result of a system in the comparison with the alternatives."""
 
@@ -258,6 +284,7 @@ class BenchmarkResults(msgspec.Struct):
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []
+    checkouts: list[Checkout] = []
     comparisons: list[Comparison] = []
     # The version that the comparisons use.
     last_release: str = ""

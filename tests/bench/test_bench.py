@@ -37,6 +37,7 @@ from tests.bench.budgets import (
     budgets,
     record_rounds,
 )
+from tests.bench.checkout import case as checkout_case
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
@@ -229,6 +230,40 @@ def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> N
         ("basket, counter: CPU per line with 20 / 5 lines", "4.00 x"),
     ]
     assert "| counter | MySQL | 5 | 10 % | 90 | 1.40 | 3.00 |" in report.page(run)
+
+
+@pytest.mark.linux
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.postgres
+def test_checkout_measures_and_audits_every_load(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    for step in checkout_case.checkout(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
+
+    assert len(collected.checkouts) == 12
+    assert all(one.cpu_ms["orders"] > 0 for one in collected.checkouts)
+    assert len(budgets(collected)) == 3
+    assert _budgets_without_rounds(collected) == []
+
+
+def test_checkout_budgets_compare_the_def_views_of_one_round() -> None:
+    rates = {"trypact": (30, 60, 90), "DBOS": (20, 20, 60), "unprotected": (30, 60, 90)}
+    cpu_ms = dict.fromkeys(checkout_case.PROCESSES, 1.0)
+    turns = {}
+    for view, system in itertools.product(("def", "async"), rates):
+        load = results.CheckoutLoad(system, view, 64, is_sold_out=False)
+        turns[load] = [results.Checkout(load, rate, 1.0, 2.0, cpu_ms) for rate in rates[system]]
+
+    run = BenchmarkResults(checkouts=list(checkout_case.medians(turns)))
+
+    assert [(one.name, one.verdict) for one in budgets(run)] == [
+        ("checkout, 64 clients: rate / DBOS", "missed"),
+        ("checkout, 64 clients: rate / unprotected", "met"),
+    ]
+    assert "| 64 clients | async | 60 | 20 | 60 | 1.50 x | 1.00 x |" in report.page(run)
 
 
 def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:

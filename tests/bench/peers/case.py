@@ -29,7 +29,7 @@ CLIENTS = (64, 1)
 RESTATE_VERSION = "1.8.1"
 FOLDER = Path(__file__).parent
 ENVIRONMENT = ROOT / ".cache/peers"
-_PYTHON = ENVIRONMENT / "bin/python"
+PYTHON = ENVIRONMENT / "bin/python"
 # A Python process uses about one core, so DBOS and the service for Restate get one for each core.
 _CORES = len(os.sched_getaffinity(0))
 # Runs clients for some seconds, and audits the accounts. Returns the rate and the p50 in ms.
@@ -66,7 +66,7 @@ def install() -> None:
     server = f"@restatedev/restate-server@{RESTATE_VERSION}"
     for command in (
         [sys.executable, "-m", "venv", "--clear", ENVIRONMENT],
-        [_PYTHON, "-m", "pip", "install", "--quiet", "-r", FOLDER / "requirements.txt"],
+        [PYTHON, "-m", "pip", "install", "--quiet", "-r", FOLDER / "requirements.txt"],
         ["npm", "install", "--ignore-scripts", "--no-audit", "--prefix", ENVIRONMENT, server],
     ):
         subprocess.run(command, check=True)
@@ -96,7 +96,7 @@ def _dbos(processes: Processes, stack: contextlib.ExitStack) -> Turn:
     banks, ports = _banks(processes, stack), [str(free_port()) for _ in range(_CORES)]
     urls = [stack.enter_context(processes.journal("postgresql")), *(bank.url for bank in banks)]
     for port in ports:
-        command = [_PYTHON, "-m", f"{__package__}.dbos_bank", port, *urls]
+        command = [PYTHON, "-m", f"{__package__}.dbos_bank", port, *urls]
         _start(stack, command).wait_for("listening on")
     return partial(_turn, banks, ports, "")
 
@@ -117,7 +117,7 @@ def _restate(processes: Processes, stack: contextlib.ExitStack) -> Turn:
     }
     (server,) = ENVIRONMENT.glob("node_modules/@restatedev/restate-server-*/bin/restate-server")
     _start(stack, [server], settings)
-    command = [_PYTHON, "-m", "hypercorn", "--config", FOLDER / "hypercorn.toml", "--bind", service]
+    command = [PYTHON, "-m", "hypercorn", "--config", FOLDER / "hypercorn.toml", "--bind", service]
     command += ["--workers", str(_CORES), f"{__package__}.restate_bank:app"]
     _start(stack, command, {"BANK_URLS": " ".join(bank.url for bank in banks)}).wait_for("Running")
 

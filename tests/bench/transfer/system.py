@@ -33,7 +33,7 @@ from tests.system.upgrade.last_release import environment_of
 _CLI = "trypact_coordinator.cli"
 _POLL_SECONDS = 0.005
 READY = "listening on|[Rr]unning on|is registered (with|at)"
-# One of PROCESSES and a process id -> milliseconds.
+# The kind of a process and its id -> milliseconds.
 CpuTimes = dict[tuple[str, int], float]
 
 
@@ -102,6 +102,11 @@ class Deployment:
             "participant": [one.pid for one in instances],
         }
         return {(name, pid): cpu_ms(pid) for name in pids for pid in pids[name]}
+
+    def _wait_until_closed(self) -> None:
+        """Read the journal itself, because a request to the coordinator would be counted."""
+        query = "SELECT 1 FROM transactions WHERE due_at IS NOT NULL LIMIT 1"
+        wait_until(lambda: not self._journal.execute(query), period_s=_POLL_SECONDS)
 
     def _behind_proxy(self, url: str, file: str, *options: str) -> str:
         port, module = str(urlsplit(url).port), f"{__package__}.delaying_proxy"
@@ -184,11 +189,6 @@ class System(Deployment):
         for bank in self._banks[_setup(load)]:
             accounts.audit(bank.url, bank.moved)
 
-    def _wait_until_closed(self) -> None:
-        """Read the journal itself, because a request to the coordinator would be counted."""
-        query = "SELECT 1 FROM transactions WHERE due_at IS NOT NULL LIMIT 1"
-        wait_until(lambda: not self._journal.execute(query), period_s=_POLL_SECONDS)
-
     def _run(self, load: TransferLoad, seconds: float) -> tuple[float, list[float]]:
         clients, port = self._clients[_library(load)]
         try:
@@ -250,9 +250,11 @@ class System(Deployment):
         return bank
 
 
-def cpu_per_transaction(before: CpuTimes, after: CpuTimes, transactions: int) -> dict[str, float]:
-    """Return the milliseconds for each of PROCESSES."""
-    used = dict.fromkeys(PROCESSES, 0.0)
+def cpu_per_transaction(
+    before: CpuTimes, after: CpuTimes, transactions: int, names: Sequence[str] = PROCESSES
+) -> dict[str, float]:
+    """Return the milliseconds for each kind of process."""
+    used = dict.fromkeys(names, 0.0)
     for (name, pid), ms in after.items():
         used[name] += max(0.0, ms - before.get((name, pid), 0.0)) / transactions
     return used
