@@ -7,6 +7,7 @@ handler that refuses. Both claim the same fence row, so the first to commit answ
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, NoReturn, cast
 
 from trypact._branch import Branch
@@ -33,7 +34,7 @@ from trypact.errors import (
 )
 from trypact.fence._fence import Fence
 from trypact.fence._rules import Claim, HandlerResult
-from trypact.fence._store import ClaimHandler, Work
+from trypact.fence._store import ClaimHandler, LocalTransaction, Work
 from trypact.payload import decode, encode
 from trypact.payload._encoding import require_decodable
 from trypact.v1 import initiator_pb2
@@ -232,7 +233,7 @@ class StoreFunction:
             not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
             timeout_ms=round(max(timeout_s, _LOCK_WAIT_S_MIN) * 1_000),
         )
-        work = Work(handler, on_lock_wait=self._report_lock_wait)
+        work = Work(handler, _run_guarded, on_lock_wait=self._report_lock_wait)
         with self._context():
             fence_id = self._identify(grant.fence_id)
             (answer,) = self._runner.databases.fence(self._database).run([call], work)
@@ -275,6 +276,13 @@ class StoreFunction:
                 "order's id or a dataclass, which fits the function's return annotation"
             ) from error
         return encoded or b"null"
+
+
+def _run_guarded(
+    transaction: LocalTransaction[Any], handler: ClaimHandler[Any], claims: Sequence[Claim]
+) -> Sequence[HandlerResult]:
+    """Run the function under the name by which its author knows it."""
+    return transaction.run(partial(handler, claims), _SUBJECT)
 
 
 def _check_branch(branch: Branch) -> None:

@@ -364,6 +364,37 @@ async def test_function_runs_again_after_a_deadlock(orders: Orders, world: World
     assert (orders.xids, world.bank.account) == (["xy", "yx"], (80, 0))
 
 
+@on(["sqlite", "aiosqlite"])
+@pytest.mark.parametrize("write_is", ["an insert", "an update"])
+async def test_entity_of_a_rolled_back_run_cannot_take_a_payment(
+    orders: Orders, world: World, write_is: str
+) -> None:
+    """SQLAlchemy regards the entity as stored, so it would write nothing in the second run."""
+    await orders.place("old")
+    await orders.place("read")
+    with Session(orders.engine) as session:
+        old, only_read = session.query(Order).order_by(Order.id)
+    order = Order() if write_is == "an insert" else old
+
+    def store(tx: trypact.Outcome, session: Session) -> None:
+        session.add_all([only_read, order])
+        order.xid = "new"
+        session.commit()
+        if tx.xid == "x":
+            raise TimeoutError
+
+    place = partial(orders.place, "x", PAY, store=store, wait_until="settled")
+    with pytest.raises(TimeoutError):
+        await place()
+    with pytest.raises(errors.ParticipantError, match="function of `store` added an entity"):
+        await place()
+    assert world.bank.account == UNPAID
+    order = Order()
+    await place()
+
+    assert (orders.xids, world.bank.account) == (["new", "old", "read"], PAID)
+
+
 # ---------------------------------------------------------------- slow and dead initiators
 
 

@@ -12,11 +12,19 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from copy import copy
 from functools import partial
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import Session, SessionTransaction, object_mapper, scoped_session, sessionmaker
+from sqlalchemy.orm import (
+    InstanceState,
+    Session,
+    SessionTransaction,
+    object_mapper,
+    scoped_session,
+    sessionmaker,
+)
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import expression
 from sqlalchemy.util import ScopedRegistry, await_only
@@ -49,6 +57,10 @@ _DISCARDED = (
     "context; allowed: commit() first, raising Refuse, or `with session.begin_nested()` around "
     "writes that may fail or be undone"
 )
+
+# The entities that a handler's session has written in a local transaction that did not commit.
+# SQLAlchemy still regards them as stored, because the session has only released its savepoint.
+_rolled_back: WeakSet[InstanceState[Any]] = WeakSet()
 
 
 class SessionFactory:
@@ -276,6 +288,27 @@ class HandlerSessions:
         if is_open and (self.has_written or _changed(session)):
             self._transaction.note_violation(_DISCARDED)
 
+    def note_flush(self, session: Session) -> None:
+        """Remember the entities that the handler's session has written, in case of a rollback."""
+        if session is not self._sync:
+            return
+        modified = filter(partial(session.is_modified, include_collections=False), session.dirty)
+        written = list(map(instance_state, (*session.new, *modified, *session.deleted)))
+        self._transaction.after_transaction(
+            lambda committed: committed or _rolled_back.update(written)
+        )
+
+    def check_added(self, session: Session, state: InstanceState[Any]) -> None:
+        """Reject an entity of an earlier run, for which the session would write nothing."""
+        if session is not self._sync or state not in _rolled_back:
+            return
+        if state.has_identity:
+            self._transaction.reject(
+                f"added an entity of {state.class_.__name__} whose write an earlier run has rolled "
+                "back; allowed: entities that each run creates or loads itself"
+            )
+        _rolled_back.discard(state)
+
     def watch(self, session: Session, *, begins: bool) -> None:
         """Note the use of a session. Any other than the handler's must not keep changes."""
         if session is self._sync:
@@ -320,7 +353,8 @@ def _running_sessions() -> HandlerSessions | None:
 def listen_to_sessions() -> None:
     """Report each session that a handler uses to its HandlerSessions. Call it only once."""
     event.listen(Session, "after_transaction_create", _on_transaction)
-    event.listen(Session, "before_attach", _on_entity, raw=True)
+    event.listen(Session, "before_attach", _on_attach, raw=True)
+    event.listen(Session, "after_flush", _on_flush)
     event.listen(Session, "loaded_as_persistent", _on_entity, raw=True)
     event.listen(Session, "after_rollback", _on_rollback)
 
@@ -334,6 +368,17 @@ def _on_entity(session: Session, state: object) -> None:
     # For a session whose transaction has begun before the handler.
     if sessions := _running_sessions():
         sessions.watch(session, begins=False)
+
+
+def _on_attach(session: Session, state: InstanceState[Any]) -> None:
+    if sessions := _running_sessions():
+        sessions.watch(session, begins=False)
+        sessions.check_added(session, state)
+
+
+def _on_flush(session: Session, context: object) -> None:
+    if sessions := _running_sessions():
+        sessions.note_flush(session)
 
 
 def _on_rollback(session: Session) -> None:
