@@ -57,6 +57,7 @@ class Submitted(NamedTuple):
 class _HasSubmitted:
     # No field of the dataclass, because applications convert outcomes to JSON and pickle them.
     __slots__ = ("_submitted",)
+    _submitted: Submitted
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +152,10 @@ class Outcome(_HasSubmitted, Generic[ValueT_co]):
         return decode(self.branch(branch).result, as_type)
 
     def _request(self) -> Submitted:
-        return getattr(self, "_submitted", Submitted())
+        try:
+            return self._submitted
+        except AttributeError:
+            return Submitted()
 
     def _id_of(self, branch: Branch) -> str:
         request = self._request()

@@ -168,8 +168,7 @@ class Client(RedirectableClient):
                 becomes `Outcome.value`. See the guide "Your own rows".
             timeout: seconds until an undecided transaction is cancelled; the coordinator's default
                 if not given.
-            labels: keys and values by which operators can search for the transaction. They are not
-                part of the transaction's identity.
+            labels: keys and values by which operators can search; not part of the identity.
             metadata: values for all participants, for example the tenant, which handlers read in
                 `call.metadata`. They are limited to 2 KiB, and are part of the transaction's
                 identity.

@@ -97,8 +97,7 @@ class UnreliableInitiators(FaultInjector):
         if self._rng.random() < 0.1:
             raise InitiatorKilled
         # The coordinator calls the pivot after `TIMEOUT_S`.
-        await asyncio.sleep(self._rng.choice((0, 0, 1, TIMEOUT_S, 2 * TIMEOUT_S)))
-        await self._sleep_up_to(2 * self._latency_s)
+        await self._sleep_up_to(self._rng.choice((self._latency_s, 1, 3 * TIMEOUT_S)))
 
 
 async def buy(shop: Shop, env: Environment, key: str, failures: list[bool]) -> set[str]:
