@@ -31,9 +31,10 @@ class Break(msgspec.Struct, forbid_unknown_fields=True):
     """The failure of an unchanged example, and its repair.
 
     Attributes:
-        error: a part of the message of the compiler or of the library.
         edits: the changes that the errors demand. Any further change could hide a line that
             still runs, but with another meaning.
+        error: a part of the message of the compiler or of the library. It is empty if the example
+            still runs, and then each edit must have `is_output`.
         output: the whole output of a program's first command, or of `commands`.
         commands: start a service or make its first call, and print the rows. Without them, a
             service must fail to compile.
@@ -41,11 +42,15 @@ class Break(msgspec.Struct, forbid_unknown_fields=True):
             the page would wait for a service that has failed.
     """
 
-    error: str
     edits: list[Edit]
+    error: str = ""
     output: str = ""
     commands: str = ""
     instead_of: str = ""
+
+    def __post_init__(self) -> None:
+        if not (self.error or all(edit.is_output for edit in self.edits)):
+            raise ValueError("an edit of code needs the error that demands it")
 
 
 def _read_breaks() -> dict[str, Break]:
@@ -55,6 +60,7 @@ def _read_breaks() -> dict[str, Break]:
 
 
 BREAKS = _read_breaks()
+FAILURES = {example: each for example, each in BREAKS.items() if each.error}
 
 
 def released_programs() -> list[str]:

@@ -20,7 +20,14 @@ from tests.support.repository import read
 from tests.support.sandbox import Sandbox
 from tests.support.sessions import documented_session
 from tests.support.tutorials import check_commands
-from tests.system.examples.released import BREAKS, Edit, copy_examples, released_programs, repair
+from tests.system.examples.released import (
+    BREAKS,
+    FAILURES,
+    Edit,
+    copy_examples,
+    released_programs,
+    repair,
+)
 from tests.system.examples.released_services import SERVICES, Example, with_ending
 from tests.system.examples.terminal import CommandFailed, Terminal, program_case
 
@@ -43,7 +50,7 @@ def service_cases() -> list[object]:
     return [
         pytest.param(name, state, marks=[getattr(pytest.mark, m) for m in SERVICES[name].markers])
         for name in SERVICES
-        for state in (("unchanged", "repaired") if name in BREAKS else ("unchanged",))
+        for state in (("unchanged", "repaired") if name in FAILURES else ("unchanged",))
     ]
 
 
@@ -108,7 +115,7 @@ def test_released_service_keeps_its_meaning_or_fails_at_once(
     name: str, state: str, tree: Path, request: pytest.FixtureRequest
 ) -> None:
     example = SERVICES[name]
-    known = BREAKS.get(name)
+    known = FAILURES.get(name)
 
     if known is None or state == "repaired":
         repair(name, tree)
@@ -168,7 +175,7 @@ def test_check_of_programs_finds_a_comparison_that_is_always_false(
 def test_released_program_keeps_its_meaning_or_fails_at_once(
     program: str, tree: Path, examples: Path, terminal: Terminal
 ) -> None:
-    if known := BREAKS.get(program):
+    if known := FAILURES.get(program):
         steps = documented_session(program, examples)
         first_call = next(at for at, step in enumerate(steps) if not step.in_background)
         with pytest.raises(CommandFailed, match=re.escape(known.error)) as failure:
@@ -177,6 +184,6 @@ def test_released_program_keeps_its_meaning_or_fails_at_once(
         terminal.stop()
         for database in examples.glob("*.db*"):
             database.unlink()
-        repair(program, tree)
 
+    repair(program, tree)
     terminal.check(documented_session(program, examples))

@@ -34,8 +34,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def pay_and_call(tx: Any, urls: list[str]) -> None:
-    if hasattr(tx, "require"):  # since 0.5
-        tx.require("bank")
+    tx.require("bank")
     tx.try_("bank.freeze", {"amount": 1})
     if urls:
         call = tx.outgoing("call")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-import trypact
 from trypact.fence import sqlite_engine
 
 from tests.support.repository import ROOT
@@ -24,9 +23,8 @@ pytestmark = pytest.mark.processes
 class Chains:
     """A coordinator, a bank, and a link of each version."""
 
-    def __init__(self, stack: ExitStack, coordinator: Path, release: Path, folder: Path) -> None:
-        variables = environment_of(coordinator)
-        self.coordinator, self.address = start_coordinator("memory:", environment=variables)
+    def __init__(self, stack: ExitStack, release: Path, folder: Path) -> None:
+        self.coordinator, self.address = start_coordinator("memory:")
         stack.callback(self.coordinator.kill)
         self.bank = Bank(sqlite_engine(folder / "bank.db"))
         stack.callback(self.bank.engine.dispose)
@@ -48,9 +46,9 @@ class Chains:
 
 
 @asynccontextmanager
-async def chains_of(coordinator: Path, release: Path, folder: Path) -> AsyncIterator[Chains]:
+async def chains_of(release: Path, folder: Path) -> AsyncIterator[Chains]:
     with ExitStack() as stack:
-        chains = Chains(stack, coordinator, release, folder)
+        chains = Chains(stack, release, folder)
         async with chains.bank.participant.serve(coordinator=chains.address) as server:
             await server.wait_registered()
             yield chains
@@ -68,24 +66,8 @@ async def confirm_each_mix_of_versions_twice(chains: Chains) -> None:
 async def test_new_coordinator_checks_chains_with_services_of_the_last_release(
     release: Path, tmp_path: Path
 ) -> None:
-    async with chains_of(ROOT, release, tmp_path) as chains:
+    async with chains_of(release, tmp_path) as chains:
         await confirm_each_mix_of_versions_twice(chains)
         for caller, called in (("old", "new"), ("new", "old")):
             response = await chains.order(f"plain-{caller}", f"{caller}/start", f"{called}/plain")
             assert "no service has joined" in response.text
-
-
-async def test_coordinator_of_0_4_rejects_a_declaration_that_it_cannot_check(
-    release: Path, tmp_path: Path
-) -> None:
-    async with (
-        chains_of(release, release, tmp_path) as chains,
-        trypact.Client(chains.address) as client,
-    ):
-        for xid, paths in {"commit": ["new/start"], "end": ["old/start", "new/join"]}.items():
-            assert (await chains.order(xid, *paths)).status_code == 409
-            outcome = await client.wait(xid)
-            assert outcome.cancelled
-            assert "needs-a-coordinator-of-0.5" in outcome.reason
-
-        assert chains.bank.account == (100, 0)

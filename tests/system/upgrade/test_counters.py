@@ -16,20 +16,15 @@ pytestmark = pytest.mark.processes
 
 # Runs the calls that its arguments name, such as "try:order-1".
 INSTANCE = """
-import dataclasses, inspect, sys
+import dataclasses, sys
 from trypact import Kind, Operation, Participant, counter
-try:
-    from trypact._call import IncomingCall, Ok
-except ModuleNotFoundError:  # in 0.4
-    from trypact.call import IncomingCall, Ok
+from trypact._call import IncomingCall, Ok
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 fence = SqlAlchemyFence(sqlite_engine("bank.db"))
 fence.create_tables()
 bank = Participant("bank", fence=fence)
-# In 0.4, the argument `free` had the name `column`.
-role = "free" if "free" in inspect.signature(counter.take).parameters else "column"
-hold = counter.take("purse", key="id", reserved="held", amount="n", **{role: "free"})
+hold = counter.take("purse", key="id", free="free", reserved="held", amount="n")
 Move = dataclasses.make_dataclass("Move", [("id", int), ("n", int)])
 bank.tcc("hold", request=Move, handler=hold)
 payload = b'{"id": 1, "n": 10}'
