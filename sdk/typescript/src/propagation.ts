@@ -1,5 +1,6 @@
 import { TrypactError } from "./errors.js";
 import { checkOptions, warnOfSpelling } from "./options.js";
+import { followRedirects } from "./redirects.js";
 import { watchBody } from "./response-body.js";
 import { NO_RESPONSE, notSentError, scope } from "./run.js";
 import { parseUrl, Services } from "./services.js";
@@ -120,8 +121,8 @@ export type PropagatingFetch = (
  * transaction, as `beginCall` describes. Any other request is sent without the transaction.
  *
  * A service is a base URL, such as "http://wallet:8080/api", and must join. It matches the requests
- * with its scheme, host and port whose path begins with its segments. If `base` follows a redirect,
- * it passes the headers on, even to another host.
+ * with its scheme, host and port whose path begins with its segments. A followed redirect belongs to
+ * the same call, and carries the transaction only until it leaves the services.
  */
 export function propagating(
   base: typeof fetch,
@@ -141,9 +142,12 @@ export function propagating(
     const method = (init.method ?? request.method ?? "GET").toUpperCase();
     const call = beginCall(`${method} ${url.pathname}`, { id: callId });
     call.writeHeaders(headers);
-    const response = await base(input, { ...init, headers });
+    if (!scope.getStore()?.run) return base(input, { ...init, headers });
+    const response = await followRedirects(base, input, { ...init, headers }, (target, copied) => {
+      if (!listed.includes(target)) resetHeaders(copied, undefined);
+    });
     call.setStatus(response.status);
-    if (!scope.getStore()?.run || response.status >= 400) return response;
+    if (response.status >= 400) return response;
     // After an error in the body, the application may continue in another way.
     return watchBody(response, () => call.setStatus(NO_RESPONSE));
   };

@@ -41,7 +41,7 @@ function withFieldsOf(original: Response, copy: Response): Response {
   return Object.defineProperties(copy, {
     url: { value: original.url },
     type: { value: original.type },
-    redirected: { value: original.redirected },
+    redirected: { value: original.redirected, configurable: true },
     statusText: { value: original.statusText },
     headers: { value: original.headers },
     clone: { value: () => withFieldsOf(original, Response.prototype.clone.call(copy)) },

@@ -40,7 +40,7 @@ const detached = AsyncResource.bind(<R>(work: () => R) => work());
 async function post(url: string, headers: Record<string, string>, body: string, id?: string) {
   const call = beginCall(`POST ${new URL(url).pathname}`, { id });
   call.writeHeaders(headers);
-  const response = await fetch(url, { method: "POST", headers, body });
+  const response = await fetch(url, { method: "POST", headers, body, redirect: "error" });
   const text = await response.text();
   call.setStatus(response.status);
   return { ok: response.ok, text };

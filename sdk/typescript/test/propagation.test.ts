@@ -1,7 +1,8 @@
 import assert from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
-import type { IncomingHttpHeaders, ServerResponse } from "node:http";
+import type { IncomingHttpHeaders, RequestListener, ServerResponse } from "node:http";
+import { text } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
 
 import { beginCall, Client, optional, outside, propagating } from "../src/index.js";
@@ -269,14 +270,48 @@ test("propagating fetch propagates only to its services", async () => {
   assert.deepEqual(ids, [...others.map(() => null), "call", "call-2", "call-3"]);
 });
 
-test("redirect passes the headers to another host unless it is manual", async (t) => {
-  const other = await serveService(t);
-  const url = await serve(t, async (request, response) => {
-    await client.join(request, async () => {});
-    response.writeHead(303, { location: other.plain }).end();
+test("propagating fetch treats each redirect as the plain fetch does", async (t) => {
+  const received: unknown[] = [];
+  const listener: RequestListener = async (request, response) => {
+    const { method, url = "", headers } = request;
+    const { host, authorization, cookie, "content-type": type } = headers;
+    received.push([method, url, host, authorization, cookie, type, await text(request)]);
+    const query = new URL(url, "http://unused").searchParams;
+    const location = query.get("to") ?? url;
+    response.writeHead(Number(query.get("status") ?? 200), { location }).end();
+  };
+  const [url, other] = [await serve(t, listener), await serve(t, listener)];
+  const init = { method: "POST", body: "5", headers: { authorization: "key", cookie: "a=1" } };
+  const moved = `${url}/?status=307&to=/`;
+  const requests: ((send: typeof fetch) => Promise<Response>)[] = [
+    (send) => send(`${url}/?status=302`),
+    (send) => send(`${url}/?status=302&to=data:,5`),
+    (send) => send(moved, { redirect: "error" }),
+    (send) => send(new Request(moved, { redirect: "manual" })),
+    (send) =>
+      send(moved, { ...init, body: new Blob(["5"]).stream(), duplex: "half" } as RequestInit),
+  ];
+  for (const status of [201, 301, 302, 303, 307, 308]) {
+    for (const target of ["/moved", other]) {
+      const address = `${url}/?status=${status}&to=${target}`;
+      requests.push((send) => send(address, { ...init, method: "PUT" }));
+      requests.push((send) => send(new Request(address, init)));
+    }
+  }
+  const observe = async (sent: Promise<Response>) => {
+    const result = await sent.then(
+      ({ status, url, redirected }) => [status, url, redirected],
+      (error) => error.name,
+    );
+    return [result, received.splice(0)];
+  };
+  const compared = order(async () => {
+    for (const request of requests) {
+      assert.deepEqual(await observe(request(send)), await observe(request(fetch)));
+    }
+    throw new Error("all are equal");
   });
-  await order(() => send(url, { redirect: "manual" }).then(() => send(url)));
-  assert.deepEqual(other.received("trypact-call"), ["call-2"]);
+  await assert.rejects(compared, /all are equal/);
 });
 
 test("repetition by the base fetch belongs to the same call", async (t) => {

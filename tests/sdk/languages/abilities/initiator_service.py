@@ -168,7 +168,7 @@ def call(step: Any) -> Any:
 
 
 def call_over_http(step: Any, headers: dict[str, str]) -> Any:
-    http = httpx.Client(transport=transport, timeout=None)
+    http = httpx.Client(transport=transport, timeout=None, follow_redirects="follows" in step)
     request = http.build_request(
         "POST", step["url"], json={"steps": step["steps"]}, headers=headers
     )

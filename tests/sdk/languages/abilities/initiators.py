@@ -96,6 +96,7 @@ def call(url: str, *steps: Step, **fields: object) -> Step:
         thread: makes the call on a thread, or with a context, that has no transaction.
         foreign: uses a client that propagates only to another service.
         copy: first copies the headers of the caller's own incoming request, as tracing code does.
+        follows: uses a client that follows redirects, if the default client does not.
         via: "entry" uses a plain client with the library's public entry.
     """
     return {"do": "call", "url": url, "steps": steps, **fields}
@@ -118,6 +119,7 @@ class Gate(ThreadingHTTPServer):
     * `lossy` drops the first response for each call.
     * `challenging` responds with 401 to the first request of each call.
     * `answering` responds with 200 in place of the service, as a gateway does with its error page.
+    * `moved` responds with a redirect to the URL.
     * `hiding` always responds with 200, even if the service is down.
     * `cutting` closes the connection in the middle of the response's body.
     * `twice` delivers the request twice at once.
@@ -169,6 +171,9 @@ class _GateHandler(BaseHTTPRequestHandler):
         if not url or mode == "answering":
             self._respond(200 if url else int(mode), b"[]")
             return
+        if mode == "moved":
+            self._respond(307, b"[]", location=f"http://{url}")
+            return
         if mode == "challenging" and not is_repeated:
             self._respond(401, b"[]")
             return
@@ -203,8 +208,10 @@ class _GateHandler(BaseHTTPRequestHandler):
         finally:
             connection.close()
 
-    def _respond(self, status: int, body: bytes, length: int = 0) -> None:
+    def _respond(self, status: int, body: bytes, length: int = 0, location: str = "") -> None:
         self.send_response(status)
+        if location:
+            self.send_header("location", location)
         self.send_header("content-length", str(length or len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -274,15 +281,19 @@ class System:
             "memory:", arguments=(*options, f"--admin-token-file={folder}/admin")
         )
         stack.callback(coordinator.kill)
-        self.gate = stack.enter_context(Gate())
-        threading.Thread(target=self.gate.serve_forever, args=(0.05,), daemon=True).start()
-        stack.callback(self.gate.shutdown)
-        stack.callback(self.gate.open)
+        self.gate = self.start_gate()
         self.peer = self.start("Python, HTTP", "peer")
         self.add("wallet", f"{self.peer.url}/wallet", "pay:tcc", "note:message,notice")
         self.add("down", f"http://{free_address()}/trypact", "pay:tcc")
         # The coordinator notices an outage only after a call, so this saves a scenario's wait.
         self._threads.submit(self.peer.run, script(pay(action="down.pay"), timeout_ms=500))
+
+    def start_gate(self) -> Gate:
+        gate = self._stack.enter_context(Gate())
+        threading.Thread(target=gate.serve_forever, args=(0.05,), daemon=True).start()
+        self._stack.callback(gate.shutdown)
+        self._stack.callback(gate.open)
+        return gate
 
     def start(self, column: str, name: str) -> Initiator:
         initiator = Initiator(self, column, name)

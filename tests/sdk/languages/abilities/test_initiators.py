@@ -253,6 +253,20 @@ def other_services(system: System, service: Initiator) -> None:
         assert not [name for name in headers if name.startswith("trypact-")]
 
 
+@ability("a redirect carries the transaction only until it leaves these services")
+def redirects(system: System, service: Initiator) -> None:
+    gate, third_party = system.gate, system.start_gate()
+    route = gate.through("hiding", system.peer.join)
+    for via in ("RestClient", "RestTemplate", "Feign") if service.column == "Java" else ("",):
+        moved = call(gate.through("moved", route), pay(), follows=True, via=via)
+        check(service, script(moved), [[]], {"call/pay": "confirm"})
+        # The third party redirects back to the service, which must not join then.
+        leaving = moved | {"url": gate.through("moved", third_party.through("moved", route))}
+        check(service, script(pay(), leaving), BOTH_REMEDIES, {"pay": "cancel"})
+        for headers in third_party.headers.pop(), gate.headers[-1]:
+            assert not [name for name in headers if name.startswith("trypact-")]
+
+
 @ability("a call without a definite response prevents the commit")
 def ambiguous_calls(system: System, service: Initiator) -> None:
     failing = [f"{system.gate.url}/{status}" for status in (408, 500, 504)]

@@ -32,6 +32,7 @@ import org.apache.catalina.startup.Tomcat;
 import org.springframework.http.HttpEntity;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.ResponseEntity;
+import org.springframework.http.client.JdkClientHttpRequestFactory;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
@@ -89,6 +90,17 @@ public class Initiator implements WebMvcConfigurer {
 
   /** The clients that propagate to one service. */
   record Clients(Services services, RestTemplate template, RestClient rest, Peer feign) {
+    /** Returns clients that follow the redirect of a POST, which the defaults of Spring do not. */
+    static Clients following(String baseUrl) {
+      Services services = Services.of(baseUrl);
+      var propagating = new PropagatingInterceptor(services);
+      var factory = propagating.followingRedirects(new JdkClientHttpRequestFactory());
+      var rest = RestClient.builder().requestFactory(factory).requestInterceptor(propagating);
+      var template = new RestTemplate(factory);
+      template.getInterceptors().add(propagating);
+      return new Clients(services, template, rest.build(), of(baseUrl).feign);
+    }
+
     static Clients of(String baseUrl) {
       Services services = Services.of(baseUrl);
       var propagating = new PropagatingInterceptor(services);
@@ -397,7 +409,10 @@ public class Initiator implements WebMvcConfigurer {
     String body = JSON.createObjectNode().set("steps", step.get("steps")).toString();
     Breaker breaker = breaker(step.path("breaker").asText());
     String host = step.path("foreign").asBoolean() ? "other.invalid" : url.getAuthority();
-    Clients clients = CLIENTS.computeIfAbsent("http://" + host, Clients::of);
+    Clients clients =
+        step.path("follows").asBoolean()
+            ? Clients.following("http://" + host)
+            : CLIENTS.computeIfAbsent("http://" + host, Clients::of);
     var headers = new HttpHeaders();
     headers.setAll(fields);
     return switch (step.path("via").asText("RestClient")) {

@@ -147,7 +147,7 @@ public final class PropagatingCapability implements Capability {
     return replaced;
   }
 
-  private static Response send(
+  private Response send(
       OutgoingCall call, feign.Client client, Request request, Request.Options options)
       throws IOException {
     var headers = new TreeMap<String, Collection<String>>(String.CASE_INSENSITIVE_ORDER);
@@ -164,7 +164,8 @@ public final class PropagatingCapability implements Capability {
             request.body(),
             request.charset(),
             request.requestTemplate());
-    return receive(call, request, client.execute(propagating, options));
+    feign.Client sender = call.isInTransaction() ? new RedirectingClient(client, services) : client;
+    return receive(call, request, sender.execute(propagating, options));
   }
 
   private static Response receive(OutgoingCall call, Request request, Response response) {
@@ -178,7 +179,7 @@ public final class PropagatingCapability implements Capability {
     return response.toBuilder().body(new WatchedBody(response.body(), watcher)).build();
   }
 
-  private static String firstOf(Map<String, Collection<String>> headers, String name) {
+  static String firstOf(Map<String, Collection<String>> headers, String name) {
     return headers.getOrDefault(name, List.of()).stream().findFirst().orElse(null);
   }
 }

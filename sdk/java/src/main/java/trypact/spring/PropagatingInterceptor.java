@@ -9,8 +9,10 @@ import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.client.ClientHttpRequestExecution;
+import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
+import org.springframework.http.client.InterceptingClientHttpRequestFactory;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import trypact.OutgoingCall;
 import trypact.Services;
@@ -54,6 +56,18 @@ public final class PropagatingInterceptor implements ClientHttpRequestIntercepto
 
   public PropagatingInterceptor(Services services) {
     this.services = Objects.requireNonNull(services, "services");
+  }
+
+  /**
+   * Returns a request factory whose redirects carry the transaction only until they leave the
+   * services. An interceptor alone cannot ensure that, because it does not see the redirects that a
+   * factory follows.
+   *
+   * @param factory must follow no redirect itself, like {@code new JdkClientHttpRequestFactory()}
+   */
+  public ClientHttpRequestFactory followingRedirects(ClientHttpRequestFactory factory) {
+    return new InterceptingClientHttpRequestFactory(
+        factory, List.of(new RedirectingInterceptor(services)));
   }
 
   @Override
