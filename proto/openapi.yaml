@@ -595,7 +595,8 @@ components:
     Requires:
       type: array
       description: >-
-        The participants that must each have a tcc or saga branch of this run, at any depth.
+        The participants, such as "account", or actions, such as "account.debit", that must each
+        have a tcc or saga branch of this run, at any depth.
         Otherwise the transaction is cancelled, and the response has the code PARTICIPANT_MISSING.
       maxItems: 256
       items: {type: string}

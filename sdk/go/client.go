@@ -85,7 +85,7 @@ type Request struct {
 	Name string
 	// Branches are those of [Client.Execute]. An interactive transaction starts without any.
 	Branches []Branch
-	// Requires names the participants without which an interactive transaction must not commit, as
+	// Requires names the participants or actions without which an interactive transaction must not commit, as
 	// [ActiveTransaction.Require] does. Nil is no declaration; an empty slice declares that none is needed.
 	Requires []string
 	// Timeout is the time until an undecided transaction is cancelled; 0 for the coordinator's default.

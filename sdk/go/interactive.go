@@ -28,7 +28,7 @@ type ActiveTransaction struct {
 	branchIDs  []string
 	calls      map[string]*OutgoingCall
 	unsettled  map[string]error // each Try without a result
-	required   []string         // the names of participants
+	required   []string         // the names of participants and actions
 	isDeclared bool             // whether the block has declared its participants, or need not
 	hasEnded   bool
 }
@@ -123,19 +123,20 @@ func (c *Client) newInteractive(ctx context.Context, request Request) (*Interact
 	return t, nil
 }
 
-// Require declares participants, such as "wallet", without which the block must not succeed. Each
-// needs a tcc or saga branch from this block or from a service that it calls, at any depth.
+// Require declares participants, such as "wallet", or actions, such as "wallet.debit", without
+// which the block must not succeed. Each needs a tcc or saga branch from this block or from a
+// service that it calls, at any depth.
 // Otherwise the coordinator cancels the transaction. Require fails after the end of the block.
-func (t *ActiveTransaction) Require(participants ...string) error {
+func (t *ActiveTransaction) Require(names ...string) error {
 	return t.whileOpen(func() error {
-		t.declare(participants)
+		t.declare(names)
 		return nil
 	})
 }
 
-func (t *ActiveTransaction) declare(participants []string) {
+func (t *ActiveTransaction) declare(names []string) {
 	t.isDeclared = true
-	t.required = append(t.required, participants...)
+	t.required = append(t.required, names...)
 	slices.Sort(t.required)
 	t.required = slices.Compact(t.required)
 }

@@ -412,7 +412,7 @@ class BranchConflict(XidConflict):
 
 
 class ParticipantMissing(RequestRefused):
-    """A block requires a participant that has no tcc or saga branch in this run.
+    """A block requires a participant or an action that has no tcc or saga branch in this run.
 
     Usually its call has failed, was replaced by a fallback, or ran on a thread without the
     transaction. The coordinator has cancelled the transaction.

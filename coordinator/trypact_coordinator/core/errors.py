@@ -162,7 +162,7 @@ class XidConflict(CallerError):
 
 
 class ParticipantMissing(CallerError):
-    """A run requires a participant that has no branch in it."""
+    """A run requires a participant or an action that has no branch in it."""
 
     reason = "PARTICIPANT_MISSING"
 

@@ -163,7 +163,7 @@ class CommitRequested(msgspec.Struct, frozen=True, gc=False):
     call_ids: tuple[str, ...] = ()
     # Identifies the run. Optional for a run without calls.
     run_id: str = ""
-    # The participants that need a tcc or saga branch of this run.
+    # The participants and actions that need a tcc or saga branch of this run.
     requires: tuple[str, ...] = ()
     # The calls that are not optional, and whose last response was an error.
     failed_call_ids: tuple[str, ...] = ()

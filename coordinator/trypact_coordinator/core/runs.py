@@ -10,7 +10,8 @@ calls. So each call carries the id of its run, and the service passes that id on
 call. The resulting `Receipt` is valid for this run alone. Decision 0026 has the alternatives.
 
 A library cannot list a call that a circuit breaker, a cache or another thread has hidden from it.
-So a run also names the participants that it requires, and each needs a branch (decision 0057).
+So a run also names the participants or actions that it requires, and each needs a branch
+(decision 0057).
 """
 
 from collections.abc import Container, Sequence
@@ -56,7 +57,7 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
 
     Args:
         tx: the transaction.
-        run: lists the run's branches, calls and required participants.
+        run: lists the run's branches, calls and required participants or actions.
         added: the deliveries that are added together with this request.
 
     Raises ParticipantMissing, CallNotJoined for a call that has failed or lacks its receipt, and
@@ -64,7 +65,7 @@ def require_complete(tx: Transaction, run: Run, added: Sequence[str] = ()) -> No
     AlreadyConfirmed in place of the first two, because it must not report that the order has
     failed. Any other run gets XidConflict, because it may be another order with the same xid.
     """
-    missing = _missing_participants(tx, run)
+    missing = _missing_requirements(tx, run)
     unproven = _first_unproven_call(tx, run)
     # Checked first, because a skipped or unproven call often explains the unlisted branches.
     if missing and not tx.decided:
@@ -98,8 +99,8 @@ def is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
     )
 
 
-def _missing_participants(tx: Transaction, run: Run) -> list[str]:
-    """Return the required participants without a tcc or saga branch of the run or of its calls.
+def _missing_requirements(tx: Transaction, run: Run) -> list[str]:
+    """Return the entries of `requires` without a tcc or saga branch of the run or of its calls.
 
     The answer to the Try is not read here, because a recovery can have lost it. No transaction is
     confirmed before each of its Tries is OK.
@@ -108,7 +109,8 @@ def _missing_participants(tx: Transaction, run: Run) -> list[str]:
         return []
     own, calls = set(run.branch_ids), set(run.call_ids)
     tries = (branch.spec for branch in tx.branches if not branch.spec.is_delivery)
-    present = {spec.participant for spec in tries if spec.id in own or is_in_call(spec.id, calls)}
+    of_run = (spec for spec in tries if spec.id in own or is_in_call(spec.id, calls))
+    present = {name for spec in of_run for name in (spec.participant, spec.action)}
     return sorted(set(run.requires) - present)
 
 
@@ -123,10 +125,10 @@ def _first_unproven_call(tx: Transaction, run: Run) -> str | None:
     return next((call_id for call_id in run.call_ids if call_id not in finished), None)
 
 
-def _describe_missing(tx: Transaction, participants: Sequence[str]) -> str:
-    names = shorten(" and ".join(map(repr, participants)), _QUOTED_BYTES_MAX)
-    noun = "participant" if len(participants) == 1 else "participants"
-    return f"transaction {tx.xid} requires the {noun} {names}, but this run has no such branch"
+def _describe_missing(tx: Transaction, missing: Sequence[str]) -> str:
+    nouns = (f"the {'action' if '.' in name else 'participant'} {name!r}" for name in missing)
+    names = shorten(" and ".join(nouns), _QUOTED_BYTES_MAX)
+    return f"transaction {tx.xid} requires {names}, but this run has no such branch"
 
 
 def _describe_call(tx: Transaction, run: Run, call_id: str) -> str:

@@ -64,11 +64,23 @@ def check_xid(xid: str) -> None:
     check_id("xid", xid, limits.XID_BYTES_MAX)
 
 
-def check_participant(name: str, field: str = "participant") -> None:
+def check_participant(name: str) -> None:
     """Check a participant's name."""
-    check_size(field, name, limits.ACTION_HALF_BYTES_MAX)
+    check_size("participant", name, limits.ACTION_HALF_BYTES_MAX)
     if not _PARTICIPANT.fullmatch(name):
-        raise InvalidArgument(field, f"{name!r} is not a name", "a lower-case word")
+        raise InvalidArgument("participant", f"{name!r} is not a name", "a lower-case word")
+
+
+def check_requirement(name: str) -> None:
+    """Check an entry of `requires`, which names a participant or an action."""
+    for half in name.split(".", 1):
+        check_size("requires", half, limits.ACTION_HALF_BYTES_MAX)
+    if not (_PARTICIPANT.fullmatch(name) or _ACTION.fullmatch(name)):
+        raise InvalidArgument(
+            "requires",
+            f"{name!r} is neither a participant nor an action",
+            "a name in lower case, such as account or account.debit",
+        )
 
 
 def check_topic(field: str, topic: str) -> None:

@@ -32,8 +32,8 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.core.validation import (
     check_id,
-    check_participant,
     check_range,
+    check_requirement,
     check_size,
     check_xid,
     fingerprint,
@@ -199,8 +199,8 @@ def _run_fields(
         branch_ids = branch_ids[:-1]
     for branch_id in branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
-    for participant in request.requires:
-        check_participant(participant, "requires")
+    for name in request.requires:
+        check_requirement(name)
     if request.call_ids and not request.run_id:
         allowed = "the id of the run, which the libraries send since release 0.4"
         raise InvalidArgument("run_id", "is missing, although the run has made calls", allowed)

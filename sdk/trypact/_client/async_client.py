@@ -216,10 +216,11 @@ class Client(RedirectableClient):
         rolls it back. Nothing is sent before the first Try, propagating call or message for a
         Cancel. The other arguments have the same meaning as in `execute`.
 
-        `requires` names the participants that must each get a tcc or saga branch in this run, from
-        the block or from a service that it calls. Otherwise the transaction is cancelled, and the
-        block raises ParticipantMissing. A block that propagates a call, or may end without a
-        branch, raises InvalidRequest without this declaration. The list may be empty.
+        `requires` names the participants, such as "account", or the actions, such as
+        "account.debit", that must each get a tcc or saga branch in this run, from the block or from
+        a service that it calls. Otherwise the transaction is cancelled, and the block raises
+        ParticipantMissing. A block that propagates a call, or may end without a branch, raises
+        InvalidRequest without this declaration. The list may be empty.
 
         A block with the same xid and the same Tries can run again, in any process and even at the
         same time. It gets the stored results, continues an undecided transaction, and ends with the
@@ -253,7 +254,7 @@ class Client(RedirectableClient):
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
                 behind `trypact.contrib.interceptors.ServerInterceptor` or `trypact.joins`.
-            requires: the participants that need a branch within this call; see `transaction`.
+            requires: the participants or actions that need a branch within this call.
 
         Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
         unless it adds the same branches as the first call.

@@ -113,14 +113,14 @@ class BranchRegistrar:
         """The transaction's id."""
         return self._context.xid
 
-    def require(self, *participants: str) -> None:
-        """Add participants to the block's `requires`, such as one that only some orders need.
+    def require(self, *names: str) -> None:
+        """Add participants or actions to the block's `requires`, if only some orders need them.
 
         Call it before, and outside of, any circuit breaker or thread that could skip the call.
         Raises InvalidRequest outside of the block.
         """
         self._require_open("require")
-        self._context.require(participants)
+        self._context.require(names)
 
     def _try(
         self,

@@ -114,7 +114,7 @@ class TransactionContext:
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
         branch_ids: the branches that this block or call has added.
-        requires: the participants that need a branch of this run.
+        requires: the participants and actions that need a branch of this run.
         lacks_declaration: the initiator's block has declared nothing, not even an empty list.
         unsettled: the id of each branch without a result, and of each call that this library has
             rejected -> the reason. They prevent a commit.
@@ -151,13 +151,13 @@ class TransactionContext:
             self._run_id = self._run_id or secrets.token_hex(_RUN_ID_RANDOM_BYTES)
             return self._run_id
 
-    def require(self, participants: Iterable[str]) -> None:
-        """Declare participants. Raises InvalidRequest unless they are a collection of strings."""
-        names = list(participants)
-        if isinstance(participants, str) or not all(isinstance(name, str) for name in names):
+    def require(self, required: Iterable[str]) -> None:
+        """Add to `requires`. Raises InvalidRequest for anything but a collection of strings."""
+        names = list(required)
+        if isinstance(required, str) or not all(isinstance(name, str) for name in names):
             raise InvalidRequest(
-                f"requires: is {participants!r}; allowed: names of participants, as in "
-                '`requires=["account"]` or `tx.require("account")`'
+                f"requires: is {required!r}; allowed: names of participants or actions, as in "
+                '`requires=["account"]` or `tx.require("account.debit")`'
             )
         self.requires.update(names)
         self.lacks_declaration = False

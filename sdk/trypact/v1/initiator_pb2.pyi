@@ -715,7 +715,8 @@ class CommitRequest(_message.Message):
 
     @_builtins.property
     def requires(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The participants that must each have a tcc or saga branch of this run, at any depth.
+        """The participants, such as "account", or actions, such as "account.debit", that must each have a
+        tcc or saga branch of this run, at any depth.
 
         A coordinator of release 0.4 would ignore this field and the next one. With either of them,
         `branch_ids` must therefore end with "needs-a-coordinator-of-0.5", which is no branch, so that

@@ -177,7 +177,8 @@ class TransactionServiceServicer(object):
     def Commit(self, request, context):
         """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
         this run, and the transaction has exactly the listed branches and those of the listed calls.
-        If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
+        If a required participant or action has no branch, it decides Cancel and fails with
+        PARTICIPANT_MISSING.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -70,7 +70,8 @@ class TransactionServiceStub:
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
     """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
     this run, and the transaction has exactly the listed branches and those of the listed calls.
-    If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
+    If a required participant or action has no branch, it decides Cancel and fails with
+    PARTICIPANT_MISSING.
     """
     Rollback: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]
     """Decides Cancel."""
@@ -133,7 +134,8 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
     """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
     this run, and the transaction has exactly the listed branches and those of the listed calls.
-    If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
+    If a required participant or action has no branch, it decides Cancel and fails with
+    PARTICIPANT_MISSING.
     """
     Rollback: _aio.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]  # type: ignore[assignment]
     """Decides Cancel."""
@@ -235,7 +237,8 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_initiator_pb2.CommitResponse, _abc.Awaitable[_initiator_pb2.CommitResponse]]:
         """Decides Confirm. Rejected unless every Try has succeeded, each listed call has a receipt for
         this run, and the transaction has exactly the listed branches and those of the listed calls.
-        If a required participant has no branch, it decides Cancel and fails with PARTICIPANT_MISSING.
+        If a required participant or action has no branch, it decides Cancel and fails with
+        PARTICIPANT_MISSING.
         """
 
     @_abc_1.abstractmethod

@@ -26,7 +26,7 @@ export interface TransactionOptions extends RequestOptions {
 
 export interface InteractiveOptions extends TransactionOptions {
   /**
-   * The participants without which the transaction must not commit, as for `tx.require`. A block
+   * The participants or actions that the transaction needs, as for `tx.require`. A block
    * that calls services, or that may add no branch, must declare them; the list may be empty.
    */
   requires?: readonly string[];

@@ -36,15 +36,16 @@ export abstract class ActiveTransaction {
   }
 
   /**
-   * Declares participants, such as "wallet", without which the block must not succeed. Each needs a
-   * tcc or saga branch from this block or from a service that it calls, at any depth. Otherwise the
-   * coordinator cancels the transaction. It throws after the end of the block.
+   * Declares participants, such as "wallet", or actions, such as "wallet.debit", without which the
+   * block must not succeed. Each needs a tcc or saga branch from this block or from a service that
+   * it calls, at any depth. Otherwise the coordinator cancels the transaction. It throws after
+   * the end of the block.
    */
-  require(...participants: string[]): void {
-    checkParticipants("require", participants);
+  require(...names: string[]): void {
+    checkParticipants("require", names);
     const run = this.currentRun;
     run.requireOpen();
-    run.required = new Set([...(run.required ?? []), ...participants]);
+    run.required = new Set([...(run.required ?? []), ...names]);
   }
 
   /** Adds a branch, and returns the result of its Try. It can be repeated only after an error. */

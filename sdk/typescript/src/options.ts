@@ -35,7 +35,7 @@ export function checkDuration(name: string, value: unknown): void {
 export function checkParticipants(place: string, value: unknown): void {
   if (Array.isArray(value) && value.every((name) => typeof name === "string")) return;
   throw new TypeError(
-    `trypact: ${place} needs names of participants; allowed: requires: ["a", "b"] or tx.require("a", "b")`,
+    `trypact: ${place} needs names of participants or actions; allowed: requires: ["a", "b"] or tx.require("a", "b")`,
   );
 }
 

@@ -11,7 +11,7 @@ import httpx
 import pytest
 import trypact
 import yaml
-from trypact._protocol.limits import RUN_ID_BYTES_MAX
+from trypact._protocol.limits import ACTION_HALF_BYTES_MAX, RUN_ID_BYTES_MAX
 from trypact.contrib.http import status_of
 from trypact.errors import Overloaded, TrypactError
 from trypact.v1 import initiator_pb2
@@ -195,13 +195,21 @@ async def test_coordinator_cancels_a_run_that_lacks_a_required_participant(
 ) -> None:
     await http.put("t/branches/c%2Fb", json=RESERVE)
     run = {"branches": ["c/b"]}
-    for invalid, field in ({"requires": ["account.pay"]}, "requires"), ({"calls": ["d"]}, "run_id"):
-        assert (await http.post(path, json=run | invalid)).json()["detail"].startswith(field)
+    assert (
+        (await http.post(path, json=run | {"calls": ["d"]})).json()["detail"].startswith("run_id")
+    )
+    too_long = "a" * (ACTION_HALF_BYTES_MAX + 1)
+    for name in "", "account.", ".pay", "account.Pay", "a.b.c", too_long, f"a.{too_long}":
+        invalid = await http.post(path, json=run | {"requires": [name]})
+        assert invalid.json()["detail"].startswith("requires"), name
 
-    rejected = await http.post(path, json=run | {"requires": ["coupon", "account"]})
+    rejected = await http.post(path, json=run | {"requires": ["coupon", "account.pay"]})
 
     assert problem(rejected) == (409, "PARTICIPANT_MISSING")
-    assert "requires the participants 'account' and 'coupon'" in rejected.json()["detail"]
+    assert (
+        "requires the action 'account.pay' and the participant 'coupon'"
+        in rejected.json()["detail"]
+    )
     assert (await http.get("t")).json()["decision"] == "cancel"
 
 

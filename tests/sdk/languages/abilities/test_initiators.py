@@ -200,6 +200,19 @@ def required_participants(system: System, service: Initiator) -> None:
     check(system.peer, script(pay(), without_debit), missing, {"pay": "cancel"})
 
 
+@ability("a block can require an action of a participant")
+def required_actions(system: System, service: Initiator) -> None:
+    paid = script(call(peer_of(service), pay()), requires=["wallet.pay"])
+    check(service, paid, [[5]], {"call/pay": "confirm"})
+    # Neither another action of the participant counts, nor a message.
+    noted = script(pay(), send(), requires=["wallet.pay", "wallet.note"])
+    check(service, noted, "requires the action 'wallet.note', but", {"pay": "cancel"})
+    joined = script(pay(), ignoring(call(service.join, requiring("wallet.pay"))))
+    check(system.peer, joined, "requires the action 'wallet.pay'", {"pay": "cancel"})
+    malformed = script(pay(), requires=["wallet.pay.now"])
+    check(service, malformed, "neither a participant nor an action", {"pay": "cancel"})
+
+
 @ability("a block without a declaration cannot propagate, or end without a branch")
 def undeclared_blocks(system: System, service: Initiator) -> None:
     debit, remedy = call(peer_of(service), pay()), "declare the participants"

@@ -70,14 +70,15 @@ public abstract sealed class ActiveTransaction permits Transaction, JoinedCall {
   }
 
   /**
-   * Adds participants to those that the block {@linkplain Transaction#requires requires}. In a
-   * service that has joined, only the branches of its own call and of further calls count.
+   * Adds participants or actions to those that the block {@linkplain Transaction#requires
+   * requires}. In a service that has joined, only the branches of its own call and of further calls
+   * count.
    *
    * @throws IllegalStateException after the end of the block
    */
-  public synchronized void require(String... participants) {
+  public synchronized void require(String... names) {
     requireOpen();
-    requiredParticipants.addAll(List.of(participants));
+    requiredParticipants.addAll(List.of(names));
     isDeclared = true;
   }
 

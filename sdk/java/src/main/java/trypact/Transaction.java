@@ -131,14 +131,15 @@ public final class Transaction extends ActiveTransaction implements AutoCloseabl
   }
 
   /**
-   * Declares the participants that the block needs. It commits only if each has a tcc or saga
-   * branch of this run, in any service; otherwise it is cancelled, and throws PARTICIPANT_MISSING.
+   * Declares the participants, such as "account", or actions, such as "account.debit", that the
+   * block needs. It commits only if each has a tcc or saga branch of this run, in any service;
+   * otherwise it is cancelled, and throws PARTICIPANT_MISSING.
    *
    * <p>A block that propagates a call, or that ends without a branch, needs a declaration, because
    * a circuit breaker or another thread can hide a call from this library. The list may be empty.
    */
-  public Transaction requires(String... participants) {
-    require(participants);
+  public Transaction requires(String... names) {
+    require(names);
     return this;
   }
 
