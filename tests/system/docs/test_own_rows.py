@@ -1,4 +1,4 @@
-"""The code of the guide "Your own rows" under gunicorn, judged by its orders and payments."""
+"""The guide "Your own rows" with Django under gunicorn, judged by its orders and payments."""
 
 import json
 import os
@@ -26,8 +26,9 @@ pytestmark = pytest.mark.processes
 
 PAGE = sections("docs/how-to/own-rows.md")
 SECRET = "whsec_" + "c2VjcmV0" * 4
-# The lines of `local_commit.execute` from its claim on, and its return.
-STEPS = 14
+# The steps of own_rows/faults.py: before and after the Tries, the function, and the report.
+STEPS = 6
+STEPS_BEFORE_COMMIT = 4
 THREADED = ("--workers=2", "--threads=8")
 # The statuses of a payment and of its order.
 PAID, RELEASED = ("confirm", "placed"), ("cancel", None)
@@ -72,6 +73,16 @@ def test_order_as_a_branch(trypact_env):
         with pytest.raises(trypact.errors.BranchRefused):
             place_order(Basket.objects.create(cents=5000), "refused")
         assert not env.run_until_idle()
+
+def test_basket_that_changes_after_its_read(trypact_env, client):
+    from django.db.models.signals import post_init
+    basket = Basket.objects.create(cents=500)
+    def change(**signal):
+        Basket.objects.filter(pk=basket.pk).update(cents=600)
+    post_init.connect(change, Basket)
+    with trypact_env(shop, wallet) as env:
+        assert client.post(f"/checkout/{basket.pk}").json() == {"error": "basket_changed"}
+        assert not env.run_until_idle()
 """
 
 
@@ -91,7 +102,7 @@ class Project:
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
         for name, shown in files(PAGE["Django"] + PAGE["The order as a branch"]).items():
-            code = shown.replace("timeout=10", "timeout=faults.current.timeout")
+            code = shown.replace("store=store", "store=store, timeout=faults.current.timeout")
             (folder / "shop" / name).write_text(f"import faults\n{code}")
         self.run("django", "makemigrations", "shop")
         self.run("django", "migrate")
@@ -176,17 +187,22 @@ def test_checkout_survives_a_kill_of_its_only_worker_at_each_step(project: Proje
         assert list(customers.map(project.checkout, concurrent)) == [200] * 3
     assert project.checkout(project.basket(), fault="kill", step=STEPS) == 200
 
-    abandoned, repeated = ([project.basket() for _ in range(STEPS)] for _ in "12")
-    for step in range(STEPS):
-        project.checkout(abandoned[step], fault="kill", step=step, timeout=3)
-        assert project.checkout(repeated[step], fault="kill", step=step) is None
-        # The pivot of the killed request may cancel the attempt that this submit has joined.
-        assert 200 in (project.checkout(repeated[step]), project.checkout(repeated[step]))
+    abandoned = [project.basket() for _ in range(STEPS)]
+    for step, basket in enumerate(abandoned):
+        project.checkout(basket, fault="kill", step=step, timeout=3)
+    # After the commit, a repetition finds its order, and leaves the Confirm to the coordinator.
+    repeated = [project.basket() for _ in range(STEPS_BEFORE_COMMIT)]
+    for step, basket in enumerate(repeated):
+        # With this timeout, the coordinator waits for a report for longer than the test runs.
+        assert project.checkout(basket, fault="kill", step=step, timeout=3_600) is None
+        assert project.checkout(basket) == 200
 
     for basket in abandoned:
         assert project.rows(basket) in ([], [RELEASED], [PAID])
-    for basket in (*concurrent, *repeated):
+        assert project.checkout(basket) == 200
         assert project.rows(basket) in ([PAID], [RELEASED, PAID])
+    for basket in (*concurrent, *repeated):
+        assert project.rows(basket) == [PAID]
 
 
 def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project) -> None:
@@ -205,7 +221,7 @@ def test_checkout_pays_once_when_it_is_late_repeated_or_refused(project: Project
         assert project.checkout(basket) == 200
         assert project.rows(basket).count(PAID) == 1
 
-    with ThreadPoolExecutor(5) as customers:
+    with ThreadPoolExecutor(STEPS) as customers:
         list(customers.map(stall, range(STEPS)))
 
 
@@ -218,7 +234,7 @@ def test_tools_of_the_project_need_no_secret_and_no_coordinator(project: Project
     for name, code in files(PAGE["Test the view"]).items():
         (project.folder / name).write_text(code + UNKNOWN_OUTCOMES)
 
-    assert "5 passed" in project.run("pytest", "-q")
+    assert "6 passed" in project.run("pytest", "-q")
 
-    rows = [project.rows(basket) for basket in range(1, 7)]
-    assert rows == [[PAID], [RELEASED], [PAID], [], [PAID], []]
+    rows = [project.rows(basket) for basket in range(1, 8)]
+    assert rows == [[PAID], [RELEASED], [PAID], [], [PAID], [], [RELEASED]]

@@ -12,7 +12,7 @@ import trypact
 from tests.support.pages import sections
 from tests.support.sandbox import Sandbox
 from tests.support.servers.process import ServerProcess, free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = [pytest.mark.curl, pytest.mark.sqlite3, pytest.mark.timeout(300)]
 
@@ -33,10 +33,10 @@ def run(*arguments, run=SqlAlchemyFence.run, calls=itertools.count(1)):
 
 SqlAlchemyFence.run = run
 """
-# Ends the order service at an event of its session.
-EXIT_AT_EVENT = """
+# Ends the order service when it has inserted its order.
+EXIT_AFTER_FLUSH = """
 import os, sqlalchemy.orm
-sqlalchemy.event.listen(sqlalchemy.orm.Session, "{}", lambda session: os._exit(9))
+sqlalchemy.event.listen(sqlalchemy.orm.Session, "after_flush", lambda *arguments: os._exit(9))
 """
 
 
@@ -76,7 +76,9 @@ class QuickStart:
         return self.run(f'sqlite3 stock.db "{statement}"')
 
     def wait_until_closed(self) -> None:
-        wait_until(lambda: not self.run("trypact tx list --open -o ids"))
+        # The coordinator waits 20 s for the report of a killed order service.
+        seconds = 20 + SECONDS_MAX
+        wait_until(lambda: not self.run("trypact tx list --open -o ids"), seconds_max=seconds)
 
     def check_output(self) -> None:
         assert self.run(ORDERS.text) == RESPONSES.text
@@ -136,8 +138,8 @@ def test_readme_prints_shown_output_before_and_after_a_kill(sandbox: Sandbox) ->
     ("service", "fault"),
     [
         pytest.param("wallet", EXIT_AFTER_CALLS.format(1), id="after a Try"),
-        pytest.param("orders", EXIT_AT_EVENT.format("before_commit"), id="before the commit"),
-        pytest.param("orders", EXIT_AT_EVENT.format("after_commit"), id="after the commit"),
+        pytest.param("orders", EXIT_AFTER_FLUSH, id="before the commit"),
+        pytest.param("orders", EXIT_AFTER_CALLS.format(1), id="after the commit"),
         pytest.param("stock", EXIT_AFTER_CALLS.format(2), id="after a Confirm"),
     ],
 )

@@ -7,7 +7,8 @@ import threading
 from itertools import count
 from typing import Any
 
-from trypact._client import local_commit
+# The call and the return of each of these functions are the steps.
+FUNCTIONS = ("Execution._request_grant", "checkout.<locals>.store", "Execution._report")
 
 current = threading.local()
 
@@ -18,10 +19,9 @@ def middleware(get_response: Any) -> Any:
         current.timeout = float(request.GET.get("timeout", 30))
 
         def trace(frame: Any, event: str, argument: Any) -> Any:
-            if frame.f_code is not local_commit.execute.__code__:
+            if frame.f_code.co_qualname not in FUNCTIONS:
                 return None
-            # The earlier lines only build the request.
-            if "commit_error" in frame.f_locals and next(steps) == int(request.GET["step"]):
+            if event in ("call", "return") and next(steps) == int(request.GET["step"]):
                 if fault == "kill":
                     os.kill(os.getpid(), signal.SIGKILL)
                 threading.Event().wait(2 * current.timeout)
