@@ -225,6 +225,8 @@ class HttpTransport:
         self._timers.cancel((pool, request))
         answer = _CLOSED if request.cancelled() else request.result()
         answer = http_wire.reject_false(pending.call, answer)
+        if pending.call.branch.pivot:
+            answer = http_wire.keep_null(pending.call, answer)
         if not pending.is_late:
             self._answer(pool, pending, answer)
             return

@@ -274,6 +274,11 @@ def _exception(name: str, answer: _Answer) -> HandlerException | None:
     return exception_of(sent)
 
 
+def keep_null(call: Call, answer: Answer) -> Answer:
+    """Restore the null of a local commit, whose initiator takes an empty result for a lost one."""
+    return Ok(_NULL) if call.branch.is_local_commit and answer == Ok() else answer
+
+
 def reject_false(call: Call, answer: Answer) -> Answer:
     """Return the answer to a call, or a failure for `{"ok": false}`, which reads as one."""
     if isinstance(answer, Ok) and answer.result == b"false":

@@ -12,6 +12,7 @@ import pytest
 import trypact
 from aiohttp import web
 from structlog.testing import capture_logs
+from trypact._client.branches import to_wire
 from trypact._protocol import limits
 from trypact.v1 import registry_pb2
 from trypact_coordinator.cli.certificates import write_certificates
@@ -85,6 +86,18 @@ async def test_ok_false_fails_the_call(deployment: Deployment, service: Service)
 
     assert (await deployment.client.wait("x")).cancelled
     assert service.operations("x") == ["try"] * 5 + ["cancel"] * 2
+
+
+async def test_local_commit_keeps_the_result_null(harness: Harness, service: Service) -> None:
+    pivot = to_wire(trypact.saga("web.local_commit", "", id="local_commit", pivot=True))
+    request = registry_pb2.AddParticipantRequest(participant="web", url=service.url, secret=SECRET)
+    request.actions.add(verb="local_commit", kinds=[pivot.kind])
+    await harness.registry.AddParticipant(request)
+    service.script = {("x", "try"): [response(200, b'{"ok": null}')]}
+
+    outcome = await harness.execute(pivot, timeout_ms=100)
+
+    assert outcome.branches[0].result == b"null"
 
 
 async def test_call_carries_the_trace_of_its_initiator(harness: Harness, service: Service) -> None:
