@@ -377,10 +377,14 @@ class Draft:
 
         The initiator runs the Try of a local commit, which is called only if no report arrives.
         """
+        tx = self.tx
         self._record_pivot_sent(pivot)
         if not pivot.spec.is_local_commit:
             return self.now
-        due_at = self.now + local_commit_wait_us(self.tx.spec.timeout_ms)
+        due_at = self.now + local_commit_wait_us(tx.spec.timeout_ms)
+        if tx.deadline_at < deadline(tx.created_at, tx.spec.timeout_ms):
+            # A reservation ends at this deadline, so no later request may store the order.
+            due_at = min(due_at, tx.deadline_at)
         database = local_commit_database(pivot.spec)
         self.move_branch(index, BranchTrigger.MAY_HAVE_BEEN_SENT, due_at=due_at, database=database)
         return due_at

@@ -234,7 +234,7 @@ class OperatorCommand(_Audited, frozen=True, gc=False):
 
 
 class RetryCommand(OperatorCommand, frozen=True, gc=False):
-    """Make every branch in back-off due now."""
+    """Make every branch in back-off due now, and end the wait for a local commit's report."""
 
     # If set, the other branches keep their back-off.
     branch_ids: tuple[str, ...] = ()

@@ -380,7 +380,8 @@ def _begin_doubt(draft: Draft) -> None:
 def _retry_command(draft: Draft, event: RetryCommand) -> None:
     named = [draft.find(branch_id) for branch_id in event.branch_ids]
     for index, branch in named or enumerate(draft.branches):
-        if branch.state not in SETTLED and not branch.in_flight and branch.attempt:
+        is_waiting = branch.state not in SETTLED and not branch.in_flight and branch.attempt
+        if is_waiting or branch.awaits_initiator:
             # No call follows during a pause, so the branch still needs an operator.
             draft.update_branch(index, due_at=0, stuck=branch.stuck and draft.tx.paused)
     draft.log_command(EntryKind.RETRY_REQUESTED, event)

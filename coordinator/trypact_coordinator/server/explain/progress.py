@@ -118,7 +118,8 @@ def is_failing(tx: Transaction, branch: Branch) -> bool:
 
 def can_be_retried(tx: Transaction, branch: Branch) -> bool:
     """Return whether a branch has a call that an operator can retry now."""
-    return bool(branch.attempt and not branch.in_flight and operation_of_branch(tx, branch))
+    has_begun = branch.attempt or branch.awaits_initiator
+    return bool(has_begun and not branch.in_flight and operation_of_branch(tx, branch))
 
 
 def incomplete_branches(tx: Transaction) -> list[str]:
