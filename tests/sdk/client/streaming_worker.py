@@ -31,10 +31,12 @@ def first_order() -> None:
     """Leave a request in flight, and place an order on the stream."""
     pending = [trypact.tcc("bank.freeze", {"pending": True})]
     threading.Thread(target=lambda: client.execute("wait", pending, xid="17"), daemon=True).start()
-    while True:
-        with suppress(trypact.errors.UnknownTransaction):
-            client.get("17")
-            break
+    # Beside a request of the same client, the request in flight would open the stream itself.
+    with trypact.SyncClient(client.endpoint) as observer:
+        while True:
+            with suppress(trypact.errors.UnknownTransaction):
+                observer.get("17")
+                break
     order()
     assert has_stream()
 

@@ -59,8 +59,9 @@ secret-variable = "SECRET"
 
 BILL = {"cents": 500}
 PREPARE = saga("cards.prepare", share_result=True)
-TWO_STEPS = [PREPARE, saga("cards.charge", BILL, after=["prepare"])]
-ONE_STEP = [saga("cards.one_step", BILL)]
+# The default budget of five failed calls would race with the steps of the test.
+TWO_STEPS = [PREPARE, saga("cards.charge", BILL, after=["prepare"], retry_for=TOOL_SECONDS_MAX)]
+ONE_STEP = [saga("cards.one_step", BILL, retry_for=TOOL_SECONDS_MAX)]
 
 # The state of an order, and its payments at the provider.
 Ending = tuple[str, list[str]]
