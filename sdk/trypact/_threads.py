@@ -15,6 +15,10 @@ from typing import TypeVar
 
 ResultT = TypeVar("ResultT")
 
+# As many as FastAPI has for blocking views. With Python's default, which follows the number of
+# cores, a few functions that wait for one locked row would delay all others.
+_THREADS_MAX = 40
+
 
 async def in_own_thread(function: Callable[[], ResultT]) -> ResultT:
     """Do the same as `asyncio.to_thread`, without the default executor."""
@@ -25,7 +29,7 @@ async def in_own_thread(function: Callable[[], ResultT]) -> ResultT:
 @cache
 def _executor_of(process_id: int) -> ThreadPoolExecutor:
     """Return one executor for each process, because threads do not survive a fork."""
-    return ThreadPoolExecutor(thread_name_prefix="trypact")
+    return ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="trypact")
 
 
 def are_threads_greenlets() -> bool:

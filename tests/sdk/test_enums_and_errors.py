@@ -34,7 +34,7 @@ def test_enums_match_the_wire_enums(
     enum: type[enums.WireEnum], wire_enum: object, prefix: str
 ) -> None:
     wire = {name: number for name, number in wire_enum.items() if number}  # type: ignore[attr-defined]
-    # Only `execute(commit=...)` sends this value, and no response contains it.
+    # Only `execute(store=...)` sends this value, and no response contains it.
     wire.pop("WAIT_UNTIL_PIVOT_SENT", None)
 
     assert {prefix + member.name: member.number for member in enum} == wire

@@ -20,7 +20,7 @@ from trypact._client import requests, rpc
 from trypact._client.branches import as_tuple, with_ids, write_branch
 from trypact._client.local_commit import Grant, LocalCommit, LocalCommits, LocalResult
 from trypact._client.outcome import outcome_of
-from trypact._client.rpc import RpcClient, RpcSteps, Sleep, logger
+from trypact._client.rpc import RpcClient, RpcSteps, Sleep
 from trypact._enums import Decision, WaitUntil
 from trypact._outcome import Outcome, Submitted
 from trypact.instrumentation import TransactionObserver, transaction_span
@@ -173,7 +173,7 @@ class Execution:
         result = LocalResult()
         failures = 0
         while grant.tx.decision is Decision.UNDECIDED:
-            result = await self._in_fence(local, partial(local.run, grant, self._timeout_s()))
+            result = await self._in_fence(local, partial(self._run_function, local, grant))
             failures += 1
             wait_s = rpc.backoff(failures, self._rpc.random(), rpc.OUTAGE_BACKOFF_CAP_S)
             if not result.is_transient or self._rpc.clock() + wait_s >= self._deadline:
@@ -183,6 +183,10 @@ class Execution:
             await self._io.run(_sleep(wait_s))
             grant = await self._request_grant(local)
         return await self._wait(grant.tx), result
+
+    def _run_function(self, local: LocalCommit, grant: Grant) -> LocalResult:
+        # The remaining time is read here, because this call may have waited for a thread.
+        return local.run(grant, self._timeout_s())
 
     async def _in_fence(self, local: LocalCommit, work: Callable[[], ResultT]) -> ResultT:
         result: ResultT = await self._io.run_in_fence(work, local.is_async)
@@ -199,11 +203,12 @@ class Execution:
             request.answer.refused.failed = result.answer.failed
         try:
             outcome, _ = await self._call(rpc.REPORT_LOCAL_COMMIT, request)
-        except errors.TrypactError:
-            if result.error is not None:
-                # The caller gets OutcomeUnknown, and not this error.
-                logger.warning("the local commit of %s failed", request.xid, exc_info=result.error)
-            raise
+        except errors.OutcomeUnknown:
+            if result.error is None:
+                raise
+            first_line = str(result.error).partition("\n")[0]
+            why = f"its local commit has failed with {type(result.error).__name__}: {first_line}"
+            raise errors.OutcomeUnknown(request.xid, why) from result.error
         return outcome
 
     async def _wait(self, decided: Outcome) -> Outcome:

@@ -44,7 +44,10 @@ class LocalCommit(Protocol):
     value_type: Any
 
     def pivot(self, begin: initiator_pb2.Begin, branches: Sequence[Branch]) -> Branch:
-        """Choose the database, and return the pivot after all Tries. Raises InvalidRequest."""
+        """Choose the database, and return the pivot after all Tries.
+
+        Raises InvalidRequest, and OutcomeUnknown if that database is unavailable.
+        """
         ...
 
     def now_us(self) -> int:

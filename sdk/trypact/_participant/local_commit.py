@@ -6,7 +6,7 @@ handler that refuses. Both claim the same fence row, so the first to commit answ
 
 import inspect
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NoReturn, cast
 
@@ -27,6 +27,7 @@ from trypact.errors import (
     FenceUnavailable,
     HandlerAnswer,
     InvalidRequest,
+    OutcomeUnknown,
     ParticipantError,
     PayloadError,
     Refuse,
@@ -101,7 +102,8 @@ def _checked_function(function: object, fence: Fence) -> Callable[..., object]:
     if not callable(function):
         raise InvalidRequest(f"store: is a {type(function).__name__}; {allowed}")
     try:
-        inspect.signature(function).bind(None, None)
+        # A decorator may add arguments, so only the outermost signature counts.
+        inspect.signature(function, follow_wrapped=False).bind(None, None)
     except (TypeError, ValueError):
         name = handler_name(function)
         raise InvalidRequest(f"store: {name} takes other arguments; {allowed}") from None
@@ -152,6 +154,7 @@ class StoreFunction:
         self._begin = begin
         self._database = self._choose_database()
         _require_no_atomic(self._runner.databases.fence(self._database))
+        self._require_reachable()
         tried = [branch for branch in branches if not branch.is_delivery]
         # Only the last steps are named, because the number of their shared results is limited.
         earlier = {each for branch in tried for each in branch.after}
@@ -171,6 +174,21 @@ class StoreFunction:
                 "store: the participant's function `database` has chosen no database for "
                 f"{call.action}, whose call has the xid and the metadata, but no request: {error}"
             ) from error
+
+    def _require_reachable(self) -> None:
+        """Start no Try during an outage, because only this database could release its goods."""
+        databases = self._runner.databases
+        with self._context():
+            # The first connection may have broken while it was idle.
+            with suppress(FenceUnavailable):
+                databases.require_reachable(self._database)
+                return
+            try:
+                databases.require_reachable(self._database)
+            except FenceUnavailable as error:
+                # An earlier request with this key may have been confirmed.
+                why = f"this request was not sent, because your database is unavailable: {error}"
+                raise OutcomeUnknown(self._begin.xid, why) from error
 
     def _call(self, xid: str) -> IncomingCall:
         return IncomingCall(
@@ -291,6 +309,8 @@ def _check_branch(branch: Branch) -> None:
         raise InvalidRequest(f"{subject} is a pivot, but the local commit is the only pivot")
     if branch.id == LOCAL_COMMIT:
         raise InvalidRequest(f"{subject} has the id of the local commit; give it another id")
+    if LOCAL_COMMIT in branch.after and not branch.is_delivery:
+        raise InvalidRequest(f"{subject} follows the local commit; allowed: a message or a notice")
 
 
 def _require_no_atomic(fence: Fence) -> None:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +27,18 @@ from trypact.contrib.http import status_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment, assert_atomic
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
+from trypact_coordinator.bootstrap import running
+from trypact_coordinator.settings import Settings
 
 from tests.sdk.fence.proxy_thread import ProxyThread
 from tests.sdk.fence.stock import ASYNC, DJANGO, ENGINES, open_store
 from tests.support import cli
 from tests.support.cleanup import CLOSED, clean_up
 from tests.support.databases import execute
+from tests.support.servers.process import free_address
 from tests.support.servers.proxy import Cut
 from tests.support.waiting import SECONDS_MAX, until
-from tests.support.world import Frozen, World, freeze
+from tests.support.world import FAST, Frozen, World, freeze
 
 ALL = (*ENGINES, *ASYNC, *DJANGO)
 SERVERS = tuple(name for name in ALL if "sqlite" not in name)
@@ -343,6 +346,28 @@ async def test_order_holds_no_lock_during_its_tries(orders: Orders, world: World
     assert (orders.xids, world.bank.account) == (["fast", "slow"], PAID)
 
 
+@on(["django postgresql"])
+async def test_django_order_opens_no_connection_for_the_time_of_its_tries(
+    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact._participant.calls.databases.ID_AGE_MAX_S", 0)
+    of_view = []
+
+    def view() -> None:
+        of_view.append(connection := connections[orders.store.alias])
+        connection.close()
+        monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 0)
+        orders.sync_client.execute("order", [HELD], store=lambda tx, connection: None)
+
+    placing = asyncio.create_task(asyncio.to_thread(view))
+    await until(world.bank.holding.is_set)
+    during_tries = of_view[0].connection
+    world.bank.release.set()
+    await placing
+
+    assert during_tries is None
+
+
 @on(["postgresql", "mysql", "mariadb", "django postgresql", "django mysql"])
 async def test_function_runs_again_after_a_deadlock(orders: Orders, world: World) -> None:
     orders.sql("INSERT INTO stock VALUES ('x', 0, 0, 0), ('y', 0, 0, 0)")
@@ -362,6 +387,54 @@ async def test_function_runs_again_after_a_deadlock(orders: Orders, world: World
 
     assert len(runs) > 2
     assert (orders.xids, world.bank.account) == (["xy", "yx"], (80, 0))
+
+
+@on(["postgresql"])
+async def test_serializable_orders_do_not_fail_each_other(orders: Orders, world: World) -> None:
+    engine = orders.engine.execution_options(isolation_level="SERIALIZABLE")
+    shop = trypact.Participant("shop", fence=SqlAlchemyFence(engine))
+    all_have_read = threading.Barrier(4)
+    started = set()
+
+    def store(tx: trypact.Outcome, session: Session) -> int:
+        earlier_orders = session.query(Order).count()
+        if tx.xid not in started:
+            started.add(tx.xid)
+            all_have_read.wait(SECONDS_MAX)
+        write(tx, session)
+        return earlier_orders
+
+    async with trypact.Client(world.endpoint, participant=shop) as client:
+        place = partial(client.execute, "order", [PAY], timeout=TIMEOUT_S, store=store)
+        outcomes = await asyncio.gather(*(place(key=key) for key in "abcd"))
+
+    assert sorted(each.value for each in outcomes) == [0, 1, 2, 3]
+    assert (orders.xids, world.bank.account) == (list("abcd"), (60, 0))
+
+
+async def test_repetition_at_another_coordinator_finishes_the_order(
+    postgres_url: str, tmp_path: Path, before_claim: Stall
+) -> None:
+    engine = sqlite_engine(tmp_path / "shop.db")
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+    options: Any = {"key": "x", "timeout": TIMEOUT_S}
+    async with (
+        running(Settings(listen=free_address(), journal=postgres_url, **FAST)) as holder,
+        running(Settings(listen=free_address(), journal=postgres_url, **FAST)) as other,
+        trypact.Client(holder.address, participant=shop) as first,
+        trypact.Client(other.address, participant=shop) as second,
+        shop.serve(coordinator=holder.address) as server,
+    ):
+        await server.wait_registered()
+        frozen = asyncio.create_task(first.execute("order", [], store=lambda *_: 1, **options))
+        await until(before_claim.reached.is_set)
+        repeated = await second.execute("order", [], store=lambda *_: 2, **options)
+        before_claim.resumed.set()
+
+        assert ((await frozen).value, repeated.value) == (2, 2)
+    engine.dispose()
 
 
 @on(["sqlite", "aiosqlite"])
@@ -422,6 +495,20 @@ async def test_order_succeeds_once_when_its_commit_loses_its_connection(
 
     assert (runs.count("kept"), runs.count("lost") > 1) == (1, True)
     assert (orders.xids, world.bank.account) == (["kept", "lost"], (80, 0))
+
+
+@on(["postgresql", "asyncpg", "mysql", "django postgresql"])
+async def test_order_reserves_nothing_while_its_database_is_down(
+    orders: Orders, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact._participant.calls.databases.ID_AGE_MAX_S", 0)
+    orders.proxies[0].close_connections()
+    assert (await orders.place("reconnected")).confirmed
+    orders.proxies.pop().close()
+
+    with pytest.raises(errors.OutcomeUnknown, match="was not sent, because your database"):
+        await orders.place("x", PAY)
+    assert not world.bank.calls
 
 
 @on(["sqlite"])
@@ -662,6 +749,7 @@ async def test_unusable_argument_is_rejected_before_any_request(orders: Orders) 
         "return annotation": {"store": returns_entity},
         "only pivot": {"branches": [trypact.saga("bank.pay", pivot=True)]},
         "another id": {"branches": [trypact.saga("bank.pay", id="local_commit")]},
+        "follows the": {"branches": [trypact.saga("bank.pay", after=["local_commit"])]},
         "wait_until": {"wait_until": "begun"},
     }
     for why, mistake in mistakes.items():
@@ -670,6 +758,16 @@ async def test_unusable_argument_is_rejected_before_any_request(orders: Orders) 
             await orders.client.execute("order", **arguments)
 
     assert (await orders.client.decision("x")).decision == "unknown"
+
+
+@on(["sqlite"])
+async def test_decorator_may_add_arguments_to_the_function(orders: Orders) -> None:
+    def store(tx: trypact.Outcome, session: Session, total: Decimal) -> Placed:
+        return Placed(write(tx, session), total)
+
+    decorated = wraps(store)(lambda *arguments: store(*arguments, total=Decimal(5)))
+
+    assert (await orders.client.execute("order", [], store=decorated)).value == Placed(1, 5)
 
 
 @on(["django sqlite"])

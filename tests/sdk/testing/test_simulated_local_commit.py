@@ -100,8 +100,12 @@ class UnreliableInitiators(FaultInjector):
         await self._sleep_up_to(self._rng.choice((self._latency_s, 1, 3 * TIMEOUT_S)))
 
 
-async def buy(shop: Shop, env: Environment, key: str, failures: list[bool]) -> set[str]:
+async def buy(
+    shop: Shop, env: Environment, key: str, start_s: float, failures: list[bool]
+) -> set[str]:
     """Click once for each item of `failures`; return the orders that were shown as placed."""
+    # Buyers that start at the same instant would race for the database on real time.
+    await env.advance(seconds=start_s)
     shown = set()
     for fails in failures:
         # The audit finds the contradiction of a planted bug without the client's help.
@@ -120,7 +124,7 @@ async def simulate(folder: Path, seeds: Iterable[int]) -> Counter[str]:
         ):
             # Each buyer has two windows.
             windows = [
-                buy(shop, env, key, [rng.random() < 0.3 for _ in range(2)])
+                buy(shop, env, key, rng.random(), [rng.random() < 0.3 for _ in range(2)])
                 for key in (*AMOUNTS, *AMOUNTS)
             ]
             shown = set[str]().union(*await asyncio.gather(*windows))

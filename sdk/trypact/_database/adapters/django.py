@@ -91,6 +91,8 @@ class DjangoDatabase(SqlDatabase):
 
         Closing the provided stack returns the connection to the application before the block ends.
         """
+        own = connections[self._using]
+        is_callers = own.connection is not None
         try:
             if (monitor := self._monitor) is None:
                 file = self._file_of(connections[self._using].settings_dict["NAME"])
@@ -108,6 +110,8 @@ class DjangoDatabase(SqlDatabase):
             # An idle thread would otherwise keep a connection of the pool that views need too.
             with self._monitor.watching(limits) if self._monitor else nullcontext():
                 _close_expired()
+                if is_users_thread.get() and not is_callers:
+                    own.close_if_unusable_or_obsolete()
 
     @contextmanager
     def _working_connection(

@@ -294,9 +294,12 @@ class HandlerSessions:
             return
         modified = filter(partial(session.is_modified, include_collections=False), session.dirty)
         written = list(map(instance_state, (*session.new, *modified, *session.deleted)))
-        self._transaction.after_transaction(
-            lambda committed: committed or _rolled_back.update(written)
-        )
+
+        def on_end(committed: bool) -> None:
+            if not committed:
+                _rolled_back.update(written)
+
+        self._transaction.after_transaction(on_end)
 
     def check_added(self, session: Session, state: InstanceState[Any]) -> None:
         """Reject an entity of an earlier run, for which the session would write nothing."""

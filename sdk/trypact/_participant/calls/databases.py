@@ -115,11 +115,21 @@ class Databases:
         """
         fence = self.fence(name)
         if not self.is_identified(name, expected, age_max_s):
-            found = fence.identity()
-            self._ids[name] = fence, found, time.monotonic()
+            found = self._read_id(name, fence)
             if found != expected:
                 raise OtherFence(found)
         return fence
+
+    def require_reachable(self, name: str) -> None:
+        """Read the id of a fence, unless that was done recently. Raises FenceUnavailable."""
+        *_, read_at = self._ids.get(name, (None, "", -math.inf))
+        if time.monotonic() - read_at >= ID_AGE_MAX_S:
+            self._read_id(name, self.fence(name))
+
+    def _read_id(self, name: str, fence: Fence) -> str:
+        found = fence.identity()
+        self._ids[name] = fence, found, time.monotonic()
+        return found
 
     def is_identified(self, name: str, expected: str, age_max_s: float = math.inf) -> bool:
         """Whether the fence of a database has had an id within some seconds; "" needs no check."""
