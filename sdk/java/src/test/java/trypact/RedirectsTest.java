@@ -25,9 +25,18 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.autoconfigure.http.client.HttpClientAutoConfiguration;
+import org.springframework.boot.autoconfigure.web.client.RestClientAutoConfiguration;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.boot.http.client.ClientHttpRequestFactoryBuilder;
+import org.springframework.boot.http.client.ClientHttpRequestFactorySettings;
+import org.springframework.boot.http.client.ClientHttpRequestFactorySettings.Redirects;
 import org.springframework.http.client.JdkClientHttpRequestFactory;
 import org.springframework.web.client.ResourceAccessException;
 import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
 import trypact.feign.PropagatingCapability;
 import trypact.internal.Hop;
 import trypact.spring.PropagatingInterceptor;
@@ -50,6 +59,9 @@ public class RedirectsTest {
           Request.create(request.httpMethod(), url, request.headers(), null, null, null), options);
     }
   }
+
+  @ImportAutoConfiguration({HttpClientAutoConfiguration.class, RestClientAutoConfiguration.class})
+  static class Application {}
 
   private record Redirect(int status, String location) {}
 
@@ -163,6 +175,36 @@ public class RedirectsTest {
             "account POST /moved [5] call key",
             "other GET /paid [] null null"),
         received);
+  }
+
+  @Test
+  void springBootRemovesTheTransactionAtAnotherOriginOnlyWithTheFactory() {
+    var application = new SpringApplicationBuilder(Application.class).web(WebApplicationType.NONE);
+    try (var context = application.run()) {
+      ClientHttpRequestFactoryBuilder<?> factories =
+          context.getBean(ClientHttpRequestFactoryBuilder.class);
+      var settings = context.getBean(ClientHttpRequestFactorySettings.class);
+      var direct = factories.build(settings.withRedirects(Redirects.DONT_FOLLOW));
+      var propagating = new PropagatingInterceptor(Services.of(account));
+      var factory = propagating.followingRedirects(direct);
+      var builder = context.getBean(RestClient.Builder.class).requestInterceptor(propagating);
+      RestClient bare = builder.build();
+      RestClient rest = builder.requestFactory(factory).build();
+      var template = new RestTemplate(factory);
+      template.getInterceptors().add(propagating);
+
+      assertCallIdAtOtherOrigin(null, tx -> rest.get().uri(account).retrieve().toBodilessEntity());
+      assertCallIdAtOtherOrigin(null, tx -> template.getForEntity(account, Void.class));
+      assertCallIdAtOtherOrigin("call", tx -> bare.get().uri(account).retrieve().body(Void.class));
+    }
+  }
+
+  private void assertCallIdAtOtherOrigin(
+      String id, ActiveTransaction.Block<Object, RuntimeException> block) {
+    received.clear();
+    redirects.add(new Redirect(302, other + "/"));
+    commit(block);
+    assertEquals(List.of("account GET / [] call null", "other GET / [] " + id + " null"), received);
   }
 
   @Test

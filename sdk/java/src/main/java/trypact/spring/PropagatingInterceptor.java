@@ -22,6 +22,9 @@ import trypact.internal.BodyWatcher;
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of a RestClient or a
  * RestTemplate to the given services, with the checks of {@link OutgoingCall}.
+ *
+ * <p>Give the client the request factory of {@link #followingRedirects} too, because Spring Boot's
+ * default factory passes the transaction to any host in a redirect.
  */
 public final class PropagatingInterceptor implements ClientHttpRequestInterceptor {
   private record WatchedResponse(ClientHttpResponse response, BodyWatcher watcher)

@@ -1,13 +1,11 @@
 package shop.storage;
 
-import org.springframework.beans.factory.annotation.Value;
 import org.springframework.stereotype.Service;
 import org.springframework.web.client.RestClient;
 import trypact.Branch;
 import trypact.Call;
 import trypact.Refusal;
 import trypact.Transaction;
-import trypact.spring.PropagatingInterceptor;
 
 @Service
 class StorageService {
@@ -16,12 +14,9 @@ class StorageService {
   private final StorageMapper stock;
   private final RestClient accounts;
 
-  StorageService(
-      StorageMapper stock,
-      PropagatingInterceptor propagating,
-      @Value("${ACCOUNT_URL}") String url) {
+  StorageService(StorageMapper stock, RestClient accounts) {
     this.stock = stock;
-    this.accounts = RestClient.builder().baseUrl(url).requestInterceptor(propagating).build();
+    this.accounts = accounts;
   }
 
   void sell(String user, String item, int count) {
