@@ -289,9 +289,10 @@ class StoreFunction:
             # Before the commit, because the caller of a paid order must not get this error.
             decode(encoded, self.value_type)
         except PayloadError as error:
+            part = f"the field {error.field} of the result" if error.field else "the result"
             raise ParticipantError(
-                f"the result of {_SUBJECT} cannot be stored: {error}; allowed: a value such as the "
-                "order's id or a dataclass, which fits the function's return annotation"
+                f"{part} of {_SUBJECT} {error.why}; allowed: a value such as the order's id or a "
+                "dataclass, which fits the function's return annotation"
             ) from error
         return encoded or b"null"
 
