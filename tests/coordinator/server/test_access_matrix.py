@@ -453,7 +453,14 @@ ERRORS = {
 
 @pytest.mark.parametrize("route", ["direct", "forwarded", "stream"])
 async def test_request_is_allowed_only_for_its_roles(cluster: Cluster, route: str) -> None:
-    rows = [r for r in ROWS if route != "stream" or METHODS[r.method].input_type.name in IN_STREAM]
+    rows = ROWS
+    if route == "stream":
+        # Only initiators may open the stream, so a participant reads a decision with a unary call.
+        rows = [
+            row._replace(allowed=row.allowed & INITIATORS)
+            for row in ROWS
+            if METHODS[row.method].input_type.name in IN_STREAM
+        ]
     await check(cluster, route, rows)
 
 

@@ -42,14 +42,14 @@ def ignore_failed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_required_participants(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runs, "_missing_participants", lambda tx, run: [])
+    monkeypatch.setattr(runs, "_missing_requirements", lambda tx, run: [])
 
 
 def accept_participant_outside_of_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(tx: Transaction, run: runs.Run) -> list[str]:
         return sorted(set(run.requires) - {branch.spec.participant for branch in tx.branches})
 
-    monkeypatch.setattr(runs, "_missing_participants", missing)
+    monkeypatch.setattr(runs, "_missing_requirements", missing)
 
 
 def cover_unlisted_calls(monkeypatch: pytest.MonkeyPatch) -> None:

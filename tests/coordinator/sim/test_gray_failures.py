@@ -164,11 +164,14 @@ class OneToken(GrayFailure):
 
 
 def test_participants_of_one_token_cause_few_handovers_when_they_force_turns():
-    run = OneToken(1, lambda run: [run.routes[0, A], run.routes[1, B]], 20)
-    run.coordinators = 2
-    run.run()
+    handovers = Counter[tuple[int, int]]()
+    # Not every run has enough turns to reach the limit.
+    for seed in (1, 2, 3):
+        run = OneToken(seed, lambda run: [run.routes[0, A], run.routes[1, B]], 20)
+        run.coordinators = 2
+        run.run()
+        handovers.update((seed, process.host) for process in run.stepped_down)
 
-    handovers = Counter(process.host for process in run.stepped_down)
     assert max(handovers.values()) == HANDOVERS_PER_HOUR_MAX
 
 
