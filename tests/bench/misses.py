@@ -13,6 +13,15 @@ REASONS = {
         "Since 0.4.0, each Try checks that no column would alter its values, which took about half "
         "of that release's 300 further calls. The count has since grown by 10."
     ),
+    r"checkout, 64 clients: rate / unprotected": (
+        "All processes share two cores. The order service costs about as much CPU as with "
+        "unprotected calls, but the coordinator, its journal and the Confirms are added."
+    ),
+    r"checkout, 1 client: rate": (
+        "A lone order shares no commit and no message. It waits in turn for three flushed records "
+        "of the journal, the Tries, its own commit and the Confirms, whereas the other systems "
+        "have no coordinator and no Confirm."
+    ),
     r"coordinator, 75 s at three times its capacity: throughput": (
         "The capacity is that of clients in lockstep, which form [the largest batches]"
         "(profile.md#cost-per-batch). Single arrivals reach only 67 % of it at a load of 1 x, and "
