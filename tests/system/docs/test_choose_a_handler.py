@@ -21,16 +21,17 @@ from tests.support.servers.process import start_coordinator
 pytestmark = pytest.mark.processes
 
 PAGE = sections("docs/how-to/choose-a-handler.md")
-FASTER_FORMS = ("Statements", "Functions that share a commit", "Batch handlers")
+FASTER_FORMS = ("Statements", "Functions that share a commit")
 BLOCKS = {
     heading: sections(page)[heading]
     for page, heading in (
         ("docs/how-to/participants.md", "The example"),
         ("docs/how-to/participants.md", "A counter"),
         ("docs/how-to/participants.md", "Functions"),
+        ("docs/how-to/participants.md", "Batch handlers"),
     )
 } | PAGE
-FORMS = ("A counter", "Functions", *FASTER_FORMS)
+FORMS = ("A counter", "Functions", *FASTER_FORMS, "Batch handlers")
 TABLE, SET_UP = BLOCKS["The example"]
 
 
