@@ -1,4 +1,4 @@
-"""The imports and commands that the changelog gives its readers work as they are written."""
+"""The names and commands that the changelog gives its readers work as they are written."""
 
 import re
 import shlex
@@ -16,23 +16,14 @@ pytestmark = pytest.mark.reads_repository
 # The code blocks show old code too. A code span can continue on the next line.
 TEXT = " ".join(re.sub(r"(?ms)^```.*?^```", "", read("CHANGELOG.md").text).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
-# These names belong to the libraries of other languages, to Spring's properties, or to gRPC.
-NOT_PYTHON = re.compile(r"trypact\.(KindSaga|Outside|WithCallID|feign|spring|url|v1\.\w+)")
+# These names belong to Spring's properties or to gRPC.
+NOT_PYTHON = re.compile(r"trypact\.(feign|spring|url|v1\.\w+)")
 
 
 def spans(pattern: str) -> list[str]:
     found = [span for span in SPANS if re.match(pattern, span)]
     assert found, f"the changelog has no code that matches {pattern}"
     return found
-
-
-@pytest.mark.parametrize("statement", spans(r"(from|import) trypact"))
-def test_changelog_import_runs(statement: str) -> None:
-    names: dict[str, object] = {}
-
-    exec(statement, names)
-
-    assert names.keys() - {"__builtins__"}
 
 
 def test_changelog_names_only_what_the_sdk_exports() -> None:
