@@ -82,7 +82,7 @@ def test_skip_stays_contradicted_when_a_message_was_delivered_after_a_cancel() -
     ("row", "state"),
     [
         (SkippedRow(False, F.CONFIRMED), BranchState.CONFIRMED),
-        # An instance of release 0.4 takes a closed row for a success.
+        # A participant with a fence of its own may take a closed row for a success.
         (SkippedRow(True, F.TRIED), BranchState.SKIPPED),
     ],
 )

@@ -139,7 +139,7 @@ def test_released_service_keeps_its_meaning_or_fails_at_once(
 def test_check_of_services_finds_a_paid_order_that_is_stored_as_cancelled(
     tree: Path, request: pytest.FixtureRequest
 ) -> None:
-    """This line of 0.3.0 still compiles, but has been false since the decision became an enum."""
+    """The comparison of an enum with a string compiles, but is always false."""
     repair("spring", tree)
     Edit(
         "examples/java/shop/src/main/java/shop/order/OrderService.java",
