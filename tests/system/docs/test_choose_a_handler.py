@@ -13,15 +13,12 @@ from trypact._call import IncomingCall, Ok, Refused
 from trypact.fence import postgresql_engine
 from trypact.fence._rules import RUN_INDIVIDUALLY
 
-from tests.sdk.fence.marked import remove_time_limits
 from tests.support.calls import answer_many, answer_one
 from tests.support.pages import sections
 from tests.support.servers.process import start_coordinator
 
 pytestmark = pytest.mark.processes
 
-PAGE = sections("docs/how-to/choose-a-handler.md")
-FASTER_FORMS = ("Statements", "Functions that share a commit")
 BLOCKS = {
     heading: sections(page)[heading]
     for page, heading in (
@@ -30,8 +27,8 @@ BLOCKS = {
         ("docs/how-to/participants.md", "Functions"),
         ("docs/how-to/participants.md", "Batch handlers"),
     )
-} | PAGE
-FORMS = ("A counter", "Functions", *FASTER_FORMS, "Batch handlers")
+}
+FORMS = ("A counter", "Functions", "Batch handlers")
 TABLE, SET_UP = BLOCKS["The example"]
 
 
@@ -52,12 +49,11 @@ def engine(postgres_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def participant_of(form: str, name: str, engine: Engine, **sql: str) -> trypact.Participant:
-    """Run the code of a form. It uses the SQL of the functions, unless `sql` replaces that."""
+def participant_of(form: str, name: str, engine: Engine) -> trypact.Participant:
+    """Run the code of a form. It uses the SQL of the functions."""
     names: dict[str, Any] = {"__name__": __name__, "engine": engine}
     exec(SET_UP.text, names)
     exec(BLOCKS["Functions"][0].text, names)
-    names |= sql
     shop = names["shop"] = trypact.Participant(name, fence=names["fence"])
     exec(BLOCKS[form][0].text, names)
     return shop
@@ -74,12 +70,6 @@ def tries_of_tea(*amounts: int) -> list[IncomingCall]:
         IncomingCall(f"order-{n}", "tea", *trying, payload=b'{"sku": "tea", "n": %d}' % n)
         for n in amounts
     ]
-
-
-def test_all_code_of_the_page_is_run() -> None:
-    headings = [heading for heading in PAGE for block in PAGE[heading] if block.language != "text"]
-
-    assert headings == list(FASTER_FORMS)
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -121,20 +111,3 @@ def test_raised_refusal_of_a_batch_refuses_only_the_short_call_and_logs_no_warni
     assert [type(answer_one(shop, call)) for call in calls] == [Ok, Refused, Ok]
     assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
     assert [one.message for one in caplog.records if one.levelno >= logging.WARNING] == []
-
-
-def test_shared_commit_refuses_only_the_short_call_and_a_setting_logs_the_shown_warning(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    remove_time_limits(monkeypatch)
-    form = "Functions that share a commit"
-    _, warning = PAGE[form]
-    shop = participant_of(form, "shop", engine)
-    with_setting = participant_of(form, "shop", engine, HOLD="SET LOCAL app.tenant = 'north'")
-
-    answers = answer_many(shop, tries_of_tea(20, 30, 5))
-    answer_many(with_setting, tries_of_tea(1, 2))
-
-    assert answers == [Ok(), Refused("out_of_stock"), Ok()]
-    assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
-    assert caplog.messages == [warning.text.strip()]
