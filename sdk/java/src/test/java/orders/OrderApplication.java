@@ -34,7 +34,7 @@ import trypact.Client;
 import trypact.Services;
 import trypact.Transaction;
 import trypact.spring.ParticipantConfigurer;
-import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RestPropagation;
 
 /** An order service with JPA and the defaults of Spring Boot, which is also a participant. */
 @Configuration(proxyBeanMethods = false)
@@ -157,8 +157,8 @@ public class OrderApplication {
     }
 
     private void sell(String url, String holder) {
-      var propagating = new PropagatingInterceptor(Services.of(url));
-      RestClient rest = RestClient.builder().requestInterceptor(propagating).build();
+      var propagation = new RestPropagation(Services.of(url));
+      RestClient rest = RestClient.builder().apply(propagation::replaceFactory).build();
       rest.post().uri(url + "?holder=" + holder).retrieve().toBodilessEntity();
     }
 

@@ -33,6 +33,7 @@ import org.springframework.http.HttpEntity;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.ResponseEntity;
 import org.springframework.http.client.JdkClientHttpRequestFactory;
+import org.springframework.http.client.SimpleClientHttpRequestFactory;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
@@ -66,7 +67,7 @@ import trypact.Services;
 import trypact.Transaction;
 import trypact.feign.PropagatingCapability;
 import trypact.spring.JoiningFilter;
-import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RestPropagation;
 import trypact.spring.RouteInterceptor;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
@@ -93,20 +94,22 @@ public class Initiator implements WebMvcConfigurer {
     /** Returns clients that follow the redirect of a POST, which the defaults of Spring do not. */
     static Clients following(String baseUrl) {
       Services services = Services.of(baseUrl);
-      var propagating = new PropagatingInterceptor(services);
-      var factory = propagating.followingRedirects(new JdkClientHttpRequestFactory());
-      var rest = RestClient.builder().requestFactory(factory).requestInterceptor(propagating);
-      var template = new RestTemplate(factory);
-      template.getInterceptors().add(propagating);
+      var propagation = new RestPropagation(services);
+      var rest = RestClient.builder().apply(propagation::replaceFactory);
+      var template = new RestTemplate();
+      propagation.replaceFactory(template);
       return new Clients(services, template, rest.build(), of(baseUrl).feign);
     }
 
     static Clients of(String baseUrl) {
       Services services = Services.of(baseUrl);
-      var propagating = new PropagatingInterceptor(services);
+      var propagation = new RestPropagation(services);
       var template = new RestTemplate();
-      template.getInterceptors().add(propagating);
-      RestClient rest = RestClient.builder().requestInterceptor(propagating).build();
+      propagation.replaceFactory(template);
+      // These factories return the redirect of a POST.
+      template.setRequestFactory(new SimpleClientHttpRequestFactory());
+      var builder = RestClient.builder().apply(propagation::replaceFactory);
+      RestClient rest = builder.requestFactory(new JdkClientHttpRequestFactory()).build();
       Peer feign =
           Feign.builder()
               .addCapability(new PropagatingCapability(services))

@@ -59,7 +59,7 @@ import trypact.feign.PropagatingCapability;
 import trypact.spring.ClientConfigurer;
 import trypact.spring.ParticipantConfigurer;
 import trypact.spring.ParticipantServerAutoConfiguration;
-import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RestPropagation;
 import trypact.spring.SpringTransactions;
 import trypact.spring.TransactionGuard;
 import trypact.spring.TrypactAutoConfiguration;
@@ -143,8 +143,8 @@ class AutoConfigurationTest {
   }
 
   @Lazy(false)
-  static class InterceptorUser {
-    InterceptorUser(PropagatingInterceptor propagating) {}
+  static class RestUser {
+    RestUser(RestPropagation propagation) {}
   }
 
   static class SnakeCase {
@@ -245,7 +245,7 @@ class AutoConfigurationTest {
     return List.of(
         wrong("Client.class from @Import", ImportedClient.class),
         wrong("TRYPACT_SERVICES) is missing", FeignUser.class),
-        wrong("TRYPACT_SERVICES) is missing", InterceptorUser.class),
+        wrong("TRYPACT_SERVICES) is missing", RestUser.class),
         wrong("ClientConfigurer", OwnClient.class),
         wrong("mark it as @Primary", SnakeCase.class, SecondMapper.class),
         wrong("set spring.datasource.url", Actions.class),
@@ -279,7 +279,7 @@ class AutoConfigurationTest {
               Client.class,
               TransactionGuard.class,
               PropagatingCapability.class,
-              PropagatingInterceptor.class)) {
+              RestPropagation.class)) {
         assertEquals(1, context.getBeanNamesForType(type).length, type.getName());
       }
       assertEquals(0, context.getBeanNamesForType(Participant.class).length);
@@ -295,7 +295,7 @@ class AutoConfigurationTest {
         "--trypact.services=none"
       })
   void propagatingClientsStartWithEachFormOfTheirServices(String settings) {
-    start(URL + " " + settings, FeignUser.class, InterceptorUser.class).close();
+    start(URL + " " + settings, FeignUser.class, RestUser.class).close();
   }
 
   @Test

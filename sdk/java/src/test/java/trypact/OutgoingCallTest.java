@@ -33,11 +33,12 @@ import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import org.springframework.http.HttpMethod;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
+import org.springframework.http.client.SimpleClientHttpRequestFactory;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import trypact.feign.PropagatingCapability;
-import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RestPropagation;
 
 /** Needs a coordinator at TRYPACT_URL. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -193,16 +194,16 @@ class OutgoingCallTest {
 
   private RestTemplate template() {
     var template = new RestTemplate();
-    template.getInterceptors().add(new PropagatingInterceptor(Services.of(url)));
+    new RestPropagation(Services.of(url))
+        .using(new SimpleClientHttpRequestFactory())
+        .replaceFactory(template);
     return template;
   }
 
   /** Returns a request of each built-in client that reads the body. */
   private List<Supplier<String>> readingRequests() {
-    var rest =
-        RestClient.builder()
-            .requestInterceptor(new PropagatingInterceptor(Services.of(url)))
-            .build();
+    var propagation = new RestPropagation(Services.of(url));
+    var rest = RestClient.builder().apply(propagation::replaceFactory).build();
     return List.of(
         () -> rest.post().uri(url).retrieve().body(String.class),
         () -> template().postForObject(url, "", String.class),
@@ -422,7 +423,7 @@ class OutgoingCallTest {
 
   @Test
   void retriesOfAnInterceptorAreOneCall() throws Exception {
-    var propagating = new PropagatingInterceptor(Services.of(url));
+    var propagating = template().getInterceptors().get(0);
     // Spring 6 runs the later interceptors only once, whereas Spring 7 runs them for each retry.
     ClientHttpRequestInterceptor retrying =
         (request, body, execution) -> {
@@ -505,9 +506,9 @@ class OutgoingCallTest {
               };
           return execution.execute(balanced, body);
         };
-    var propagating = new PropagatingInterceptor(Services.of("http://account"));
     var template = new RestTemplate();
-    template.setInterceptors(List.of(balancer, propagating));
+    template.setInterceptors(List.of(balancer));
+    new RestPropagation(Services.of("http://account")).replaceFactory(template);
     commit(() -> template.postForObject("http://account/pay", "", String.class));
     assertEquals(List.of("call"), receivedIds);
   }

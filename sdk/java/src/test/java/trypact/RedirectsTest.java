@@ -16,30 +16,37 @@ import feign.Response;
 import feign.Retryer;
 import java.io.IOException;
 import java.net.InetSocketAddress;
+import java.net.ServerSocket;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.Function;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.autoconfigure.http.client.HttpClientAutoConfiguration;
 import org.springframework.boot.autoconfigure.web.client.RestClientAutoConfiguration;
+import org.springframework.boot.autoconfigure.web.client.RestTemplateAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
-import org.springframework.boot.http.client.ClientHttpRequestFactoryBuilder;
-import org.springframework.boot.http.client.ClientHttpRequestFactorySettings;
-import org.springframework.boot.http.client.ClientHttpRequestFactorySettings.Redirects;
+import org.springframework.boot.web.client.RestTemplateBuilder;
+import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.http.ResponseEntity;
 import org.springframework.http.client.JdkClientHttpRequestFactory;
 import org.springframework.web.client.ResourceAccessException;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import trypact.feign.PropagatingCapability;
 import trypact.internal.Hop;
-import trypact.spring.PropagatingInterceptor;
+import trypact.spring.RestPropagation;
+import trypact.spring.TrypactAutoConfiguration;
 
 /** Needs a coordinator at TRYPACT_URL. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -60,7 +67,12 @@ public class RedirectsTest {
     }
   }
 
-  @ImportAutoConfiguration({HttpClientAutoConfiguration.class, RestClientAutoConfiguration.class})
+  @ImportAutoConfiguration({
+    HttpClientAutoConfiguration.class,
+    RestClientAutoConfiguration.class,
+    RestTemplateAutoConfiguration.class,
+    TrypactAutoConfiguration.class
+  })
   static class Application {}
 
   private record Redirect(int status, String location) {}
@@ -124,10 +136,8 @@ public class RedirectsTest {
   }
 
   private RestClient.RequestBodySpec springRequest() {
-    var propagating = new PropagatingInterceptor(Services.of(account));
     return RestClient.builder()
-        .requestFactory(propagating.followingRedirects(new JdkClientHttpRequestFactory()))
-        .requestInterceptor(propagating)
+        .apply(new RestPropagation(Services.of(account))::replaceFactory)
         .build()
         .post()
         .uri(account + "/pay")
@@ -177,34 +187,66 @@ public class RedirectsTest {
         received);
   }
 
-  @Test
-  void springBootRemovesTheTransactionAtAnotherOriginOnlyWithTheFactory() {
-    var application = new SpringApplicationBuilder(Application.class).web(WebApplicationType.NONE);
-    try (var context = application.run()) {
-      ClientHttpRequestFactoryBuilder<?> factories =
-          context.getBean(ClientHttpRequestFactoryBuilder.class);
-      var settings = context.getBean(ClientHttpRequestFactorySettings.class);
-      var direct = factories.build(settings.withRedirects(Redirects.DONT_FOLLOW));
-      var propagating = new PropagatingInterceptor(Services.of(account));
-      var factory = propagating.followingRedirects(direct);
-      var builder = context.getBean(RestClient.Builder.class).requestInterceptor(propagating);
-      RestClient bare = builder.build();
-      RestClient rest = builder.requestFactory(factory).build();
-      var template = new RestTemplate(factory);
-      template.getInterceptors().add(propagating);
+  private ConfigurableApplicationContext startBoot(String... properties) {
+    return new SpringApplicationBuilder(Application.class)
+        .web(WebApplicationType.NONE)
+        .properties("trypact.services=" + account)
+        .properties(properties)
+        .run();
+  }
 
-      assertCallIdAtOtherOrigin(null, tx -> rest.get().uri(account).retrieve().toBodilessEntity());
-      assertCallIdAtOtherOrigin(null, tx -> template.getForEntity(account, Void.class));
-      assertCallIdAtOtherOrigin("call", tx -> bare.get().uri(account).retrieve().body(Void.class));
+  /** Returns a function that gets a URL, for each kind of client that Boot builds. */
+  private static List<Function<String, ResponseEntity<Void>>> clientsOf(BeanFactory beans) {
+    var propagation = beans.getBean(RestPropagation.class);
+    var templates = beans.getBean(RestTemplateBuilder.class);
+    var rest = beans.getBean(RestClient.Builder.class).apply(propagation::replaceFactory).build();
+    RestTemplate template = templates.additionalCustomizers(propagation::replaceFactory).build();
+    return List.of(
+        url -> rest.get().uri(url).retrieve().toBodilessEntity(),
+        url -> template.getForEntity(url, Void.class));
+  }
+
+  @Test
+  void springBootRemovesTheTransactionAtAnotherOrigin() {
+    try (var context = startBoot()) {
+      for (var client : clientsOf(context)) {
+        received.clear();
+        redirects.add(new Redirect(302, other + "/"));
+        commit(tx -> client.apply(account));
+        assertEquals(List.of("account GET / [] call null", "other GET / [] null null"), received);
+      }
     }
   }
 
-  private void assertCallIdAtOtherOrigin(
-      String id, ActiveTransaction.Block<Object, RuntimeException> block) {
-    received.clear();
-    redirects.add(new Redirect(302, other + "/"));
-    commit(block);
-    assertEquals(List.of("account GET / [] call null", "other GET / [] " + id + " null"), received);
+  @Test
+  void springBootReturnsARedirectWhenItsPropertiesForbidFollowingIt() {
+    try (var context = startBoot("spring.http.client.redirects=dont-follow")) {
+      for (var client : clientsOf(context)) {
+        redirects.add(new Redirect(303, "/paid"));
+        assertEquals(303, commit(tx -> client.apply(account)).getStatusCode().value());
+      }
+    }
+  }
+
+  @Test
+  @Timeout(60)
+  void springKeepsTheTimeoutOfBootOrOfTheGivenFactory() throws IOException {
+    try (var silent = new ServerSocket(0);
+        var context = startBoot("spring.http.client.read-timeout=50ms")) {
+      String url = "http://127.0.0.1:" + silent.getLocalPort();
+      for (var client : clientsOf(context)) {
+        assertThrows(ResourceAccessException.class, () -> client.apply(url));
+      }
+
+      var propagation = new RestPropagation(Services.of(account));
+      var builder = RestClient.builder();
+      var timeout = Duration.ofMillis(50);
+      var factory = new JdkClientHttpRequestFactory();
+      factory.setReadTimeout(timeout);
+      RestClient rest = builder.apply(propagation.using(factory)::replaceFactory).build();
+      assertThrows(
+          ResourceAccessException.class, () -> rest.get().uri(url).retrieve().toBodilessEntity());
+    }
   }
 
   @Test

@@ -3,16 +3,13 @@ package trypact.spring;
 import java.io.IOException;
 import java.io.InputStream;
 import java.util.List;
-import java.util.Objects;
 import java.util.TreeMap;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.client.ClientHttpRequestExecution;
-import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
-import org.springframework.http.client.InterceptingClientHttpRequestFactory;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import trypact.OutgoingCall;
 import trypact.Services;
@@ -22,11 +19,8 @@ import trypact.internal.BodyWatcher;
 /**
  * Passes the {@link Transaction#current} transaction on in the requests of a RestClient or a
  * RestTemplate to the given services, with the checks of {@link OutgoingCall}.
- *
- * <p>Give the client the request factory of {@link #followingRedirects} too, because Spring Boot's
- * default factory passes the transaction to any host in a redirect.
  */
-public final class PropagatingInterceptor implements ClientHttpRequestInterceptor {
+final class PropagatingInterceptor implements ClientHttpRequestInterceptor {
   private record WatchedResponse(ClientHttpResponse response, BodyWatcher watcher)
       implements ClientHttpResponse {
     @Override
@@ -57,20 +51,8 @@ public final class PropagatingInterceptor implements ClientHttpRequestIntercepto
 
   private final Services services;
 
-  public PropagatingInterceptor(Services services) {
-    this.services = Objects.requireNonNull(services, "services");
-  }
-
-  /**
-   * Returns a request factory whose redirects carry the transaction only until they leave the
-   * services. An interceptor alone cannot ensure that, because it does not see the redirects that a
-   * factory follows.
-   *
-   * @param factory must follow no redirect itself, like {@code new JdkClientHttpRequestFactory()}
-   */
-  public ClientHttpRequestFactory followingRedirects(ClientHttpRequestFactory factory) {
-    return new InterceptingClientHttpRequestFactory(
-        factory, List.of(new RedirectingInterceptor(services)));
+  PropagatingInterceptor(Services services) {
+    this.services = services;
   }
 
   @Override

@@ -4,19 +4,28 @@ import java.io.IOException;
 import java.net.URI;
 import java.util.Collection;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Objects;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpMethod;
 import org.springframework.http.HttpRequest;
 import org.springframework.http.client.ClientHttpRequestExecution;
+import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
+import org.springframework.http.client.InterceptingClientHttpRequestFactory;
 import org.springframework.http.client.support.HttpRequestWrapper;
 import trypact.Services;
 import trypact.internal.Hop;
 
 /** Follows redirects as {@link Hop} describes. It must be the last interceptor of its chain. */
 record RedirectingInterceptor(Services services) implements ClientHttpRequestInterceptor {
+  /** Returns a factory that follows the redirects which the given factory returns. */
+  static ClientHttpRequestFactory wrap(ClientHttpRequestFactory factory, Services services) {
+    return new InterceptingClientHttpRequestFactory(
+        factory, List.of(new RedirectingInterceptor(services)));
+  }
+
   @Override
   public ClientHttpResponse intercept(
       HttpRequest first, byte[] body, ClientHttpRequestExecution execution) throws IOException {

@@ -20,9 +20,11 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Lazy;
 import org.springframework.core.env.ConfigurableEnvironment;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.util.ClassUtils;
 import org.springframework.web.servlet.handler.MappedInterceptor;
 import trypact.Client;
 import trypact.Participant;
+import trypact.Services;
 import trypact.feign.PropagatingCapability;
 
 /**
@@ -175,13 +177,18 @@ public class TrypactAutoConfiguration {
    * buffer the bodies of its requests, and because its position among the others matters.
    */
   @Configuration(proxyBeanMethods = false)
-  @ConditionalOnClass(name = "org.springframework.http.client.ClientHttpRequestInterceptor")
+  @ConditionalOnClass(name = "org.springframework.web.client.RestClient")
   static class Rest {
     @Bean
     @ConditionalOnMissingBean
     @Lazy // so that only an application which uses it needs trypact.services
-    PropagatingInterceptor trypactPropagatingInterceptor(TrypactProperties properties) {
-      return new PropagatingInterceptor(properties.services());
+    RestPropagation trypactRestPropagation(
+        TrypactProperties properties, ApplicationContext context) {
+      Services services = properties.services();
+      // Boot has settings for HTTP clients since 3.4, and in Boot 4 they are an optional module.
+      return ClassUtils.isPresent(BootRequestFactories.BUILDER, context.getClassLoader())
+          ? new RestPropagation(services, new BootRequestFactories(context, services)::create)
+          : new RestPropagation(services);
     }
   }
 

@@ -85,8 +85,7 @@ final class TrypactProperties {
   Services services() {
     if (services == null) {
       throw invalid(
-          SERVICES,
-          "is missing, but Feign or the PropagatingInterceptor needs it" + ALLOWED_SERVICES);
+          SERVICES, "is missing, but Feign or RestPropagation needs it" + ALLOWED_SERVICES);
     }
     return services;
   }
