@@ -902,9 +902,9 @@ components:
               description: Before the first skip; null for the row of another action or kind.
               enum: [MISSING, TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED,
                      CANCEL_PENDING, CANCELLED, DELIVER_PENDING, DELIVERED, null]
-        shared_operations:
+        batch_operations:
           type: array
-          description: Only for `shared_commits_of`; the operations whose functions share commits.
+          description: Only for `shared_commits_of`; the operations whose handlers receive batches.
           items: {enum: [try, confirm, cancel, deliver]}
         counter_operations:
           type: array

@@ -32,14 +32,12 @@ CONSTANTS = {
     "trypact._database.dialects.sqlite": ["_BUSY_TIMEOUT_MS"],
     "trypact._client.interactive": ["ROLLBACK_TIMEOUT_S"],
     "trypact._client.rpc": ["CONNECT_TIMEOUT_S", "FINAL_STATUS_TIMEOUT_S"],
-    "trypact.fence._sql.shared_commit.in_turn": ["BATCH_MAX_S"],
-    "trypact.fence._sql.shared_commit.turns": ["TURN_MAX_MS"],
     "trypact._participant.calls.inspection": [
         "_COLUMNS_TIMEOUT_S",
         "_HEALTH_TIMEOUT_S",
         "_IDENTITY_TIMEOUT_S",
     ],
-    "trypact._participant.calls.scheduler": ["BATCH_WAIT_MAX_S", "STALL_S", "_HANGING_S"],
+    "trypact._participant.calls.scheduler": ["BATCH_WAIT_MAX_S", "STALL_S"],
     "trypact._participant.grpc.call_key": ["REGISTRATION_WAIT_S"],
     "trypact._participant.registration": [
         "DEREGISTER_TIMEOUT_S",

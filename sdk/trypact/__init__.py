@@ -59,7 +59,7 @@ if TYPE_CHECKING:
         PendingCompleter,
     )
     from trypact._participant.grpc.server import ParticipantServer
-    from trypact._participant.handlers.marks import batch_handler, shares_commit
+    from trypact._participant.handlers.marks import batch_handler
     from trypact._participant.participant import Participant
     from trypact._participant.sql.statement import statement
     from trypact._replays import derived_id, forbid_replay
@@ -126,7 +126,6 @@ __all__ = [
     "outside",
     "payload",
     "saga",
-    "shares_commit",
     "statement",
     "tcc",
 ]
@@ -157,7 +156,7 @@ __getattr__ = lazy_exports(
             "PendingCompleter",
         ],
         "_participant.grpc.server": ["ParticipantServer"],
-        "_participant.handlers.marks": ["batch_handler", "shares_commit"],
+        "_participant.handlers.marks": ["batch_handler"],
         "_participant.sql.statement": ["statement"],
         "_participant.participant": ["Participant"],
         "payload": ["payload"],

@@ -24,11 +24,9 @@ EARLIER_COUNTS = {
 }
 # For concurrent clients only: decision 0055 has the reason.
 REFERENCE_RATIO_MIN = 0.8
-# The rate of a function with `shares_commit`, as a multiple of its rate without the mark.
-MARKED_RATIOS_MIN = {"plain": 2.5, "session": 2.0, "django": 2.0}
 # A counter is as fast as statements, within the noise of a rate.
 COUNTER_RATIO_MIN = 0.9
-# The CPU of a single client with the mark or with a counter, as a multiple of its baseline.
+# The CPU of a single client with a counter, as a multiple of that with statements.
 SINGLE_CPU_RATIO_MAX = 1.05
 # An order on PostgreSQL with any share of refusals; its CPU as a multiple of that without any.
 BASKET_ROUND_TRIPS_MAX = 1.5
@@ -160,8 +158,8 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
         if load.instances > 1:
             name = f"{handler}, {describe(load)} / 1 instance"
             ratio = rate / rates[replace(load, instances=1)]
-            shares_commits = load.handler in ("statement", "batch")
-            limit = SHARED_INSTANCES_RATIO_MIN if shares_commits else INSTANCES_RATIO_MIN
+            has_batches = load.handler in ("statement", "batch")
+            limit = SHARED_INSTANCES_RATIO_MIN if has_batches else INSTANCES_RATIO_MIN
             yield at_least(name, ratio, limit, "{:.0%}")
         if load.journal != _JOURNAL:
             name = f"{handler}, {describe(load)} / on PostgreSQL"
@@ -176,17 +174,11 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
 def _handlers(results: BenchmarkResults) -> Iterator[Budget]:
     for one in results.ratios:
         load = one.load
-        if load.handler == "counter":
-            least, other = COUNTER_RATIO_MIN, "statement"
-        elif load.handler in MARKED_RATIOS_MIN and load.database == USUAL.database:
-            least, other = MARKED_RATIOS_MIN[load.handler], "without the mark"
-        else:
-            continue
         name = f"{title(load)}, {describe(load)}"
         if load.clients > 1:
-            yield at_least(f"{name}: rate / {other}", one.rate, least, "{:.2f} x")
+            yield at_least(f"{name}: rate / statement", one.rate, COUNTER_RATIO_MIN, "{:.2f} x")
         else:
-            yield at_most(f"{name}: CPU / {other}", one.cpu, SINGLE_CPU_RATIO_MAX, "{:.2f} x")
+            yield at_most(f"{name}: CPU / statement", one.cpu, SINGLE_CPU_RATIO_MAX, "{:.2f} x")
 
 
 def _baskets(results: BenchmarkResults) -> Iterator[Budget]:

@@ -175,9 +175,7 @@ def _basket_table(results: BenchmarkResults) -> Table:
     about = (
         "[Orders with several lines](../how-to/benchmark.md#basket), from 64 clients to two "
         "instances. The round trips to the\nstock's database and the CPU of all processes are "
-        "those of one order. `shares_commit` is left out, because\n"
-        "[it does not suit calls that lock several rows]"
-        "(../how-to/choose-a-handler.md#locks-and-deadlocks)."
+        "those of one order."
     )
     columns = ["handler", "database", "lines", "refused", "per second", "round trips", "CPU ms"]
     rows = [

@@ -31,8 +31,6 @@ class TransferLoad(msgspec.Struct, frozen=True):
     # One of FORMS, or "" for one TCC request that succeeds and waits until it is settled. The
     # comparison with other systems adds "saga" and "restate".
     form: str = ""
-    # Whether the action has the mark `trypact.shares_commit`.
-    marked: bool = False
 
 
 class Transfer(msgspec.Struct, frozen=True):

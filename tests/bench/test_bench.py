@@ -75,12 +75,12 @@ TINY = Plan(
 )
 # Each kind of handler starts two banks, so the sample has only four kinds.
 ON_MARIADB = [
-    results.TransferLoad(handler, 64, USUAL.receivers, database="mariadb", form=form, marked=marked)
-    for handler, marked, forms in (
-        ("counter", False, ("", *FORMS)),
-        ("plain", True, ("", "saga")),
-        ("batch", False, ("",)),
-        ("go", False, ("",)),
+    results.TransferLoad(handler, 64, USUAL.receivers, database="mariadb", form=form)
+    for handler, forms in (
+        ("counter", ("", *FORMS)),
+        ("plain", ("", "saga")),
+        ("batch", ("",)),
+        ("go", ("",)),
     )
     for form in forms
 ]
@@ -174,8 +174,8 @@ def test_handlers_compares_and_audits_every_load(
         step.run(processes, collected)
 
     assert len(collected.handlers) == 2 * len(COMPARED_LOADS)
-    assert len(collected.ratios) == 14
-    assert len(budgets(collected)) == 10
+    assert len(collected.ratios) == 4
+    assert len(budgets(collected)) == 4
     assert _budgets_without_rounds(collected) == []
 
 
@@ -285,10 +285,9 @@ def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:
 
 
 def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:
-    plain = msgspec.structs.replace(USUAL, handler="plain")
-    marked = msgspec.structs.replace(plain, marked=True)
+    counter = msgspec.structs.replace(USUAL, handler="counter")
     # The machine becomes twice as fast within the second round. The medians would give 1.5.
-    rates = {plain: (100.0, 200.0, 200.0), marked: (300.0, 300.0, 600.0)}
+    rates = {USUAL: (100.0, 200.0, 200.0), counter: (300.0, 300.0, 600.0)}
     turns = {
         load: [
             results.Transfer(load, rate, 2.0, 4.0, {"participant": 1200 / rate}) for rate in each
@@ -296,19 +295,13 @@ def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:
         for load, each in rates.items()
     }
 
-    assert list(handlers.ratios(turns)) == [results.Ratio(marked, plain, 3.0, 1 / 3)]
+    assert list(handlers.ratios(turns)) == [results.Ratio(counter, USUAL, 3.0, 1 / 3)]
 
 
-def test_handler_budgets_cover_counters_and_marked_functions() -> None:
+def test_handler_budgets_cover_counters() -> None:
     found = {one.name: (one.target, one.verdict == "met") for one in budgets(EXAMPLE)}
 
-    rate = "`shares_commit`, 64 clients: rate / without the mark"
-    assert found[f"plain, {rate}"] == ("at least 2.50 x", False)
-    assert found[f"plain, ORM session, {rate}"] == ("at least 2.00 x", True)
-    assert found[f"plain, Django, {rate}"] == ("at least 2.00 x", True)
-    assert f"plain, async, {rate}" not in found
-    cpu = "`shares_commit`, 1 client: CPU / without the mark"
-    assert found[f"plain, {cpu}"] == ("at most 1.05 x", False)
+    assert found["counter, 1 client: CPU / statement"] == ("at most 1.05 x", False)
     assert found["counter, 64 clients: rate / statement"] == ("at least 0.90 x", True)
 
 
@@ -671,7 +664,7 @@ def test_report_is_reproducible_from_saved_results(tmp_path: Path) -> None:
     page = report.page(again)
     assert all(f"]({name})" in page for name in names)
     assert "| Go over HTTP | 2.0 ms | 90/s | 90/s | 90/s |" in page
-    assert "| plain, `shares_commit` | 64 clients | 90 | 2.0 | 2.20 x | 1.10 x |" in page
+    assert "| counter | 64 clients | 90 | 2.0 | 2.20 x | 1.10 x |" in page
     assert "| DBOS | 64 | 150 | 100 to 160 | 400.0 |" in page
     assert "| a load | 543 → 664 |" in page
     assert "| a load: calls / in 0.0.1 | at most 1.05 x | 1.22 x |" in page

@@ -16,7 +16,7 @@ NAMES = [
     "SyncJoinedTransaction", "SyncTransaction", "Transaction", "TransactionCancelled",
     "TransactionFailed", "TrypactError", "WaitUntil", "batch_handler", "call_id", "counter",
     "derived_id", "errors", "fence", "forbid_replay", "instrumentation", "joins", "message",
-    "new_xid", "notice", "optional", "outside", "payload", "saga", "shares_commit", "statement",
+    "new_xid", "notice", "optional", "outside", "payload", "saga", "statement",
     "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.

@@ -56,12 +56,6 @@ def after_transaction(callback: Callable[[], object]) -> None:
     callbacks.waiting.append(callback)
 
 
-def has_callbacks() -> bool:
-    """Whether a handler of the open local transaction has added a callback."""
-    callbacks = _callbacks.get()
-    return callbacks is not None and bool(callbacks.waiting)
-
-
 @contextmanager
 def running_callbacks(*, is_async: bool) -> Iterator[None]:
     """Surround a local transaction, and then run the callbacks that its handler has added."""

@@ -20,11 +20,6 @@ _LENIENCE_S = 300.0
 LONG_LOCK_WAIT_MS = 4_000
 # The wait for a lock if it delays other calls, as in a batch. MySQL waits for at least 1 s.
 SHORT_LOCK_WAIT_MS = 100
-# No further call of a shared commit starts after this time, so that slow handlers keep few locks.
-BATCH_MAX_S = 0.2
-# The longest run of a handler whose call shares its local transaction with other calls.
-TURN_MAX_MS = 1_000
-TOO_SLOW = f"has run for more than {TURN_MAX_MS / 1_000:g} s"
 # PostgreSQL's largest timeout.
 _UNLIMITED_MS = 2**31 - 1
 

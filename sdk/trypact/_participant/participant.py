@@ -22,7 +22,7 @@ not counting the temporary errors that the guide "Write a participant" lists. Ha
 threads. With an async fence, they are `async def` and run on the event loop.
 
 Each call of such a handler has a local transaction of its own. Counters, statements and handlers
-with `@shares_commit` or `@batch_handler` can share a local transaction; see `calls/forms.py`.
+with `@batch_handler` can share a local transaction; see `calls/forms.py`.
 """
 
 import re
@@ -113,8 +113,8 @@ class Participant(Generic[HandleT]):
             returns an unknown name or None, or raises KeyError or Refuse, the call is refused.
         workers: maximum number of concurrent local transactions, each on its own thread or task.
             While a slow handler occupies them, other handlers get up to half as many spare workers.
-        batch_size: maximum number of calls that share a local transaction, for statements, batch
-            handlers and handlers with `shares_commit`; 1 gives each call its own commit.
+        batch_size: maximum number of calls that share a local transaction, for counters,
+            statements and batch handlers; 1 gives each call its own commit.
         batch_delay: under load, the next batch collects calls for as long as the previous batch
             took, but for at most this many seconds (0 to 1). That saves CPU time and adds latency.
         observer: surrounds handlers, for example `trypact.contrib.otel.HandlerSpans()`. If it
@@ -290,6 +290,10 @@ class Participant(Generic[HandleT]):
                 raise ValueError(f"{self.name} already subscribes to {topic}")
         if not topics:
             raise ValueError("subscribe: no topics; allowed: at least one")
+        # `batch_handler` may have followed the registration, which checks this too.
+        for (verb, _), handlers in self._declared.handlers.items():
+            if any(handler.takes_batches for handler in handlers.values()):
+                require_sql(f"{self.name}.{verb}", self.fence, "a batch handler")
 
         def decorate(target: TargetT) -> TargetT:
             name = verb or handler_name(target).rpartition(".")[2]
@@ -577,7 +581,10 @@ class Participant(Generic[HandleT]):
     def _check_actions(self) -> None:
         if not self.actions:
             raise ValueError(f"{self.name} has no actions; allowed: at least one")
-        self.runner.forms.check_marks(self.fence, self.runner.batch_size)
+        # `batch_handler` may have followed the registration, which checks this too.
+        for (verb, _), handlers in self._declared.handlers.items():
+            if any(handler.takes_batches for handler in handlers.values()):
+                require_sql(f"{self.name}.{verb}", self.fence, "a batch handler")
 
     @overload
     def completer(self, client: "Client", database: str = "") -> AsyncPendingCompleter: ...

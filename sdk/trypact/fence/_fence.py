@@ -82,15 +82,13 @@ class Fence(Generic[HandleT]):
 
     # Whether handlers are `async def`.
     is_async = False
-    # Whether the calls of a batch handler can share a local transaction.
-    runs_batch_handlers = False
     # Whether it can run the function of `execute(store=...)`.
     runs_local_commits = False
-    # Whether statements, counters and handlers with `shares_commit` can share a local transaction.
+    # Whether statements and counters can share a local transaction.
     groups_calls = False
     # Whether a batch can give up a locked row within a fraction of a second.
     has_short_lock_waits = True
-    # For a fence that runs statements: SQLAlchemy's name of its database.
+    # For a fence that runs statements and batch handlers: SQLAlchemy's name of its database.
     dialect = ""
     # The schemas that its connections rename.
     schemas: "Schemas" = ()

@@ -127,12 +127,9 @@ class Rerun(Enum):
     """
 
     INDIVIDUALLY = "individually"
-    # The batch has ended before the call's handler started.
-    IN_NEXT_BATCH = "in the next batch"
 
 
 RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
-RUN_IN_NEXT_BATCH: Final = Rerun.IN_NEXT_BATCH
 
 # A handler's result for one call. Only bytes and PENDING may have writes.
 HandlerResult = bytes | PendingType | Exception | Rerun

@@ -105,7 +105,7 @@ def _pair(text: str) -> tuple[str, str]:
     metavar="CHECK",
     help="A check that may be omitted: probe, refused-payload, decline or restart without that "
     "option; try, confirm or cancel if that handler writes nothing; external-effects; "
-    "lost-updates; open-branches; decimal-places; shared-commit. Can be repeated.",
+    "lost-updates; open-branches; decimal-places; batch-refusals; batch-results. Can be repeated.",
 )
 @click.option(
     "--request-timeout",
@@ -133,8 +133,8 @@ def conformance(
 ) -> None:
     """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
-    The test tries about 120 branches and confirms up to 40, or a few dozen more if the action has
-    `shares_commit`, so use a test database. The calls to a URL are signed with the secret in
+    The test tries about 120 branches and confirms up to 40, and tries a few dozen more for a
+    batch handler, so use a test database. The calls to a URL are signed with the secret in
     TRYPACT_SIGNING_SECRET. The exit code is 1 if a case fails, or if it is not checked and has no
     waiver.
     """

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+from collections.abc import Sequence
 from concurrent.futures import Executor
 
 from trypact_coordinator.core.events import Answer, Unknown
@@ -55,6 +56,24 @@ class InProcessParticipant:
         self, body: participant_pb2.BranchCall, operation: Operation, decision: int
     ) -> Answer:
         """Answer one call. Its handler continues if the caller is cancelled."""
+        (answer,) = await self.call_together([body], operation, decision)
+        return answer
+
+    async def call_together(
+        self, bodies: Sequence[participant_pb2.BranchCall], operation: Operation, decision: int
+    ) -> list[Answer]:
+        """Answer calls that reach one instance at once, as those of one message do."""
+        servicer = next(self._servicers)
+        replies = [self._submit(servicer, body, operation, decision) for body in bodies]
+        return [wire.decode(await reply) for reply in replies]
+
+    def _submit(
+        self,
+        servicer: ParticipantServicer,
+        body: participant_pb2.BranchCall,
+        operation: Operation,
+        decision: int,
+    ) -> asyncio.Future[transaction_pb2.Answer]:
         reply: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
 
         def on_reply(answer: transaction_pb2.Answer) -> None:
@@ -66,8 +85,8 @@ class InProcessParticipant:
 
         self._calls += 1
         self._idle.clear()
-        next(self._servicers).handle_call(body, operation, decision, on_reply)
-        return wire.decode(await reply)
+        servicer.handle_call(body, operation, decision, on_reply)
+        return reply
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
         """Read rows of the fence."""

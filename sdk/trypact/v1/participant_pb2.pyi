@@ -632,7 +632,7 @@ class InspectRequest(_message.Message):
 
     @_builtins.property
     def shared_commits_of(self) -> Global___InspectRequest.Action:
-        """Set only by `trypact conformance`: requests `shared_operations` and the fields after it for
+        """Set only by `trypact conformance`: requests `batch_operations` and the fields after it for
         this action, instead of rows. A participant to which none of them applies ignores it.
         """
 
@@ -751,7 +751,7 @@ class InspectResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     EXPIRED_UNTIL_US_FIELD_NUMBER: _builtins.int
-    SHARED_OPERATIONS_FIELD_NUMBER: _builtins.int
+    BATCH_OPERATIONS_FIELD_NUMBER: _builtins.int
     COUNTER_OPERATIONS_FIELD_NUMBER: _builtins.int
     IS_ON_SQLITE_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
@@ -787,8 +787,8 @@ class InspectResponse(_message.Message):
         """
 
     @_builtins.property
-    def shared_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
-        """The operations of the action in `shared_commits_of` whose handlers have `shares_commit`."""
+    def batch_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
+        """The operations of the action in `shared_commits_of` whose handlers receive batches."""
 
     @_builtins.property
     def counter_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
@@ -808,14 +808,14 @@ class InspectResponse(_message.Message):
         error: _transaction_pb2.Answer.Error | None = ...,
         databases: Global___InspectResponse.Databases | None = ...,
         expired_until_us: _builtins.int = ...,
-        shared_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
+        batch_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
         counter_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
         is_on_sqlite: _builtins.bool = ...,
         skip: Global___InspectResponse.Skip | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error", "skip", b"skip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "shared_operations", b"shared_operations", "skip", b"skip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_operations", b"batch_operations", "cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "skip", b"skip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

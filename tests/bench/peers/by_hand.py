@@ -34,9 +34,8 @@ median of these ratios. A ratio in parentheses is **inconclusive**, because
   to Seata's. Plain functions and Spring's one-shot form are too close to the faster peer to rank.
 * **Hot row:** Seata is ahead of the forms that commit each call alone, which are plain functions
   and both forms in Spring. DTM's rate is higher too, but by less.
-* **Sold out:** both are ahead of the same three forms, and Seata is also ahead of ORM sessions with
-  `shares_commit`. trypact's one-shot forms also try and cancel at the payee, whereas the peers stop
-  at the refusal.
+* **Sold out:** both are ahead of the same three forms. trypact's one-shot forms also try and
+  cancel at the payee, whereas the peers stop at the refusal.
 * **64 clients, as a saga:** DTM is ahead of plain functions and of Spring.
 
 ### Settings for DTM and Seata

@@ -1,9 +1,8 @@
 """A bank on the SDK, with all defaults.
 
-python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR PORT MARKED
+python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR PORT
 
-With a port, it is called over HTTP. Unless MARKED is empty, its action has `trypact.shares_commit`.
-This module also runs with the SDK of the last release.
+With a port, it is called over HTTP. This module also runs with the SDK of the last release.
 """
 
 import logging
@@ -154,9 +153,7 @@ def blocking_fence(url: str) -> SqlAlchemyFence:
     return SqlAlchemyFence(postgresql_engine(url))
 
 
-def main(
-    handler: str, bank: str, name: str, url: str, coordinator: str, port: str, marked: str
-) -> None:
+def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str) -> None:
     # The benchmark waits for the log record of the registration.
     logging.basicConfig(level=logging.INFO)
     if handler == "django":
@@ -174,7 +171,7 @@ def main(
         participant.tcc("move", request=Amount, handler=counter_move(bank))
     else:
         action = move if handler == "django" else MOVES[handler](SQL[bank])
-        participant.tcc("move", request=Amount)(trypact.shares_commit(action) if marked else action)
+        participant.tcc("move", request=Amount)(action)
     if handler in STEPS:
         participant.saga("book", request=Amount)(STEPS[handler](SAGA_SQL[bank]))
     if port:

@@ -1,4 +1,4 @@
-"""Compares counters with statements, and functions with and without `trypact.shares_commit`."""
+"""Measures each kind of handler in Python, and compares counters with statements."""
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

@@ -45,26 +45,16 @@ DATABASES = {"postgresql": "PostgreSQL", "mysql": "MySQL", "mariadb": "MariaDB"}
 # With so few receiving accounts, concurrent transfers often lock the same row.
 FEW_ACCOUNTS = 100
 USUAL = TransferLoad("statement", 64, ACCOUNTS)
-# The handlers that can have the mark `trypact.shares_commit`.
+# The handlers that are plain functions in Python.
 FUNCTIONS = ("plain", "async", "session", "django")
 
-
-def _kinds() -> Iterator[TransferLoad]:
-    # Only the case `blocks` has the time to warm up a JVM.
-    for handler in (name for name in HANDLERS if name != "spring"):
-        yield replace(USUAL, handler=handler)
-        if handler in FUNCTIONS:
-            yield replace(USUAL, handler=handler, marked=True)
-
-
-# Each kind of handler on PostgreSQL, with 64 clients.
-KINDS = list(_kinds())
+# Each kind of handler on PostgreSQL, with 64 clients. Only the case `blocks` can warm up a JVM.
+KINDS = [replace(USUAL, handler=name) for name in HANDLERS if name != "spring"]
 MAIN = [replace(load, clients=n) for n in (64, 1) for load in KINDS]
 # The loads of the case `handlers`. Each is next to its baseline, so that their turns are too.
 COMPARED_LOADS = [
     *(load for load in KINDS if load.handler != "go"),
     *(replace(USUAL, handler=name, database="mysql") for name in ("counter", "statement", "plain")),
-    replace(USUAL, handler="plain", database="mysql", marked=True),
 ]
 # The loads of the case `blocks`.
 BLOCK_LOADS = [
@@ -87,7 +77,6 @@ def _further() -> Iterator[TransferLoad]:
     for database in ("mysql", "mariadb"):
         for handler in ("counter", "statement", "batch", "plain", "go"):
             yield replace(USUAL, handler=handler, database=database)
-        yield replace(USUAL, handler="plain", database=database, marked=True)
     yield from (replace(USUAL, form=form) for form in FORMS)
     yield from (replace(USUAL, form=form, clients=1) for form in ("interactive", "decided"))
     yield replace(USUAL, handler="plain", form="refusals")
@@ -114,19 +103,16 @@ def installed(loads: Iterable[TransferLoad]) -> list[TransferLoad]:
 
 
 def baseline(load: TransferLoad) -> TransferLoad | None:
-    """Return the same load as one request, without the mark, or with statements for a counter."""
+    """Return the same load as one request, or with statements for a counter."""
     if load.form == "interactive":
         return replace(load, form="")
-    if load.marked:
-        return replace(load, marked=False)
     return replace(load, handler="statement") if load.handler == "counter" else None
 
 
 def title(load: TransferLoad) -> str:
     """Return for example "statement, interactive"."""
     form = f", {FORMS[load.form]}" if load.form else ""
-    mark = ", `shares_commit`" if load.marked else ""
-    return HANDLERS[load.handler] + mark + form + (" (reference)" if load.reference else "")
+    return HANDLERS[load.handler] + form + (" (reference)" if load.reference else "")
 
 
 def describe(load: TransferLoad) -> str:

@@ -243,7 +243,6 @@ class System(Deployment):
         else:
             command = self._python(f"{__package__}.bank", name)
             command += [load.handler, side, name, url, self._address, port]
-            command.append("marked" if load.marked else "")
         bank.instances += [self._start(*command, secret=secret) for _ in range(load.instances)]
         if load.reference:
             register(self._address, _address_of(bank.instances[0]), [name], verb="move")

@@ -75,11 +75,10 @@ def ratios(results: BenchmarkResults) -> Table:
     rows = [[*_row(one)[:4], *found.get(one.load, ["-", "-"])] for one in results.handlers]
     about = (
         "The last two columns [compare](../how-to/benchmark.md#handlers) a counter with "
-        "statements, and a marked function with the same\nfunction without the mark. CPU is that "
-        "of all processes."
+        "statements. CPU is that of all processes."
     )
     columns = [*_COSTS[:4], "rate / baseline", "CPU / baseline"]
-    return Table("Counters and shared commits", about, columns, rows)
+    return Table("Forms of handlers", about, columns, rows)
 
 
 def interactive_blocks(results: BenchmarkResults) -> Table:
@@ -130,7 +129,7 @@ def _choices(transfers: Sequence[Transfer]) -> Table:
 
 def _is_for_sizing(load: TransferLoad) -> bool:
     if load.clients == 1:
-        return load in MAIN and load.handler in ("statement", "plain") and not load.marked
+        return load in MAIN and load.handler in ("statement", "plain")
     return load in MAIN
 
 

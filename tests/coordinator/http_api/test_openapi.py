@@ -56,7 +56,7 @@ def validate(document: Any, name: str, value: object) -> None:
         "skip",
         "expired_until_us",
         "shared_commits_of",
-        "shared_operations",
+        "batch_operations",
         "counter_operations",
         "is_on_sqlite",
         "tried",

@@ -44,7 +44,7 @@ INDIVIDUALLY, IN_BATCH = MODES = ("individually", "in a batch")
 SQLITE = ("sqlite", "sqlite with an ordinary engine", "sqlite with a begin hook")
 ENGINES = (*SQLITE, "postgresql", "mariadb", "mysql")
 PSYCOPG = ("psycopg", "psycopg pool")
-# Fences that accept batches.
+# The stores on which the tests of single calls also run in a batch.
 BATCHING = (*ENGINES, *PSYCOPG)
 ASYNC = ("aiosqlite", "asyncpg", "psycopg, async", "mariadb+asyncmy", "mysql+asyncmy")
 # Fences in whose databases concurrent calls of one branch wait for a lock.

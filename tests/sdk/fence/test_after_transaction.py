@@ -141,23 +141,21 @@ def in_consumer(sale: Sale) -> Callable[[], object]:
     return lambda: asyncio.run(consumer.handle(Delivery()))
 
 
-SYNC_PLACES = (in_handler, in_batch_handler, in_completer, in_consumer)
-# An async fence has no batch handlers.
-ASYNC_PLACES = (in_handler, in_completer, in_consumer)
+PLACES = (in_handler, in_batch_handler, in_completer, in_consumer)
 
 
 @pytest.mark.parametrize(
     ("shop", "failure", "place"),
     [
         pytest.param((store, INDIVIDUALLY), failure, place, id=f"{store}, {place.__name__}")
-        for store, failure, places in [
-            ("sqlite", "exception", SYNC_PLACES),
-            ("aiosqlite", "exception", ASYNC_PLACES),
+        for store, failure in [
+            ("sqlite", "exception"),
+            ("aiosqlite", "exception"),
             # After a conflict, the fence itself repeats a handler or a completer.
-            ("postgresql", "conflict", SYNC_PLACES),
-            ("asyncpg", "conflict", ASYNC_PLACES),
+            ("postgresql", "conflict"),
+            ("asyncpg", "conflict"),
         ]
-        for place in places
+        for place in PLACES
     ],
     indirect=["shop"],
 )

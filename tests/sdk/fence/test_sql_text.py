@@ -2,7 +2,6 @@
 
 import pytest
 from trypact._database.adapters.sql_text import find_transaction_end, is_write, may_lock
-from trypact.fence._sql.shared_commit.patterns import find_lasting_effect, sorted_by
 
 
 @pytest.mark.parametrize(
@@ -112,34 +111,3 @@ def test_may_lock_finds_writes_and_requested_locks(statement: str, locks: bool) 
 
 def test_find_transaction_end_does_not_join_two_comments() -> None:
     assert find_transaction_end("/* app */ SELECT CASE WHEN a THEN 1 /* none */ END") is None
-
-
-@pytest.mark.parametrize(
-    ("statement", "words"),
-    [
-        ("SELECT pg_notify('orders', '')", {"pg_notify"}),
-        ("INSERT INTO audit VALUES (txid_current())", {"txid_current"}),
-        ("SELECT pg_current_xact_id()", {"pg_current_xact_id"}),
-        ("CALL debit(1)", {"CALL"}),
-        ("SELECT 1; create temporary table lines (n int)", {"CREATE"}),
-        ("UPDATE account SET note = 'set_config; SET x' -- pg_notify", set()),
-    ],
-)
-def test_lasting_effects_are_found_outside_of_strings_and_comments(
-    statement: str, words: set[str]
-) -> None:
-    assert find_lasting_effect(statement) == words
-
-
-@pytest.mark.parametrize(
-    ("statement", "is_sorted"),
-    [
-        ('SELECT "at", balance FROM ledger ORDER BY 1 DESC', True),
-        ("SELECT at FROM ledger ORDER BY id", False),
-        ("SELECT max(id) FROM ledger WHERE at IS NULL", False),
-    ],
-)
-def test_sorting_includes_a_column_by_its_position_but_not_by_its_mention(
-    statement: str, is_sorted: bool
-) -> None:
-    assert ("at" in sorted_by(statement)) == is_sorted

@@ -91,9 +91,6 @@ def test_decorators_reject_function_with_wrong_signature(shop: trypact.Participa
 async def async_handler(call: Any, connection: Any) -> None: ...
 
 
-async def async_batch_handler(calls: Any, connection: Any) -> None: ...
-
-
 class AsyncCallable:
     async def __call__(self, call: Any, connection: Any) -> None: ...
 
@@ -153,8 +150,6 @@ def test_async_fence_rejects_sync_handler(
 
     with pytest.raises(TypeError, match=r"Mixed\.cancel is not async"):
         async_shop.saga("reserve")(Mixed)
-    with pytest.raises(TypeError, match="is a batch handler, but NoFence runs one call"):
-        async_shop.message("notify")(trypact.batch_handler(async_batch_handler))
 
 
 # ---------------------------------------------------------------- requests

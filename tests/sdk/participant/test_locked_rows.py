@@ -44,8 +44,6 @@ def handler(form: str, sql: str) -> Any:
         connection.execute(sa.text(sql), [vars(call.request) for call in calls])
 
     functions: dict[str, Any] = {"plain": plain, "async": asynchronous, "batch": batch}
-    if form == "marked":
-        return staticmethod(trypact.shares_commit(plain))
     return staticmethod(functions[form]) if form in functions else trypact.statement(sql)
 
 
@@ -56,8 +54,8 @@ class LockableAccounts:
 
     def __init__(self, url: str, form: str, call_timeout: float) -> None:
         blocking, awaited = (url.replace(":", f"+{d}:", 1) for d in DRIVERS[url.split(":")[0]])
-        # Statements and marked handlers share commits only at this level.
-        level: Any = "READ COMMITTED" if form in ("statement", "marked") else None
+        # Statements share commits only at this level.
+        level: Any = "READ COMMITTED" if form == "statement" else None
         self.engine = sa.create_engine(blocking, isolation_level=level)
         self.async_engine = create_async_engine(awaited)
         with self.engine.begin() as connection:
@@ -115,7 +113,6 @@ class LockableAccounts:
         pytest.param("plain", "http", marks=pytest.mark.soak),
         pytest.param("batch", "http", marks=pytest.mark.soak),
         pytest.param("async", "grpc", marks=pytest.mark.soak),
-        pytest.param("marked", "grpc", marks=pytest.mark.soak),
     ],
 )
 @pytest.mark.parametrize("server", ["postgres", "mariadb", "mysql"])

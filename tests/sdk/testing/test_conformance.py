@@ -19,13 +19,13 @@ PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
 WAITING = {"pieces": 1, "waits": True}
 INPUTS = ["probe", "refused-payload", "restart"]
-OF_HANDLERS = ("lost-update", "decimal-places", "shared-commit")
+OF_HANDLERS = ("lost-update", "decimal-places", "refusals-in-batch", "results-in-batch")
 
 
 def test_every_conformance_case_has_a_broken_fence() -> None:
     failing = {fence.failing_case for fence in BROKEN_FENCES}
 
-    # test_lost_updates.py and test_shared_commits.py break the other cases, with handlers.
+    # test_lost_updates.py and test_batch_cases.py break the other cases, with handlers.
     assert {case.name for case in CASES if not case.name.startswith(OF_HANDLERS)} == failing
 
 

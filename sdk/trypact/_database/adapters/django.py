@@ -210,16 +210,6 @@ class DjangoTransaction(SqlTransaction):
     def _cursor(self) -> CursorWrapper:
         return self.handle.cursor()
 
-    def undo_handler(self, savepoint: str) -> None:
-        del self.handle.run_on_commit[self._callbacks :]
-        # After an error of the ORM, Django rejects every statement of the `atomic()` block.
-        self.handle.set_rollback(False)
-        super().undo_handler(savepoint)
-
-    @property
-    def has_user_hooks(self) -> bool:
-        return self.has_commit_hooks
-
     @property
     def has_commit_hooks(self) -> bool:
         """Whether the handler has registered `on_commit` callbacks, apart from the outbox's."""

@@ -181,15 +181,6 @@ class SqlTransaction(SqlConnection):
     is_tenant = False
     # Whether a handler has sent a statement that changes rows.
     has_written = False
-    # Whether a statement of the last handler has failed, even if the handler has caught the error.
-    has_failed_statement = False
-    # Whether a session of the last handler has listeners that wait for the commit.
-    has_commit_listeners = False
-    # The caller's savepoint before the running handler, until that handler sends a statement.
-    fresh_savepoint = ""
-    # These may reject a statement of a handler: on this connection, and on another one.
-    before_statement: Callable[[str], None] | None = None
-    before_other_statement: Callable[[], None] | None = None
 
     def __init__(
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
@@ -203,9 +194,8 @@ class SqlTransaction(SqlConnection):
         self._other_write: ParticipantError | None = None
         # The errors of its statements after which another attempt can succeed.
         self._interruptions: list[Exception] = []
-        # Each with the name of its handler; and their number when the last handler started.
+        # Each with the name of its handler.
         self._hooks: list[tuple[Callable[[bool], object], str]] = []
-        self._earlier_hooks = 0
 
     # ------------------------------------------------------------ statements
 
@@ -231,14 +221,12 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def run(self, handler: Callable[[Any], ResultT], subject: str, savepoint: str = "") -> ResultT:
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:
             handler: writes on the connection.
             subject: names the handler in error messages.
-            savepoint: the name of a savepoint that the caller has just set, and whose release
-                replaces the driver's check.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
         transaction, has hidden an error that aborted it, has written on another connection, or has
@@ -249,13 +237,8 @@ class SqlTransaction(SqlConnection):
         self._violation = None
         self._other_write = None
         self._interruptions = []
-        self.has_failed_statement = False
-        self.has_commit_listeners = False
-        self._earlier_hooks = len(self._hooks)
         self._send_deferred()
-        self.fresh_savepoint = savepoint
-        if not savepoint:
-            self.driver.before_handler(self)
+        self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
                 result = handler(self.handle)
@@ -271,13 +254,12 @@ class SqlTransaction(SqlConnection):
         if self._violation is not None:
             # The handler has caught the error and continued.
             raise self._violation
-        if problem := self._problem() or ("" if savepoint else self.driver.after_handler(self)):
+        if problem := self._problem() or self.driver.after_handler(self):
             raise ParticipantError(f"{subject} {problem}")
         return result
 
     def note_error(self, error: Exception, text: str) -> None:
         """Keep the error of a handler's statement if it is a reason to repeat the call."""
-        self.has_failed_statement = True
         if is_interruption(error, text, may_lock=may_lock(text, is_mysql=self.is_mysql)):
             self._interruptions.append(error)
 
@@ -294,20 +276,6 @@ class SqlTransaction(SqlConnection):
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
         self._hooks.append((hook, self._subject))
-
-    @property
-    def has_user_hooks(self) -> bool:
-        """Whether code of the application follows the commit of the last handler's writes."""
-        return self.has_commit_listeners
-
-    def undo_handler(self, savepoint: str) -> None:
-        """Roll back to a savepoint that precedes the last handler, and run that handler's hooks."""
-        self.send(f"ROLLBACK TO SAVEPOINT {savepoint}")
-        self._run_hooks(committed=False, start=self._earlier_hooks)
-
-    def connection_state(self) -> object:
-        """Return a value that differs if a handler has reconfigured the library's connection."""
-        return None
 
     def note_violation(self, what: str) -> ParticipantError:
         """Return the error that is raised when the running handler returns."""
@@ -333,8 +301,6 @@ class SqlTransaction(SqlConnection):
             if is_write(text, is_mysql=self.is_mysql):
                 raise self.note_other_write(f"writes {where}")
             _warn_of_procedure(self._subject)
-        if self.before_other_statement is not None:
-            self.before_other_statement()
 
     def reject(self, what: str) -> NoReturn:
         """Raise ParticipantError in the running handler, and again when the handler returns."""
@@ -346,15 +312,12 @@ class SqlTransaction(SqlConnection):
 
     def check_statement(self, text: str) -> None:
         """Reject a handler's statement if it would end the transaction, or hide the fence."""
-        self.fresh_savepoint = ""
         self.has_written = self.has_written or may_write(text, is_mysql=self.is_mysql)
         if words := find_transaction_end(text, is_mysql=self.is_mysql):
             self.reject_end(words)
         # In MySQL, a temporary table even hides a table that is named with its database.
         if self.is_mysql and self.fence_table in _TEMPORARY_TABLE.findall(text):
             self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
-        if self.before_statement is not None:
-            self.before_statement(text)
 
     # ------------------------------------------------------------ the end
 
@@ -391,9 +354,9 @@ class SqlTransaction(SqlConnection):
         if not self._problem():
             self.driver.before_end(self, method)
 
-    def _run_hooks(self, *, committed: bool, start: int = 0) -> None:
-        hooks = self._hooks[start:]
-        del self._hooks[start:]
+    def _run_hooks(self, *, committed: bool) -> None:
+        hooks = self._hooks
+        self._hooks = []
         for hook, subject in hooks:
             try:
                 hook(committed)

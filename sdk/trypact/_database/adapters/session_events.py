@@ -22,14 +22,11 @@ class _DeferredEvent:
         self,
         listeners: Callable[..., None],
         recorded: list[partial[None]],
-        transaction: SqlTransaction,
     ) -> None:
-        self._transaction = transaction
         self.listeners = listeners
         self._recorded = recorded
 
     def __call__(self, *arguments: object) -> None:
-        self._transaction.has_commit_listeners |= bool(self.listeners)
         self._recorded.append(partial(self.listeners, *arguments))
 
     def __getattr__(self, name: str) -> object:
@@ -52,7 +49,7 @@ def defer_commit_events(session: "Session", transaction: SqlTransaction) -> None
         for name in ("after_commit", "after_transaction_end")
     }
     for name, listeners in real.items():
-        setattr(dispatch, name, _DeferredEvent(listeners, recorded, transaction))
+        setattr(dispatch, name, _DeferredEvent(listeners, recorded))
 
     def fire(committed: bool) -> None:
         for name, listeners in real.items():

@@ -168,8 +168,6 @@ class HandlerSessions:
         self.has_written = False
         # Whether the handler has returned, so that the session commits for the last time.
         self._is_ending = False
-        # The session's savepoints for which an existing one stands in, each with that one's name.
-        self._substitutes: dict[str, str] = {}
 
     def finish(self, error: BaseException | None) -> None:
         """Commit the handler's session unless the handler has failed, and release all sessions."""
@@ -264,14 +262,8 @@ class HandlerSessions:
         if (words := _SAVEPOINTS.get(type(statement))) is None:
             return execute(statement, *arguments, **options)
         name = statement.ident
-        if isinstance(statement, expression.SavepointClause) and self._transaction.fresh_savepoint:
-            # In a shared commit, this saves one of three round trips.
-            self._substitutes[name] = self._transaction.fresh_savepoint
-            self._transaction.fresh_savepoint = ""
-        elif not isinstance(statement, expression.ReleaseSavepointClause):
-            self._transaction.send(f"{words} {self._substitutes.get(name, name)}")
-        elif not self._is_ending and name not in self._substitutes:
-            # The guard checks the transaction after the handler, and its end releases the others.
+        # The guard checks the transaction after the handler, and its end releases the savepoints.
+        if not (self._is_ending and isinstance(statement, expression.ReleaseSavepointClause)):
             self._transaction.send(f"{words} {name}")
         return None
 

@@ -70,11 +70,6 @@ def without_quoted(statement: str, *, is_mysql: bool = False) -> str:
     return quoted.sub(lambda found: " " if found[0][0] in "-/#" else "?", statement)
 
 
-def without_strings(statement: str) -> str:
-    """Do the same as `without_quoted`, but keep quoted names."""
-    return _QUOTED.sub(lambda it: it[0] if it[0][0] == '"' else without_quoted(it[0]), statement)
-
-
 def _split(statement: str, *, is_mysql: bool) -> list[str]:
     """Return the statements that an SQL text runs, without their strings and comments."""
     text = without_quoted(statement, is_mysql=is_mysql)

@@ -51,8 +51,6 @@ AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_s
 
 # libpq's status of a connection without an open transaction.
 _LIBPQ_IDLE = 0
-# The events of a connection whose listeners act once in a transaction, or alter its statements.
-_CONNECTION_EVENTS = ("begin", "commit", "before_execute", "before_cursor_execute")
 
 
 class SqlAlchemyDatabase(SqlDatabase):
@@ -192,11 +190,6 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     def classify_error(self, error: Exception) -> ErrorClass:
         return _classify(error)
-
-    def connection_state(self) -> object:
-        connection = self.handle
-        listeners = [len(getattr(connection.dispatch, name)) for name in _CONNECTION_EVENTS]
-        return connection.get_execution_options(), listeners
 
     def _cursor(self) -> "DBAPICursor":
         cursor = self.handle.connection.cursor()

@@ -1,6 +1,6 @@
 """The base class for the differences between databases, with the most common behaviour."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from sqlalchemy import ColumnElement, Connection, Insert, Table, TextClause
@@ -49,10 +49,6 @@ class Backend:
     holds_unicode = ""
     # Checks deferred constraints now, and keeps them deferred for other handlers.
     check_deferred = ""
-    # Select the parts of `turns.TransactionScope`; "" if the database has no such objects.
-    find_deferred_triggers = ""
-    find_lasting_names = ""
-    find_time_columns = ""
     # Selects the schema in which a session finds the table `:name`.
     find_schema: TextClause
     # Selects the microseconds since 1970-01-01T00:00Z; None for the clock of this process.
@@ -76,16 +72,6 @@ class Backend:
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
         """Apply the limits that an open transaction can have."""
-
-    def limit_statements(self, milliseconds: int, send: Callable[[str], object]) -> None:
-        """Limit the duration of each statement in the open transaction, if the database can."""
-
-    def check_constraints(self, deferred_triggers: Sequence[str]) -> list[str]:
-        """Return the statements that run the deferred checks now, and later ones at once.
-
-        The given triggers stay deferred, because they may need all the writes of a handler.
-        """
-        return []
 
     def set_read_committed(self, connection: Connection) -> None:
         """Give this isolation level to the next transaction, in which no handler may run.

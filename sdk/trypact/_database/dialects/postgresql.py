@@ -1,7 +1,7 @@
 """PostgreSQL, and connection poolers such as PgBouncer in front of it."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
@@ -33,35 +33,6 @@ _KEEPALIVES = " || ".join(
 )
 # The first of two parameters that are multiplied.
 _FACTOR = re.compile(r"(%\(\w+\)s|\$\d+)(?=\s*\*\s*(%\(|\$\d))")
-_DEFERRED_TRIGGERS = """SELECT DISTINCT quote_ident(nspname) || '.' || quote_ident(conname)
-FROM pg_constraint JOIN pg_namespace n ON n.oid = connamespace
-WHERE contype = 't' AND condeferred AND has_schema_privilege(n.oid, 'USAGE')"""
-# The server cannot list the settings that an application has invented, so this query searches the
-# functions of users (from the oid 16384) for statements that change any setting. It then follows
-# the names of these functions to their callers, and through triggers and defaults to tables.
-_LASTING_NAMES = r"""WITH RECURSIVE code (name, source) AS (
-    SELECT proname, CASE WHEN prosrc = '' THEN pg_get_functiondef(oid) ELSE prosrc END
-        FROM pg_proc WHERE oid >= 16384 AND prokind IN ('f', 'p')
-    UNION ALL
-    SELECT relname, proname
-        FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid JOIN pg_proc p ON p.oid = tgfoid
-        WHERE NOT tgisinternal
-    UNION ALL
-    SELECT relname, pg_get_expr(adbin, adrelid) FROM pg_attrdef JOIN pg_class c ON c.oid = adrelid),
-lasting (name) AS (
-    SELECT lower(name) FROM code
-        WHERE source ~* '\m(set_config|txid_current|pg_current_xact_id|pg_notify|NOTIFY)\M'
-            OR source ~* '\mSET\s+(LOCAL|SESSION)\s'
-            OR source ~* '(^|[;'']|\m(BEGIN|THEN|ELSE|LOOP)\M)(\s|--[^\n]*\n)*(RE)?SET\s'
-    UNION
-    SELECT lower(code.name) FROM lasting JOIN code
-        ON strpos(lower(source), lasting.name) > 0
-        AND lasting.name = ANY (regexp_split_to_array(lower(source), '\W+')))
-SELECT name FROM lasting"""
-_TIME_COLUMNS = """SELECT DISTINCT lower(attname),
-    pg_get_expr(adbin, adrelid) ~* 'now[(]|CURRENT_TIMESTAMP|LOCALTIMESTAMP|transaction_timestamp'
-FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-WHERE attrelid >= 16384 AND atttypid IN (to_regtype('timestamp'), to_regtype('timestamptz'))"""
 
 
 class PostgreSql(Backend):
@@ -78,9 +49,6 @@ class PostgreSql(Backend):
         "DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; RAISE SQLSTATE 'TP000';"
         " EXCEPTION WHEN SQLSTATE 'TP000' THEN END $$"
     )
-    find_deferred_triggers = _DEFERRED_TRIGGERS
-    find_lasting_names = _LASTING_NAMES
-    find_time_columns = _TIME_COLUMNS
     find_schema = text(
         "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
         " WHERE pg_class.oid = to_regclass(quote_ident(:name))"
@@ -92,13 +60,6 @@ class PostgreSql(Backend):
 
     def limit_transaction(self, limits: TimeLimits, send: Callable[[str], object]) -> None:
         send(f"SELECT {limit_silence(limits.idle_ms)}, {at_most('lock_timeout', limits.lock_ms)}")
-
-    def limit_statements(self, milliseconds: int, send: Callable[[str], object]) -> None:
-        send(f"SELECT {at_most('statement_timeout', milliseconds)}")
-
-    def check_constraints(self, deferred_triggers: Sequence[str]) -> list[str]:
-        defer = f"SET CONSTRAINTS {', '.join(deferred_triggers)} DEFERRED"
-        return ["SET CONSTRAINTS ALL IMMEDIATE", *([defer] if deferred_triggers else [])]
 
     def set_read_committed(self, connection: Connection) -> None:
         # A listener of the pool may have begun a transaction. It keeps its level, because ending it

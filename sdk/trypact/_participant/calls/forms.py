@@ -1,4 +1,4 @@
-"""The forms in which handlers run: alone, with a list, as statements, or in a shared commit.
+"""The forms in which handlers run: alone, with a list, or as statements.
 
 A form decides which calls share a local transaction, limits that transaction, and runs the calls
 that the fence has claimed. The scheduler, the runner and the fence treat all forms alike. Each form
@@ -9,25 +9,20 @@ The modules for SQL are imported at their use, because other fences do not need 
 
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
-from weakref import WeakKeyDictionary
 
 from trypact._call import IncomingCall, require_finished
 from trypact._database.time_limits import (
-    BATCH_MAX_S,
-    TOO_SLOW,
-    TURN_MAX_MS,
     TimeLimits,
     time_limits,
 )
-from trypact._enums import Kind, Operation
+from trypact._enums import Operation
 from trypact._participant.handlers.actions import Actions
 from trypact._participant.handlers.bound import BoundHandler, Handler, Invoke, Job, run_handler
-from trypact._participant.handlers.marks import has_shares_commit, is_batch_handler
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact.errors import HandlerAnswer, ParticipantError, Refuse
@@ -40,7 +35,6 @@ if TYPE_CHECKING:
     from trypact._participant.sql.execution import Execution
     from trypact.fence._sql.claim import SqlRows
     from trypact.fence._sql.fence import SqlFence
-    from trypact.fence._sql.shared_commit.turns import ScopeCache
 
 logger = logging.getLogger("trypact.participant")
 
@@ -53,14 +47,6 @@ STATEMENT_PAYLOAD_BYTES_MAX = 16 * 1024
 # A batch of orders has to outwait a similar batch of another instance, which needs the same popular
 # rows. So it waits 1 ms for this many bytes, which are about one line; see decision 0060.
 _BYTES_PER_LOCK_WAIT_MS = 16
-# The largest shared commit. PostgreSQL slows down when a transaction has written in more than 64
-# savepoints, and each call has one, or two if its handler sets one too.
-CALLS_IN_TURN_MAX = 32
-
-_SHARED_LOCKS_ADVICE = (
-    "its handler has shares_commit, which suits a handler that locks one row; remove the mark if "
-    "it locks several, because the batches of two instances can then deadlock"
-)
 
 
 class Rehearsed(Exception):
@@ -71,17 +57,8 @@ class Rehearsed(Exception):
 class BatchKey:
     """The rules by which the scheduler forms batches. Calls with the same object may share one."""
 
-    # The participant's `batch_size` applies too.
-    calls_max: int = sys.maxsize
     # For all calls together. A larger call forms a batch of its own.
     payload_bytes_max: int = sys.maxsize
-    # The time after which a batch ends by itself, if it does. The next batch waits this much longer
-    # before it starts beside that batch, whose rows it would probably need.
-    duration_s: float = 0.0
-    # Whether the calls run in the order of their payloads, instead of the order of their arrival.
-    sorts_payloads: bool = False
-    # Receives a call that hangs in its batch. If it is set, the other calls then run individually.
-    on_hanging: Callable[[IncomingCall], None] | None = None
 
 
 class Form:
@@ -97,9 +74,6 @@ class Form:
     def batch_key(self, call: IncomingCall, fence: Fence, batch_size: int) -> BatchKey | None:
         """Return the key of a call that may share a local transaction; else None."""
         return None
-
-    def check_database(self, fence: Fence) -> None:
-        """Warn at the start if the database does not suit the form. Raises FenceUnavailable."""
 
     def run_alone(self, call: IncomingCall, fence: Fence) -> list[CallResult]:
         """Answer a call in a local transaction of its own. Raises the errors of `Fence.run`."""
@@ -159,7 +133,7 @@ class ListForm(Form):
 
     def batch_key(self, call: IncomingCall, fence: Fence, batch_size: int) -> BatchKey | None:
         """Return the key of this handler, at any isolation level."""
-        return self._key if batch_size > 1 and fence.runs_batch_handlers else None
+        return self._key if batch_size > 1 else None
 
     def _run_together(self, calls: Sequence[IncomingCall], fence: Fence) -> list[CallResult]:
         return fence.run(calls, self._together)
@@ -308,60 +282,6 @@ def _invoke_statements(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     return run_batch(executions, handle)
 
 
-# ---------------------------------------------------------------- shared commits
-
-
-class SharedCommitForm(Form):
-    """All functions of a participant with `shares_commit`, whose calls run one after another."""
-
-    def __init__(self, actions: Actions, running: RunningHandlers) -> None:
-        from trypact.fence._sql.shared_commit.pauses import Pauses
-
-        super().__init__(actions, running)
-        # A call that runs alone can deadlock with the batch of another instance too.
-        self._alone = self._alone._replace(
-            on_lock_wait=partial(running.report_lock_wait, advice=_SHARED_LOCKS_ADVICE)
-        )
-        self._pauses = Pauses()
-        self._scopes: WeakKeyDictionary[Fence, ScopeCache] = WeakKeyDictionary()
-        self._key = BatchKey(
-            calls_max=CALLS_IN_TURN_MAX,
-            duration_s=BATCH_MAX_S,
-            # The rows of a function are unknown, but a payload usually begins with their key. So
-            # this order avoids most deadlocks with the batches of other instances.
-            sorts_payloads=True,
-            on_hanging=partial(self._pauses.pause, reason=TOO_SLOW),
-        )
-
-    def batch_key(self, call: IncomingCall, fence: Fence, batch_size: int) -> BatchKey | None:
-        """Return the key, unless the call's handler has recently had to leave a batch."""
-        may_share = batch_size > 1 and fence.groups_calls and not self._pauses.is_paused(call)
-        return self._key if may_share else None
-
-    def check_database(self, fence: Fence) -> None:
-        """Warn of an isolation level at which the mark has no effect."""
-        fence.check_isolation()
-
-    def run_alone(self, call: IncomingCall, fence: Fence) -> list[CallResult]:
-        """Check the database first, because an HTTP route never runs `check_database`."""
-        fence.check_isolation()
-        return super().run_alone(call, fence)
-
-    def _run_together(self, calls: Sequence[IncomingCall], fence: Fence) -> list[CallResult]:
-        from trypact.fence._sql.shared_commit.in_turn import run_in_turn
-        from trypact.fence._sql.shared_commit.turns import ScopeCache
-
-        fence.check_isolation()
-        if not fence.groups_calls:
-            return [RUN_INDIVIDUALLY] * len(calls)
-        run = partial(run_in_turn, self._scopes.setdefault(fence, ScopeCache()), self._pauses)
-        return fence.run(calls, self._alone._replace(run=run, limits=_turn_limits, is_batch=True))
-
-
-def _turn_limits(call_timeout_ms: int) -> TimeLimits:
-    return time_limits(call_timeout_ms)._replace(idle_ms=TURN_MAX_MS)
-
-
 # ---------------------------------------------------------------- the choice
 
 
@@ -381,46 +301,9 @@ class Forms:
             self._chosen[handler] = self._choose(handler)
         return self._chosen[handler]
 
-    @cached_property
-    def _shared_commit(self) -> Form:
-        return SharedCommitForm(self._actions, self._running)
-
-    def _shares_commit(self, handler: BoundHandler) -> bool:
-        return isinstance(self.of(handler), SharedCommitForm)
-
     def _choose(self, handler: BoundHandler) -> Form:
         if handler.function is None:
             return self._statements
-        if handler.declared_by and is_batch_handler(handler.declared_by[0]):
+        if handler.takes_batches:
             return ListForm(self._actions, self._running)
-        if any(map(has_shares_commit, handler.declared_by)):
-            return self._shared_commit
         return self._alone
-
-    def marked_operations(self, action: str, kind: Kind) -> list[Operation]:
-        """Return the operations of an action whose handlers have `shares_commit`."""
-        handlers = self._actions.handlers.get((action.partition(".")[2], kind), {})
-        return [key for key, each in handlers.items() if self._shares_commit(each)]
-
-    def check_marks(self, fence: Fence, batch_size: int) -> None:
-        """Raise TypeError if a fence can never share commits; warn if this setup shares none.
-
-        SQLite gets only a warning, because many applications use it in their tests.
-        """
-        names = {
-            f"{self._actions.participant}.{verb}"
-            for (verb, _), handlers in self._actions.handlers.items()
-            if any(map(self._shares_commit, handlers.values()))
-        }
-        if not (marked := ", ".join(sorted(names))):
-            return
-        if not fence.dialect:
-            raise TypeError(
-                f"{marked}: has shares_commit, but {type(fence).__name__} commits each call "
-                "individually; allowed: a fence in PostgreSQL, MySQL or MariaDB, or no "
-                "shares_commit"
-            )
-        if fence.dialect == "sqlite":
-            logger.warning("%s: shares_commit has no effect on SQLite", marked)
-        elif batch_size == 1:
-            logger.warning("%s: shares_commit has no effect with batch_size=1", marked)

@@ -182,7 +182,11 @@ def describe_action(runner: Runner, action: str, kind: Kind) -> InspectResponse:
     """Return the facts about an action that the conformance suite cannot observe."""
     handlers = runner.actions.handlers.get((action.partition(".")[2], kind), {})
     return InspectResponse(
-        shared_operations=[each.wire for each in runner.forms.marked_operations(action, kind)],
+        batch_operations=[
+            operation.wire
+            for operation, handler in handlers.items()
+            if handler.takes_batches and runner.batch_size > 1
+        ],
         counter_operations=[
             operation.wire
             for operation, handler in handlers.items()

@@ -104,9 +104,6 @@ class Runner:
             return
         for action in self.actions.sql.values():
             action.check_database("", cast("SqlFence[object]", self.databases.first).read)
-        for handlers in self.actions.handlers.values():
-            for handler in handlers.values():
-                self.forms.of(handler).check_database(self.databases.first)
 
     def _choose_database(self, call: IncomingCall) -> CallResult:
         """Raise DatabaseChosen, or return the answer to a call that belongs in no database."""

@@ -16,10 +16,7 @@ arrived since the previous batch of that queue started. So a queue runs one batc
 `BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
 With a `batch_delay`, the next batch also collects calls for as long as the previous one took
 (docs/decisions/0025-one-path-for-a-call.md). The `BatchKey` of a queue limits the size of its
-batches, and decides whether the other calls leave a batch in which one call hangs.
-
-The calls that a batch has not started form the next batch. No newer call joins them, because a
-sorted batch could otherwise leave out the same calls each time.
+batches.
 
 Several databases share the workers, and each has queues of its own. The calls to a database that
 has stalled no longer count as workers of the others, so that it does not stop them.
@@ -38,7 +35,6 @@ from typing import NamedTuple, TypeVarTuple
 
 from trypact._call import Answer, IncomingCall
 from trypact._database.errors import causes, is_lock_timeout
-from trypact._database.time_limits import TURN_MAX_MS
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
 from trypact._participant.calls.forms import BatchKey
@@ -46,7 +42,7 @@ from trypact._participant.calls.lock_waits import LockWaits, retry_of_waiter
 from trypact._participant.calls.runner import Runner
 from trypact._threads import in_own_thread
 from trypact.errors import FenceUnavailable, RetryLater
-from trypact.fence._rules import RUN_IN_NEXT_BATCH, RUN_INDIVIDUALLY, CallResult, Key, key_of
+from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
 
 logger = logging.getLogger("trypact.participant")
 
@@ -65,8 +61,6 @@ TIMEOUT_CHECK_INTERVAL_S = 0.5
 STALL_S = 0.5
 # A queue has stalled if none of its running calls has ended for this share of `STALL_S`.
 _QUEUE_STALL_SHARE = 0.2
-# A handler that still runs in its batch after this time hangs. A wait for a lock ends earlier.
-_HANGING_S = 1.25 * TURN_MAX_MS / 1_000
 
 
 class Overloaded(RetryLater):
@@ -92,8 +86,6 @@ class _QueuedCall(NamedTuple):
     on_result: ResultCallback
     # When to return it to the coordinator unless it has started, by the event loop's clock.
     start_before: float
-    # Whether an earlier batch has ended without starting it.
-    is_left_over: bool = False
 
 
 _Finished = tuple[_QueuedCall, CallResult | BaseException]
@@ -116,7 +108,7 @@ class _Queue:
         self.database = database
         self.batch_key = batch_key
         # The largest number of calls that a worker takes at once.
-        self.size = min(batch_size, batch_key.calls_max) if batch_key else 1
+        self.size = batch_size if batch_key else 1
         self.running = 0
         # The last end of a call, or else the start of the first running call.
         self.progressed_at = 0.0
@@ -133,9 +125,8 @@ class _Queue:
             free_bytes = self.batch_key.payload_bytes_max
             # An iterator would fail on a worker's thread when the event loop appends a call.
             for n in range(size):
-                queued = self.calls[n]
-                free_bytes -= len(queued.call.payload)
-                if free_bytes < 0 or queued.is_left_over != self.calls[0].is_left_over:
+                free_bytes -= len(self.calls[n].call.payload)
+                if free_bytes < 0:
                     return max(n, 1)
         return size
 
@@ -152,7 +143,6 @@ class _Batch(NamedTuple):
     """A running batch."""
 
     queue: _Queue
-    # The calls that wait for its results.
     queued: list[_QueuedCall]
     started_at: float
 
@@ -196,8 +186,6 @@ class Scheduler:
         self._collect_scheduled = False
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
-        # The running batches that have an `on_hanging`, by their `id`.
-        self._batches_that_may_hang: dict[int, tuple[_Batch, Callable[[IncomingCall], None]]] = {}
         self._timeout_check: TimerHandle | None = None
         # Running local transactions.
         self._running = 0
@@ -301,7 +289,7 @@ class Scheduler:
                 if each.running == 1:
                     each.progressed_at = self._loop.time()
             if queue.batch_key:
-                self._start_batch(_Batch(queue, queued, self._loop.time()), queue.batch_key)
+                self._start_batch(_Batch(queue, queued, self._loop.time()))
             else:
                 self._start_worker(self._run_individually, queue, queued[0])
 
@@ -344,16 +332,11 @@ class Scheduler:
         limit_ms = self._databases[call.database].lock_waits.limit_ms(call, now, remaining_s)
         return queued._replace(call=call._replace(lock_wait_ms=limit_ms))
 
-    def _start_batch(self, batch: _Batch, key: BatchKey) -> None:
+    def _start_batch(self, batch: _Batch) -> None:
         batch.queue.end_delay()
         if self._runner.batch_size > 1:
             batch.queue.blocking = batch
-        if key.sorts_payloads:
-            batch.queued.sort(key=lambda one: one.call.payload)
-        if key.on_hanging and len(batch.queued) > 1:
-            self._batches_that_may_hang[id(batch)] = batch, key.on_hanging
-        wait_s = key.duration_s + BATCH_WAIT_MAX_S
-        timer = self._loop.call_later(wait_s, self._on_slow_batch, batch.queue)
+        timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
         self._start_worker(self._run_batch, batch, timer)
 
     def _start_worker(self, work: Callable[[*ArgumentsT], None], *arguments: *ArgumentsT) -> None:
@@ -402,7 +385,7 @@ class Scheduler:
             return self._limit_waits(calls.popleft(), now)
 
     def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
-        finished = self._run(batch.queued.copy(), is_batch=True)
+        finished = self._run(batch.queued, is_batch=True)
         self._on_loop(self._on_batch_done, batch, timer, finished)
 
     def _run(self, queued: Sequence[_QueuedCall], *, is_batch: bool) -> list[_Finished]:
@@ -429,10 +412,6 @@ class Scheduler:
     def _on_batch_done(self, batch: _Batch, timer: TimerHandle, finished: list[_Finished]) -> None:
         timer.cancel()
         queue, queued, started_at = batch
-        self._batches_that_may_hang.pop(id(batch), None)
-        if len(queued) < len(finished):
-            # `_leave_hanging_batches` has queued all calls again, except for the hanging call.
-            finished = [(one, result) for one, result in finished if one is queued[0]]
         has_failed = all(result is RUN_INDIVIDUALLY for _, result in finished)
         if has_failed and self._has_long_lock_waits:
             queue.database.lock_waits.note_failed_batch(started_at, self._loop.time())
@@ -446,15 +425,6 @@ class Scheduler:
                 queue.delay = self._loop.call_later(delay_s, self._after_delay, queue)
         self._on_results(finished, queue)
 
-    def _queue_first(self, left_over: Sequence[_QueuedCall]) -> None:
-        """Put the calls that a batch has not started before all other calls, in their order."""
-        for queued in reversed(left_over):
-            # The batch may have shown that the call's handler cannot share a transaction.
-            queue = self._queue_for(queued, self._runner.batch_key(queued.call))
-            queue.end_delay()
-            with self._removal:
-                queue.calls.appendleft(queued._replace(is_left_over=True))
-
     def _on_results(self, results: Iterable[_Finished], ended: _Queue | None) -> None:
         """Start the next calls, and answer these calls and the repeated ones that joined them.
 
@@ -467,11 +437,7 @@ class Scheduler:
             ended.database.running -= 1
             ended.progressed_at = now
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
-        left_over = []
         for queued, result in results:
-            if result is RUN_IN_NEXT_BATCH:
-                left_over.append(queued)
-                continue
             if result is RUN_INDIVIDUALLY:
                 self._queue_for(queued, None).calls.append(queued)
                 continue
@@ -485,7 +451,6 @@ class Scheduler:
                 if not isinstance(result, RetryLater):
                     answer = retry_of_waiter(queued.call.attempt)
             answers += [(answered, answer) for answered in self._release_branch(queued)]
-        self._queue_first(left_over)
         # The next calls run while the answers are sent.
         self._start()
         for queued, answer in answers:
@@ -504,7 +469,6 @@ class Scheduler:
         """Reject the calls that have waited too long, and report overdue handlers."""
         self._timeout_check = None
         self._runner.running.report_overdue()
-        self._leave_hanging_batches()
         now = self._loop.time()
         running = (each for each in self._databases.values() if each.running)
         self._stalled.update(each for each in running if now - each.progressed_at >= STALL_S)
@@ -521,22 +485,6 @@ class Scheduler:
         self._start()
         if self._branches:
             self._schedule_timeout_check()
-
-    def _leave_hanging_batches(self) -> None:
-        """Queue the calls that share a batch with a hanging handler again, as individual calls."""
-        if not self._batches_that_may_hang:
-            return
-        hanging = self._runner.running.running_for(_HANGING_S)
-        for batch, on_hanging in list(self._batches_that_may_hang.values()):
-            cause = next((one for one in batch.queued if key_of(one.call) in hanging), None)
-            if cause is None:
-                continue
-            on_hanging(cause.call)
-            for queued in batch.queued:
-                if queued is not cause:
-                    self._queue_for(queued, None).calls.append(queued)
-            batch.queued[:] = [cause]
-            del self._batches_that_may_hang[id(batch)]
 
 
 def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from trypact._call import (
@@ -14,6 +15,7 @@ from trypact._call import (
 from trypact._code_places import UNKNOWN_PLACE, Place, raising_place
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
+from trypact._participant.handlers.marks import is_batch_handler
 from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact._protocol.results import result_difference
@@ -57,7 +59,7 @@ class BoundHandler:
         strict: whether unknown fields of payloads are rejected.
         sql: the statements or the counter of its action.
         no_cancel: whether the function belongs to an action without a compensation.
-        declared_by: the user's handler and its action's class, which may have marks.
+        declared_by: the user's handler and its action's class.
         declared_at: the line that declares the statement, or else the action.
     """
 
@@ -74,15 +76,20 @@ class BoundHandler:
     ) -> None:
         self.function = function
         self.sql = sql
-        self.declared_by = declared_by
+        self._declared_by = declared_by
         self._declared_at = declared_at
         self._request = request
         self._strict = strict
         self._no_cancel = no_cancel
 
+    @cached_property
+    def takes_batches(self) -> bool:
+        """Whether it is a batch handler. The mark may follow the registration."""
+        return any(map(is_batch_handler, self._declared_by[:1]))
+
     def place_of(self, error: BaseException) -> Place:
         """Return where a call has failed; the declaration if the error has no frame of the user."""
-        modules = [getattr(each, "__module__", "") for each in self.declared_by]
+        modules = [getattr(each, "__module__", "") for each in self._declared_by]
         return raising_place(error, [self._declared_at.module, *modules]) or self._declared_at
 
     def with_no_cancel(self, call: IncomingCall) -> IncomingCall:

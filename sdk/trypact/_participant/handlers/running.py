@@ -75,11 +75,6 @@ class RunningHandlers:
         """Return the context manager that surrounds a handler, for one call or those of a batch."""
         return _Run(self._runs, calls[0], timeout_ms / 1000, handler_context(calls, self._observer))
 
-    def running_for(self, seconds: float) -> set[tuple[str, str]]:
-        """Return the xid and the branch id of each call whose handler has run for that long."""
-        since = time.perf_counter() - seconds
-        return {(r.call.xid, r.call.branch_id) for r in self._runs.copy() if r.started <= since}
-
     def report_lock_wait(self, call: IncomingCall, advice: str = "") -> None:
         """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""
         if isinstance(self._observer, LockWaitObserver):

@@ -29,12 +29,12 @@ def is_or_wraps_async_def(function: Callable[..., object]) -> bool:
     return is_async_def(inspect.unwrap(function, stop=is_async_def))
 
 
-def require_sql(action: str, fence: Fence) -> None:
-    """Raise TypeError for a fence that can run neither a statement nor a counter."""
+def require_sql(action: str, fence: Fence, form: str = "a statement") -> None:
+    """Raise TypeError for a fence that runs no statements, counters or batch handlers."""
     if not fence.dialect:
         raise TypeError(
-            f"{action}: {type(fence).__name__} cannot run a statement; allowed: a function, or a "
-            "fence in a SQL database"
+            f"{action}: {type(fence).__name__} cannot run {form}; allowed: a function of one "
+            "call, or a fence in a SQL database"
         )
 
 
@@ -44,6 +44,8 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
     if is_statement(handler):
         require_sql(action, fence)
         return
+    if is_batch_handler(handler):
+        require_sql(action, fence, "a batch handler")
     name = handler_name(handler)
     argument = "calls" if is_batch_handler(handler) else "call"
     form = "an `async def`" if async_fence else "a plain function"
@@ -63,11 +65,6 @@ def require_handler(action: str, handler: object, fence: Fence) -> None:
         raise TypeError(
             f"{action}: {name} is not async, but {fence_name} awaits handlers; {allowed}, or a "
             "fence that is not async"
-        )
-    if async_fence and is_batch_handler(handler):
-        raise TypeError(
-            f"{action}: {name} is a batch handler, but {fence_name} runs one call at a time; "
-            "allowed: an `async def` of (call, connection)"
         )
     try:
         signature = inspect.signature(handler)

@@ -259,7 +259,7 @@ def response_of_inspection(request: InspectRequest, answer: InspectResponse) -> 
     fields: dict[str, _Json] = {"rows": [row_of(row)._asdict() for row in answer.rows]}
     fields.update((name, getattr(answer, name)) for name in names)
     if request.HasField("shared_commits_of"):
-        for name in ("shared_operations", "counter_operations"):
+        for name in ("batch_operations", "counter_operations"):
             fields[name] = [each for each in Operation if each.number in getattr(answer, name)]
         fields["is_on_sqlite"] = answer.is_on_sqlite
     if answer.HasField("skip"):

@@ -94,10 +94,8 @@ class SqlRows(Generic[HandleT]):
         self._limits = limits
         # The claimed rows, as this transaction has written them; None for a row with _WITHOUT_TRY.
         self._written: dict[Key, Row | None] = {}
-        self._claimed_at = 0
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
-        self._claimed_at = now_us
         rows = sorted([_claiming_row(call, now_us) for call in calls])
         before: dict[Key, Row | None] = {}
         for returned in self._sql.claim(self.transaction, rows, self._limits):
@@ -126,18 +124,6 @@ class SqlRows(Generic[HandleT]):
                 changed.append(complete_row(key, row, now_us))
         if changed:
             self.transaction.send(*self._sql.store(list(map(self._storable, changed))))
-
-    def retract(self, claims: Sequence[Claim]) -> None:
-        """Undo claims if a handler has committed them, and commit that.
-
-        The rows are no longer locked. So only a row that still has the time of the claim changes.
-        """
-        self.transaction.send("ROLLBACK")
-        for call, row in claims:
-            values = {"xid": call.xid, "branch_id": call.branch_id, "claimed_at": self._claimed_at}
-            statement = self._sql.retract_end if row else self._sql.retract_new
-            self.transaction.execute(statement, values)
-        self.transaction.send("COMMIT")
 
     def _storable(self, row: FenceRow) -> FenceRow:
         """Escape a reason if the connection lacks some characters, as MySQL's utf8 does."""
@@ -175,9 +161,6 @@ class Upserts:
         self._mark = "?" if database.dialect.paramstyle == "qmark" else "%s"
         key = "xid = :xid AND branch_id = :branch_id"
         self.delete = text(f"DELETE FROM {table} WHERE {key}")
-        claimed = f"{key} AND updated_at = :claimed_at"
-        self.retract_new = text(f"DELETE FROM {table} WHERE {claimed}")
-        self.retract_end = text(f"UPDATE {table} SET status = '{Status.TRIED}' WHERE {claimed}")
 
     def claim(
         self, transaction: SqlTransaction, rows: Sequence[FenceRow], limits: TimeLimits | None

@@ -39,7 +39,6 @@ class DjangoFence(SqlFence[BaseDatabaseWrapper]):
         >>> warehouse = Participant("warehouse", fence=warehouse_fence)
     """
 
-    runs_batch_handlers = False
     runs_local_commits = True
 
     def __init__(

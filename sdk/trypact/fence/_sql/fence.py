@@ -27,8 +27,6 @@ class SqlFence(Fence[HandleT]):
         now: returns microseconds since 1970-01-01T00:00Z.
     """
 
-    runs_batch_handlers = True
-
     def __init__(self, database: SqlDatabase, table: Table, *, now: Callable[[], int]) -> None:
         self._rows = FenceTable[HandleT](database, table)
         super().__init__(self._rows, now=now)
@@ -74,7 +72,7 @@ class SqlFence(Fence[HandleT]):
         if level != "READ COMMITTED" and self.groups_calls:
             self.groups_calls = False
             logger.warning(
-                "statements and handlers with shares_commit share no commits at the isolation "
+                "statements and counters share no commits at the isolation "
                 "level %s, so they need several times more CPU; set the fence's connections to "
                 "READ COMMITTED, as in create_engine(url, isolation_level='READ COMMITTED')",
                 level,

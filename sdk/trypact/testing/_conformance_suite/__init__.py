@@ -2,7 +2,7 @@
 
     report = await conformance(inventory, "inventory.reserve", {"pieces": 1}, probe=count)
 
-The cases cover atomicity, crashes, lost updates, rounded amounts, shared commits, and duplicate,
+The cases cover atomicity, crashes, lost updates, rounded amounts, batch handlers, and duplicate,
 reordered, concurrent and late calls. The command `trypact conformance ADDRESS ACTION` runs them
 against a participant in any language.
 """
@@ -66,9 +66,9 @@ async def conformance(
         shared_results: the results of earlier steps by branch id, for `Call.result_of`.
         probe: reads the business state as any comparable value; async, or sync on a thread.
         waive: the checks that may be omitted: "probe", "refused-payload", "restart", "decline",
-            "external-effects", "lost-updates", "open-branches", "decimal-places", "shared-commit",
-            and "try", "confirm" or "cancel" if that handler writes nothing, which a counter
-            declares itself.
+            "external-effects", "lost-updates", "open-branches", "decimal-places", "batch-refusals",
+            "batch-results", and "try", "confirm" or "cancel" if that handler writes nothing, which
+            a counter declares itself.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
     Raises NotConformant, whose message is the report, if a case fails or if it is not checked

@@ -27,7 +27,13 @@ from trypact._enums import Kind, Operation
 from trypact._ids import new_xid
 from trypact._protocol.signatures import SECRET_VARIABLE
 from trypact.fence._fence import bounded_slow_commit_ms
-from trypact.testing._conformance_suite.target import Description, Restart, Target, Unreachable
+from trypact.testing._conformance_suite.target import (
+    BatchTarget,
+    Description,
+    Restart,
+    Target,
+    Unreachable,
+)
 from trypact.testing._history import EQUAL_FAILURES_MAX, describe_answer
 from trypact.testing._probes import OUTSIDE_THE_FENCE
 from trypact.v1 import participant_pb2
@@ -198,6 +204,17 @@ class CaseRun:
         name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer
+
+    async def call_together(
+        self, target: BatchTarget, operation: Operation, branches: Sequence[Branch]
+    ) -> list[Answer]:
+        """Send calls in one message, after a call has chosen the database."""
+        bodies = [self._body(operation, branch, 1, None) for branch in branches]
+        answers = await target.call_together(operation, bodies)
+        name = f"Batched {operation.value.capitalize()}"
+        for branch, answer in zip(branches, answers, strict=True):
+            self._record(TraceLine(name, branch.branch_id, describe_answer(answer), 1, 1))
+        return answers
 
     def _body(
         self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None

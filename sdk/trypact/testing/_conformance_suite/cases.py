@@ -16,7 +16,7 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import _clock as clock
 from trypact._enums import Kind, Operation
-from trypact.testing._conformance_suite import amounts, lost_updates, shared_commits
+from trypact.testing._conformance_suite import amounts, batches, lost_updates
 from trypact.testing._conformance_suite.case_run import (
     CANCEL_MUST,
     CONFIRM_MUST,
@@ -71,7 +71,8 @@ WAIVERS = (
     "lost-updates",
     "open-branches",
     "decimal-places",
-    "shared-commit",
+    "batch-refusals",
+    "batch-results",
 )
 
 ResultT = TypeVar("ResultT")
@@ -487,9 +488,9 @@ async def inspect_branches(case: CaseRun) -> None:
     if error := case.findings.description.error:
         case.trace.append(f"Inspect with `shared_commits_of` failed before the first case: {error}")
         raise Failed(
-            "The suite could not read whether the action is a counter or shares commits, so this "
-            "report may lack cases and demand needless waivers. Run it again when the participant "
-            "is ready. Inspect must answer that field, or ignore it."
+            "The suite could not read whether the action is a counter or has batch handlers, so "
+            "this report may lack cases and demand needless waivers. Run it again when the "
+            "participant is ready. Inspect must answer that field, or ignore it."
         )
     if case.subject.kind in _DELIVERIES:
         await case.expect_ok(DELIVER, branch, DELIVER_MUST)
@@ -597,8 +598,8 @@ def _require_refused_payload(subject: ActionUnderTest) -> None:
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
 
 
-def _is_marked(description: Description) -> bool:
-    return bool(description.shared_operations)
+def _has_batches(description: Description) -> bool:
+    return not {TRY, DELIVER}.isdisjoint(description.batch_operations)
 
 
 CASES: tuple[Case, ...] = (
@@ -632,8 +633,9 @@ CASES: tuple[Case, ...] = (
     Case(amounts.decimal_places, frozenset(Kind)),
     Case(lost_updates.lost_update_in_try, _WITH_TRY, _require_probe),
     Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _require_probe),
+    Case(batches.refusals_in_batch, frozenset(Kind), applies_to=_has_batches),
+    Case(batches.results_in_batch, frozenset(Kind), applies_to=_has_batches),
     # These come last, because they may use up most of a limited stock.
     Case(lost_updates.lost_update_in_confirm, _TCC, _require_probe),
     Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _require_probe),
-    Case(shared_commits.shared_commit, frozenset(Kind), _require_probe, _is_marked),
 )

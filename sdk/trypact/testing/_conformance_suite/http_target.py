@@ -115,7 +115,7 @@ class HttpTarget:
         try:
             described = json.loads(response.body)
             return Description(
-                list(map(Operation, described["shared_operations"])),
+                list(map(Operation, described["batch_operations"])),
                 list(map(Operation, described.get("counter_operations", ()))),
                 described.get("is_on_sqlite", False),
             )

@@ -1,7 +1,6 @@
 """Reads the numbers in a business state, whose format only the user's probe knows."""
 
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any, TypeAlias, TypeVar
@@ -38,13 +37,6 @@ def common_steps(changes_of_calls: Sequence[Mapping[KeyT, Decimal]]) -> dict[Key
         for at, step in first.items()
         if step and all(change.get(at) == step for change in others)
     }
-
-
-def added_words(before: Any, after: Any) -> Counter[str]:
-    """Return how many times more the second state has each word that is not a number."""
-    counts = Counter(word for word in _words(after) if not _NUMBER.fullmatch(word))
-    counts.subtract(word for word in _words(before) if not _NUMBER.fullmatch(word))
-    return counts
 
 
 def _words(state: Any) -> list[str]:

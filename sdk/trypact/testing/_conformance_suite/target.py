@@ -1,9 +1,9 @@
 """Calls the participant under test: over gRPC, or in this process."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
 
 import grpc
 import grpc.aio
@@ -45,8 +45,8 @@ class Unreachable(TrypactError):
 class Description(NamedTuple):
     """The facts that a participant in Python reports about an action."""
 
-    # The operations whose handlers have `shares_commit`.
-    shared_operations: Collection[Operation] = ()
+    # The operations whose handlers receive batches.
+    batch_operations: Collection[Operation] = ()
     # The operations that change the row of a counter; none for other actions.
     counter_operations: Collection[Operation] = ()
     is_on_sqlite: bool = False
@@ -60,7 +60,7 @@ class Description(NamedTuple):
 
 def _description_of(response: participant_pb2.InspectResponse) -> Description:
     return Description(
-        [each for each in Operation if each.number in response.shared_operations],
+        [each for each in Operation if each.number in response.batch_operations],
         [each for each in Operation if each.number in response.counter_operations],
         response.is_on_sqlite,
     )
@@ -97,13 +97,28 @@ class Target(Protocol):
         ...
 
 
+@runtime_checkable
+class BatchTarget(Protocol):
+    """A participant that can receive several calls in one message."""
+
+    async def call_together(
+        self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
+    ) -> list[Answer]:
+        """Send calls of different transactions. Never raises: errors become Unknown."""
+        ...
+
+
+def _decision_of(operation: Operation) -> Decision:
+    return Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
+
+
 def empty_query(action: str) -> FenceQuery:
     """Return a query that selects no row, for a participant that ignores `shared_commits_of`."""
     return FenceQuery(action.partition(".")[0], (("conformance", "none"),))
 
 
 class RemoteTarget:
-    """A participant in any language at an address, called with the unary gRPC methods."""
+    """A participant in any language at an address, called over gRPC."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -123,6 +138,22 @@ class RemoteTarget:
         except grpc.aio.AioRpcError as error:
             return wire.from_exception(error)
         return wire.decode(reply.answer)
+
+    async def call_together(
+        self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
+    ) -> list[Answer]:
+        request = participant_pb2.CallStreamRequest()
+        decision = _decision_of(operation).wire
+        for body in bodies:
+            request.items.add(operation=operation.wire, call=body, decision=decision)
+        answers: dict[str, Answer] = {}
+        try:
+            async for reply in self._stub.CallStream([request], timeout=CALL_TIMEOUT_S):
+                answers |= {item.xid: wire.decode(item.answer) for item in reply.items}
+        except grpc.aio.AioRpcError as error:
+            return [wire.from_exception(error)] * len(bodies)
+        missing = Unknown("the stream has ended without an answer", Failure.UNREACHABLE)
+        return [answers.get(body.xid, missing) for body in bodies]
 
     async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
         method: Any = self._channel.unary_unary(inspection.PATH, None, None)
@@ -184,12 +215,19 @@ class LocalTarget:
         return await self._process.inspect(query)
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
-        decision = Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
+        (answer,) = await self.call_together(operation, [body])
+        return answer
+
+    async def call_together(
+        self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
+    ) -> list[Answer]:
+        decision = _decision_of(operation)
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                return await self._process.call(body, operation, decision.number)
+                return await self._process.call_together(bodies, operation, decision.number)
         except TimeoutError:
-            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+            late = Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+            return [late] * len(bodies)
 
     async def describe(self, action: str, kind: Kind) -> Description:
         return _description_of(describe_action(self.participant.runner, action, kind))

@@ -1,4 +1,4 @@
-"""A participant is killed (SIGKILL) in the middle of a shared commit, and right after it."""
+"""A participant is killed (SIGKILL) in the middle of a batch, and right after its commit."""
 
 import asyncio
 import sys
@@ -14,8 +14,8 @@ from tests.support.marks import soak_except
 from tests.support.repository import ROOT
 from tests.support.servers.process import ServerProcess
 from tests.support.waiting import SECONDS_MAX
+from tests.system.crash.batch_participant import TABLES, TOTAL
 from tests.system.crash.coordinators import Coordinators
-from tests.system.crash.sharing_participant import TABLES, TOTAL
 
 pytestmark = pytest.mark.processes
 
@@ -25,7 +25,7 @@ DRIVERS = {"postgres": "postgresql+psycopg", "mariadb": "mysql+pymysql"}
 
 
 def start_participant(*arguments: str) -> ServerProcess:
-    command = [sys.executable, "-m", "tests.system.crash.sharing_participant", *arguments]
+    command = [sys.executable, "-m", "tests.system.crash.batch_participant", *arguments]
     process = ServerProcess(command, folder=ROOT)
     process.wait_for("is registered with the coordinator")
     return process

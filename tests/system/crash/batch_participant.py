@@ -1,6 +1,6 @@
-"""A participant with `shares_commit` that kills itself in a batch, or right after its commit.
+"""A participant with a batch handler that kills itself in a batch, or right after its commit.
 
-`python -m tests.system.crash.sharing_participant URL COORDINATOR LISTEN [CRASH_AT]` runs it.
+`python -m tests.system.crash.batch_participant URL COORDINATOR LISTEN [CRASH_AT]` runs it.
 """
 
 import logging
@@ -8,13 +8,11 @@ import os
 import signal
 import sys
 import threading
+from collections.abc import Sequence
 
-import pytest
 import sqlalchemy as sa
 import trypact
 from trypact.fence import SqlAlchemyFence
-
-from tests.sdk.fence.marked import remove_time_limits
 
 TOTAL = 100_000
 TABLES = (
@@ -33,7 +31,6 @@ _RECORD = sa.text("INSERT INTO effect VALUES (:xid, :branch_id, :operation)")
 def main(url: str, coordinator: str, listen: str, crash_at: str = "") -> None:
     """Serve until the third call of one local transaction is at `crash_at`, as in "after try"."""
     logging.basicConfig(level=logging.INFO)
-    remove_time_limits(pytest.MonkeyPatch())
     engine = sa.create_engine(url, isolation_level="READ COMMITTED")
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
@@ -46,7 +43,6 @@ def main(url: str, coordinator: str, listen: str, crash_at: str = "") -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         batch.calls = 0
 
-    @trypact.shares_commit
     def move(call: trypact.Call[int], connection: sa.Connection) -> None:
         operation = str(call.operation)
         effect = {"xid": call.xid, "branch_id": call.branch_id, "operation": operation}
@@ -61,11 +57,16 @@ def main(url: str, coordinator: str, listen: str, crash_at: str = "") -> None:
         if batch.calls == 3 and crash_at == f"after {operation}":
             batch.crashes = True
 
+    @trypact.batch_handler
+    def move_all(calls: Sequence[trypact.Call[int]], connection: sa.Connection) -> None:
+        for call in calls:
+            move(call, connection)
+
     account = trypact.Participant("account", fence=fence)
 
     @account.tcc("take")
     class Take:
-        try_ = confirm = cancel = staticmethod(move)
+        try_ = confirm = cancel = staticmethod(move_all)
 
     account.run(listen, coordinator=coordinator, instance="account-1")
 

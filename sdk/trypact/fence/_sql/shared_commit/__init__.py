@@ -1,1 +1,0 @@
-"""Runs the calls of handlers with `shares_commit` in one local transaction."""

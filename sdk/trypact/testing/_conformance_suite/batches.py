@@ -1,0 +1,267 @@
+"""The cases that compare the calls of a batch handler in a batch with the same calls alone.
+
+Calls that reach a participant in one message form one batch, whatever the load. A case still passes
+only if Inspect shows two fence rows that have changed in the same microsecond, which one local
+transaction has written. It fails only for a difference that lone calls do not show in any order.
+"""
+
+# ruff: noqa: D401 - the docstring of a case is its description for the report
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
+
+from trypact._enums import Kind, Operation
+from trypact.testing._conformance_suite.case_run import (
+    Branch,
+    CaseRun,
+    Failed,
+    NotApplicable,
+    NotChecked,
+)
+from trypact.testing._conformance_suite.lost_updates import succeed_in_turn
+from trypact.testing._conformance_suite.target import BatchTarget
+
+# A batch that shows nothing, for example after a timeout, is sent this many times.
+ATTEMPTS_MAX = 3
+# Results must be exchanged this many times in a row, because random results could be so by chance.
+EXCHANGES_MIN = 10
+# The position of the accepted call, and the size of its batch. Sorting, reversing or rotating the
+# results moves at least one of the two.
+_MIXED_BATCHES = ((0, 3), (1, 4))
+
+KEEPS_WRITES = (
+    "The batch handler has kept the writes of a call that it refused. A returned refusal rolls "
+    "nothing back, so check before you write, or put the writes of each call behind a savepoint."
+)
+WRONG_ORDER = (
+    "A call in a batch has got the answer of another call. A batch handler must return one result "
+    "for each call in the order of `calls`, even if it processes them in another order."
+)
+_NO_BATCH = "no batch was observed; supply a payload that the action accepts twice in one batch"
+_REFUSALS = "batch-refusals"
+_RESULTS = "batch-results"
+
+
+def _first_operation(kind: Kind) -> Operation:
+    """Return the operation whose result or refusal the initiator receives."""
+    return Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
+
+
+class _Batch(NamedTuple):
+    """The answers to calls that were sent together."""
+
+    answers: Sequence[Answer]
+    # Whether one local transaction has written the rows of several calls.
+    has_shared_commit: bool
+
+
+class _Sender:
+    """Sends the Tries or the deliveries of a case. Raises NotChecked if they can form no batch."""
+
+    def __init__(self, case: CaseRun, waiver: str) -> None:
+        if not isinstance(case.target, BatchTarget):
+            raise NotChecked(
+                "calls over HTTP form a batch only by chance; run this case over gRPC, or with "
+                "`trypact.testing.conformance`",
+                waiver,
+            )
+        self._case = case
+        self._target = case.target
+        self.operation = _first_operation(case.subject.kind)
+
+    async def alone(self, branches: Sequence[Branch]) -> Sequence[Answer]:
+        """Send one call after another, and cancel the branches."""
+        answers = [
+            await self._case.call_until_final(self.operation, branch, or_pending=True)
+            for branch in branches
+        ]
+        await self._finish(branches)
+        return answers
+
+    async def together(self, branches: Sequence[Branch]) -> _Batch:
+        """Send the calls in one message, and cancel the branches."""
+        answers = await self._case.call_together(self._target, self.operation, branches)
+        times = [row.changed_at for row in (await self._case.inspect(*branches)).rows]
+        await self._finish(branches)
+        return _Batch(answers, has_shared_commit=len(set(times)) < len(times))
+
+    async def _finish(self, branches: Sequence[Branch]) -> None:
+        """Leave no call that could change the business state later."""
+        if self.operation is Operation.TRY:
+            await succeed_in_turn(self._case, Operation.CANCEL, branches)
+            return
+        for branch in branches:
+            await self._case.call_until_final(self.operation, branch)
+
+
+# ---------------------------------------------------------------- refusals
+
+
+async def refusals_in_batch(case: CaseRun) -> None:
+    """A batch handler refuses the right calls, and keeps none of their writes."""
+    if case.subject.refused_payload is None:
+        if _first_operation(case.subject.kind) is Operation.DELIVER:
+            raise NotApplicable("the delivery has no refused payload")
+        raise NotChecked("supply a payload that the action refuses", "refused-payload")
+    sender = _Sender(case, _REFUSALS)
+    await _require_steady_refusal(case, sender)
+    batches = [
+        await _send_refused(case, sender, accepted_at, size)
+        for accepted_at, size in ((None, 2), *_MIXED_BATCHES)
+    ]
+    if not any(batch.has_shared_commit for batch in batches):
+        # A raised refusal rolls its batch back, so only accepted calls can show that batches form.
+        await _require_shared_commit(case, sender)
+    case.require_visible(sender.operation)
+
+
+async def _require_steady_refusal(case: CaseRun, sender: _Sender) -> None:
+    """Raise NotChecked unless lone calls end as the calls of a batch are expected to."""
+    for accepted_at, size in ((None, 1), (0, 2)):
+        before = await case.business_state()
+        answers = await sender.alone(_branches(case, accepted_at, size))
+        if not _are_expected(answers, accepted_at):
+            raise NotChecked(
+                "supply a payload that the handler accepts, and a valid payload that it refuses "
+                "both before and after that call",
+                _REFUSALS,
+            )
+        if _leaves_nothing(sender, accepted_at) and await case.business_state() != before:
+            raise NotChecked("supply a probe that refused and cancelled calls restore", _REFUSALS)
+
+
+async def _send_refused(
+    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int
+) -> _Batch:
+    """Check a batch whose calls must all be refused, except for the call at `accepted_at`."""
+    for _ in range(ATTEMPTS_MAX):
+        case.trace.clear()
+        before = await case.business_state()
+        batch = await sender.together(_branches(case, accepted_at, size))
+        for position, answer in enumerate(batch.answers):
+            if isinstance(answer, Ok | Pending) and position != accepted_at:
+                raise Failed(WRONG_ORDER)
+        if _are_expected(batch.answers, accepted_at):
+            if _leaves_nothing(sender, accepted_at):
+                await case.expect_state(before, KEEPS_WRITES)
+            return batch
+    raise NotChecked(
+        "the calls of a batch were postponed, unanswered or all refused; supply a payload that "
+        "the handler accepts beside the refused payload",
+        _REFUSALS,
+    )
+
+
+async def _require_shared_commit(case: CaseRun, sender: _Sender) -> None:
+    for _ in range(ATTEMPTS_MAX):
+        if (await sender.together([case.branch(), case.branch()])).has_shared_commit:
+            return
+    raise NotChecked(_NO_BATCH, _REFUSALS)
+
+
+def _branches(case: CaseRun, accepted_at: int | None, size: int) -> list[Branch]:
+    """Return new branches with the newest first, so that a sort by their xids moves them too."""
+    branches = [
+        case.branch("accepted")
+        if position == accepted_at
+        else case.branch("refused", case.subject.refused_payload)
+        for position in reversed(range(size))
+    ]
+    return branches[::-1]
+
+
+def _are_expected(answers: Sequence[Answer], accepted_at: int | None) -> bool:
+    # An invalid payload fails without reaching the handler.
+    return all(
+        isinstance(answer, Ok | Pending)
+        if position == accepted_at
+        else isinstance(answer, Refused) and not answer.failed
+        for position, answer in enumerate(answers)
+    )
+
+
+def _leaves_nothing(sender: _Sender, accepted_at: int | None) -> bool:
+    """Whether all calls are refused or cancelled; nothing undoes an accepted delivery."""
+    return accepted_at is None or sender.operation is Operation.TRY
+
+
+# ---------------------------------------------------------------- results
+
+
+async def results_in_batch(case: CaseRun) -> None:
+    """A batch handler returns its results in the order of its calls."""
+    operation = _first_operation(case.subject.kind)
+    branch = case.branch()
+    answer = await case.call_until_final(operation, branch)
+    if operation is Operation.TRY:
+        await succeed_in_turn(case, Operation.CANCEL, [branch])
+    if isinstance(answer, Ok) and not answer.result:
+        raise NotApplicable("the handler returns no result")
+    pair = _Pair(case)
+    try:
+        exchanges = 0
+        while exchanges < EXCHANGES_MIN and await pair.is_exchanged():
+            exchanges += 1
+    except Failed as failure:
+        # No other case repeats a payload, which may have a unique key.
+        raise NotChecked(f"supply payloads that can be repeated: {failure}", _RESULTS) from None
+    if exchanges == EXCHANGES_MIN:
+        raise Failed(WRONG_ORDER)
+    if exchanges:
+        raise NotChecked("the results of a batch were exchanged only at times", _RESULTS)
+
+
+class _Pair:
+    """Two payloads, which are sent alone and together, in both orders."""
+
+    def __init__(self, case: CaseRun) -> None:
+        self._case = case
+        self._sender = _Sender(case, _RESULTS)
+        self._payloads = [case.branch().payload for _ in range(2)]
+
+    async def is_exchanged(self) -> bool:
+        """Whether a batch gives each call the lone result of the other. Raises NotChecked."""
+        expected = await self._alone(step=1)
+        if len(set(expected)) == 1 or None in expected or await self._alone(step=-1) != expected:
+            raise NotChecked(
+                "the results do not show to which call they belong; supply a function for the "
+                "payload, so that each call has another result that its payload determines",
+                _RESULTS,
+            )
+        for step in (1, -1):
+            results = await self._together(step)
+            if results == expected[::-1]:
+                self._case.trace[:] = [f"the results are {expected} alone, and {results} together"]
+                return True
+            if results != expected:
+                raise NotChecked("the results in a batch are not those of lone calls", _RESULTS)
+        return False
+
+    async def _alone(self, step: int) -> list[bytes | None]:
+        branches = self._new_branches()
+        answers = await self._sender.alone(branches[::step])
+        return [_result_of(answer, branches) for answer in answers[::step]]
+
+    async def _together(self, step: int) -> list[bytes | None]:
+        for _ in range(ATTEMPTS_MAX):
+            branches = self._new_branches()
+            batch = await self._sender.together(branches[::step])
+            results = [_result_of(answer, branches) for answer in batch.answers[::step]]
+            if batch.has_shared_commit and None not in results:
+                return results
+        raise NotChecked(_NO_BATCH, _RESULTS)
+
+    def _new_branches(self) -> list[Branch]:
+        return [self._case.branch()._replace(payload=payload) for payload in self._payloads]
+
+
+def _result_of(answer: Answer, branches: Sequence[Branch]) -> bytes | None:
+    """Return a success's result with numbers for the xids, which differ in each batch."""
+    if not isinstance(answer, Ok):
+        return None
+    result = answer.result
+    for number, branch in enumerate(branches, 1):
+        result = result.replace(branch.xid.encode(), b"xid %d" % number)
+    return result

@@ -1,0 +1,171 @@
+"""The conformance suite finds the faults of batch handlers, and fails no correct handler."""
+
+import itertools
+import random
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
+from trypact._protocol.signatures import key_of
+from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.testing._conformance_suite import run_cases
+from trypact.testing._conformance_suite.batches import KEEPS_WRITES, WRONG_ORDER
+from trypact.testing._conformance_suite.case_run import ActionUnderTest
+from trypact.testing._conformance_suite.cases import CASES
+from trypact.testing._conformance_suite.http_target import HttpTarget
+from trypact.testing._conformance_suite.report import CaseStatus
+from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
+
+from tests.support.http_participant import SECRET, served
+from tests.support.waiting import SECONDS_MAX
+
+Calls = Sequence[Call[int]]
+Handler = Callable[[Calls, sa.Connection], object]
+
+BATCH_CASES = [case for case in CASES if case.name.endswith("-in-batch")]
+PASSED = CaseStatus.PASSED
+NOT_CHECKED = CaseStatus.NOT_CHECKED
+STOCK = 100_000
+
+
+def take(call: Call[int], connection: sa.Connection) -> object:
+    """Write, and only then find out whether to refuse."""
+    sql = f"UPDATE stock SET free = free - {call.request} RETURNING free"
+    is_short = connection.exec_driver_sql(sql).scalar_one() < 0
+    return Refuse("out_of_stock") if is_short else call.request
+
+
+def give_back(call: Call[int], connection: sa.Connection) -> None:
+    connection.exec_driver_sql(f"UPDATE stock SET free = free + {call.request}")
+
+
+def with_savepoints(calls: Calls, connection: sa.Connection) -> list[object]:
+    results = []
+    for call in calls:
+        with connection.begin_nested() as savepoint:
+            results.append(take(call, connection))
+            if isinstance(results[-1], Refuse):
+                savepoint.rollback()
+    return results
+
+
+def without_savepoints(calls: Calls, connection: sa.Connection) -> list[object]:
+    return [take(call, connection) for call in calls]
+
+
+def raising(calls: Calls, connection: sa.Connection) -> list[object]:
+    results = without_savepoints(calls, connection)
+    if any(isinstance(result, Refuse) for result in results):
+        raise Refuse("out_of_stock")
+    return results
+
+
+def sorting(handler: Handler, key: Callable[[Call[int]], Any]) -> Handler:
+    return lambda calls, connection: handler(sorted(calls, key=key), connection)
+
+
+def returning(result: Callable[[Call[int]], object]) -> Handler:
+    def handler(calls: Calls, connection: sa.Connection) -> list[object]:
+        raising(calls, connection)
+        return list(map(result, calls))
+
+    return handler
+
+
+def only_alone(calls: Calls, connection: sa.Connection) -> list[object]:
+    if len(calls) > 1:
+        raise RetryLater(0.0)
+    return without_savepoints(calls, connection)
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[sa.Engine]:
+    engine = sqlite_engine(tmp_path / "shop.db")
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"CREATE TABLE stock AS SELECT {STOCK} AS free")
+    yield engine
+    engine.dispose()
+
+
+@asynccontextmanager
+async def target_of(shop: Participant, front: str) -> AsyncIterator[Target]:
+    if front == "grpc":
+        async with shop.serve() as server:
+            yield RemoteTarget(server.endpoint)
+    elif front == "http":
+        async with served(shop) as url:
+            yield HttpTarget(url, key_of(SECRET))
+    else:
+        yield LocalTarget(lambda: shop)
+
+
+async def verdicts(
+    engine: sa.Engine, handler: Handler, front: str = "", kind: Kind = Kind.SAGA, size: int = 64
+) -> list[object]:
+    """Return the message of each failed case, and the status of each other case."""
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = Participant("shop", fence={"a": fence}, database=lambda call: "a", batch_size=size)
+    shop.saga("buy")(SimpleNamespace(try_=batch_handler(handler), cancel=give_back))
+    shop.message("buy", handler=handler)
+
+    async def probe() -> object:
+        with engine.connect() as connection:
+            return connection.exec_driver_sql("SELECT free FROM stock").scalar_one()
+
+    subject = ActionUnderTest(
+        "shop.buy",
+        kind,
+        lambda number: b"%d" % number,
+        refused_payload=lambda number: b"%d" % (100 * STOCK),
+        probe=probe,
+        request_timeout=SECONDS_MAX,
+    )
+    async with target_of(shop, front) as target:
+        try:
+            results = (await run_cases(target, subject, BATCH_CASES)).results
+        finally:
+            await target.close()
+    return [one.message if one.status is CaseStatus.FAILED else one.status for one in results]
+
+
+@pytest.mark.parametrize(("front", "kind"), [("in process", Kind.SAGA), ("grpc", Kind.MESSAGE)])
+@pytest.mark.parametrize(
+    ("handler", "expected"),
+    [
+        (with_savepoints, [PASSED, PASSED]),
+        (raising, [PASSED, PASSED]),
+        (returning(lambda call: None), [PASSED, CaseStatus.NOT_APPLICABLE]),
+        (returning(lambda call: call.xid), [PASSED, PASSED]),
+        (returning(lambda call: "the same"), [PASSED, NOT_CHECKED]),
+        (only_alone, [NOT_CHECKED, NOT_CHECKED]),
+        (without_savepoints, [KEEPS_WRITES, NOT_CHECKED]),
+        (sorting(with_savepoints, lambda call: call.request), [WRONG_ORDER, WRONG_ORDER]),
+        (sorting(raising, lambda call: -call.request), [PASSED, WRONG_ORDER]),
+    ],
+)
+async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
+    engine: sa.Engine, front: str, kind: Kind, handler: Handler, expected: list[object]
+) -> None:
+    assert await verdicts(engine, handler, front, kind) == expected
+
+
+async def test_results_case_does_not_fail_generated_or_random_results(engine: sa.Engine) -> None:
+    ids = itertools.count()
+    coin = random.Random(1)
+
+    assert await verdicts(engine, returning(lambda call: next(ids))) == [PASSED, NOT_CHECKED]
+    for _ in range(5):
+        assert WRONG_ORDER not in await verdicts(engine, returning(lambda call: coin.choice("ab")))
+
+
+async def test_cases_are_not_checked_over_http_and_omitted_without_batches(
+    engine: sa.Engine,
+) -> None:
+    assert await verdicts(engine, with_savepoints, "http") == [NOT_CHECKED, NOT_CHECKED]
+    assert await verdicts(engine, with_savepoints, size=1) == []
