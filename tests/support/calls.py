@@ -8,7 +8,6 @@ from sqlalchemy.util import greenlet_spawn
 from trypact import Participant
 from trypact._call import Answer, IncomingCall
 from trypact._database.adapters.asynchronous import in_greenlet
-from trypact._participant.calls.forms import list_limits
 from trypact.fence import Fence
 from trypact.fence._rules import CallResult, Claim, HandlerResult, Rerun, outcome_of_handler
 from trypact.fence._store import Work
@@ -58,9 +57,7 @@ def run_batch(
         new = [given[id(one.call)]._replace(try_result=one.try_result) for one in claims]
         return handler(new, handle)
 
-    return fence.run(
-        [one.call for one in calls], Work(run, limits=list_limits, is_batch=True, **work)
-    )
+    return fence.run([one.call for one in calls], Work(run, is_batch=True, **work))
 
 
 def answer_one(participant: Participant, call: IncomingCall) -> Answer:

@@ -19,6 +19,11 @@ class RunningTransaction(Protocol):
     # Whether the participant has several databases, so that any other one may be a tenant's.
     is_tenant: bool
 
+    @property
+    def has_commit_hooks(self) -> bool:
+        """Whether the handler has registered an `on_commit` callback of Django."""
+        ...
+
     def reject(self, what: str) -> NoReturn:
         """Raise ParticipantError in the running handler, and again when the handler returns."""
         ...

@@ -50,11 +50,6 @@ def time_limits(call_timeout_ms: int = 0, *, runs_user_code: bool = False) -> Ti
     return TimeLimits(deadline_ms, deadline_ms if may_pause else IDLE_MS, lock_ms)
 
 
-def user_code_limits(call_timeout_ms: int = 0) -> TimeLimits:
-    """Return the limits of a local transaction that may pause for code of the user."""
-    return time_limits(call_timeout_ms, runs_user_code=True)
-
-
 def note_failure(limits: TimeLimits, elapsed_ms: float) -> None:
     """Relax IDLE_MS if it may have ended a local transaction of this process."""
     global _lenient_until  # noqa: PLW0603

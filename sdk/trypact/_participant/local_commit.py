@@ -7,7 +7,6 @@ handler that refuses. Both claim the same fence row, so the first to commit answ
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
 from typing import Any, NoReturn, cast
 
 from trypact._branch import Branch
@@ -19,7 +18,7 @@ from trypact._database.running_handler import in_users_thread, running_transacti
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import OtherFence
 from trypact._participant.calls.runner import Runner
-from trypact._participant.handlers.bound import BoundHandler, run_handler
+from trypact._participant.handlers.bound import BoundHandler
 from trypact._participant.handlers.sessions import blocking_handler
 from trypact._participant.handlers.signatures import handler_name, is_async_def, return_type
 from trypact._protocol.ids import LOCAL_COMMIT, UNKNOWN_FENCE
@@ -35,7 +34,7 @@ from trypact.errors import (
 )
 from trypact.fence._fence import Fence
 from trypact.fence._rules import Claim, HandlerResult
-from trypact.fence._store import ClaimHandler, LocalTransaction, Work
+from trypact.fence._store import ClaimHandler, Work
 from trypact.payload import decode, encode
 from trypact.payload._encoding import require_decodable
 from trypact.v1 import initiator_pb2
@@ -62,9 +61,6 @@ def _refuse(call: object, connection: object) -> NoReturn:
     raise _not_committed("the initiator has not stored its rows in time")
 
 
-_TRY = BoundHandler(str, _refuse, no_cancel=True)
-
-
 class LocalCommitAction:
     """Declares the action of a participant, and implements `LocalCommits`."""
 
@@ -77,7 +73,7 @@ class LocalCommitAction:
             )
         self._runner = runner
         runner.actions.handlers[LOCAL_COMMIT, Kind.SAGA] = {
-            Operation.TRY: _TRY,
+            Operation.TRY: BoundHandler(str, _refuse, no_cancel=True),
             Operation.CANCEL: BoundHandler(bytes, lambda call, connection: None),
         }
 
@@ -219,7 +215,7 @@ class StoreFunction:
         def handler(claims: Sequence[Claim], handle: object) -> list[HandlerResult]:
             nonlocal has_started
             has_started = True
-            return run_handler([(_TRY, claims[0])], handle, self._runner.running, invoke)
+            return self._runner.run_claimed(invoke, claims, handle)
 
         try:
             return self._try(grant, timeout_s, handler)
@@ -251,7 +247,7 @@ class StoreFunction:
             not_after_us=grant.requested_at_us + GRANT_LIFETIME_US,
             timeout_ms=round(max(timeout_s, _LOCK_WAIT_S_MIN) * 1_000),
         )
-        work = Work(handler, _run_guarded, on_lock_wait=self._report_lock_wait)
+        work = Work(handler, subject=_SUBJECT, on_lock_wait=self._report_lock_wait)
         with self._context():
             fence_id = self._identify(grant.fence_id)
             (answer,) = self._runner.databases.fence(self._database).run([call], work)
@@ -295,13 +291,6 @@ class StoreFunction:
                 "dataclass, which fits the function's return annotation"
             ) from error
         return encoded or b"null"
-
-
-def _run_guarded(
-    transaction: LocalTransaction[Any], handler: ClaimHandler[Any], claims: Sequence[Claim]
-) -> Sequence[HandlerResult]:
-    """Run the function under the name by which its author knows it."""
-    return transaction.run(partial(handler, claims), _SUBJECT)
 
 
 def _check_branch(branch: Branch) -> None:

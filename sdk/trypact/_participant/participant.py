@@ -22,7 +22,7 @@ not counting the temporary errors that the guide "Write a participant" lists. Ha
 threads. With an async fence, they are `async def` and run on the event loop.
 
 Each call of such a handler has a local transaction of its own. Counters, statements and handlers
-with `@batch_handler` can share a local transaction; see `calls/forms.py`.
+with `@batch_handler` can share a local transaction; see `calls/runner.py`.
 """
 
 import re

@@ -27,6 +27,7 @@ from trypact._protocol.text import shorten
 from trypact.errors import (
     CompletionTooEarly,
     FenceUnavailable,
+    HandlerAnswer,
     InvalidRequest,
     NotPending,
     ParticipantError,
@@ -47,7 +48,7 @@ from trypact.fence._rules import (
     Status,
     key_of,
 )
-from trypact.fence._store import HandleT, LocalTransaction, RowStore, Work
+from trypact.fence._store import HandleT, LocalTransaction, RowStore, Work, subject_of
 
 if TYPE_CHECKING:
     from trypact._database.compiled import Schemas
@@ -125,12 +126,6 @@ class Fence(Generic[HandleT]):
         # The handler's writes are rolled back, and a second transaction stores the refusal.
         return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
 
-    def check_isolation(self) -> None:
-        """Set `groups_calls` to False, with a warning, if the isolation level forbids sharing.
-
-        Only the first call reads the level. Raises FenceUnavailable.
-        """
-
     def _attempt(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
         """Run one local transaction, and return the outcomes that it has committed."""
         keys = list(map(key_of, calls))
@@ -153,7 +148,8 @@ class Fence(Generic[HandleT]):
             # These rows are final before the handler runs, in case it commits through its driver.
             transaction.store({key: outcome.row for key, outcome in answered.items()}, now)
             if new:
-                results = work.run(transaction, work.handler, list(new.values()))
+                handler = partial(work.handler, list(new.values()))
+                results = transaction.run(handler, work.subject or subject_of(calls[0]))
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
@@ -189,8 +185,9 @@ class Fence(Generic[HandleT]):
         first = calls[0]
         if is_lock_wait(error):
             work.on_lock_wait(first._replace(xid="") if len(calls) > 1 else first)
-        else:
-            work.on_failed_batch(calls, error)
+        elif work.runs_user_code and not isinstance(error, HandlerAnswer):
+            message = "the batch handler of %s %s failed for %d calls; they run individually: %s"
+            logger.warning(message, first.action, first.operation, len(calls), type(error).__name__)
         logger.info("a batch of %d calls failed: %s", len(calls), driver_message(error))
         return [RUN_INDIVIDUALLY] * len(calls)
 

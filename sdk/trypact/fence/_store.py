@@ -2,12 +2,10 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from trypact._call import IncomingCall
 from trypact._database.errors import ErrorClass
-from trypact._database.time_limits import TimeLimits, user_code_limits
 from trypact.fence._inspection import ExpiredPage, ExpiredRow, FoundRows, InspectQuery, RowFilter
 from trypact.fence._rules import Claim, HandlerResult, Key, Row
 
@@ -79,31 +77,21 @@ def subject_of(call: IncomingCall) -> str:
     return f"the handler of {call.action} {call.operation}"
 
 
-def run_guarded(
-    transaction: LocalTransaction[HandleT], handler: ClaimHandler[HandleT], claims: Sequence[Claim]
-) -> Sequence[HandlerResult]:
-    """Run a handler once for all calls, and check that it leaves the transaction intact."""
-    return transaction.run(partial(handler, claims), subject_of(claims[0].call))
-
-
 class Work(NamedTuple, Generic[HandleT]):
     """The participant's part of a local transaction."""
 
     handler: ClaimHandler[HandleT]
-    # Runs the handler in the open transaction. An exception rolls back the whole transaction.
-    run: Callable[
-        [LocalTransaction[HandleT], ClaimHandler[HandleT], Sequence[Claim]], Sequence[HandlerResult]
-    ] = run_guarded
-    # Returns the transaction's limits for the calls' timeout. The store sets the wait for locks.
-    limits: Callable[[int], TimeLimits] = user_code_limits
+    # Names the handler in error messages, instead of its action and operation.
+    subject: str = ""
+    # False for statements and counters. They receive the `SqlTransaction` instead of its
+    # connection, need no guard, and must not pause between two statements.
+    runs_user_code: bool = True
     # A batch has one attempt and short waits for locks, because the next batch waits for it.
     is_batch: bool = False
     # How long a batch may wait for a lock, if that exceeds the store's short wait.
     batch_lock_wait_ms: int = 0
     # Receives a call whose wait for a lock has failed; without its xid if it stands for a batch.
     on_lock_wait: Callable[[IncomingCall], None] = lambda call: None
-    # Receives the calls of a batch that has failed with any other error.
-    on_failed_batch: Callable[[Sequence[IncomingCall], Exception], None] = lambda calls, error: None
 
 
 class RowStore(Protocol[HandleT]):

@@ -114,9 +114,7 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
         assert sizes == [3, 2, 3, 1, 1, 1]
 
 
-@pytest.mark.parametrize(
-    "name", ["redis", "mongodb", "mongodb, async", "external", "async external"]
-)
+@pytest.mark.parametrize("name", ["redis", "mongodb", "external", "async external"])
 def test_other_fence_rejects_a_batch_handler_even_if_the_mark_follows_the_registration(
     name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

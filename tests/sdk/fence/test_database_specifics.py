@@ -197,7 +197,7 @@ def test_postgres_batch_that_waits_for_itself_runs_individually(
     monkeypatch: pytest.MonkeyPatch,
     driver: str,
 ) -> None:
-    monkeypatch.setattr("trypact._participant.calls.forms.BATCH_IDLE_TIMEOUT_MS", 50)
+    monkeypatch.setattr("trypact.fence._sql.rows.BATCH_IDLE_TIMEOUT_MS", 50)
     shop = Shop(
         SqlAlchemyStock(postgres_engine())
         if driver == "sqlalchemy"

@@ -11,17 +11,18 @@ from sqlalchemy.util import await_only
 from trypact._call import Answer, IncomingCall, Ok
 from trypact._enums import Kind, Operation
 from trypact._participant.calls import scheduler as scheduler_module
-from trypact._participant.calls.forms import BatchKey
+from trypact._participant.calls.runner import BatchKey
 from trypact._participant.calls.scheduler import Scheduler
 from trypact._participant.handlers.actions import Actions
+from trypact._participant.handlers.bound import BoundHandler
 from trypact.errors import RetryLater
 from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult
 
 from tests.support.stopped_clock import StoppedClock
 from tests.support.waiting import SECONDS_MAX
 
-USUAL = BatchKey()
-OTHER = BatchKey()
+USUAL = BatchKey(BoundHandler(None, None))
+OTHER = BatchKey(BoundHandler(None, None))
 
 
 def call(

@@ -69,11 +69,11 @@ class DjangoDatabase(SqlDatabase):
             # With the option IMMEDIATE, `atomic()` would take SQLite's write lock.
             if has_server or not read_only:
                 opened.begin()
-            if has_server and read_committed:
-                opened.defer(SET_READ_COMMITTED)
             # Before the handler's callbacks, which may be slow and may use the connection.
             opened.handle.on_commit(borrowed.close)
             try:
+                if has_server and read_committed:
+                    opened.send(SET_READ_COMMITTED)
                 yield opened
             finally:
                 opened.close()

@@ -73,11 +73,6 @@ class Driver:
         """Run a statement without a cursor; return None if it needs one."""
         return None
 
-    def send_script(self, connection: "SqlConnection", script: Sequence[str]) -> None:
-        """Run statements that have neither parameters nor results."""
-        for text in script:
-            connection.send(text)
-
     def send_together(
         self, connection: "SqlConnection", statements: Sequence[BoundText]
     ) -> list[Result]:
@@ -186,38 +181,13 @@ class SqlTransaction(SqlConnection):
         self, handle: Any, dialect: Dialect, driver: Driver, schemas: Schemas = ()
     ) -> None:
         super().__init__(handle, dialect, driver, schemas)
-        # Statements that are sent before the next one.
-        self._deferred: list[str] = []
         # The running handler, for error messages, and the first thing that it was denied.
         self._subject = ""
         self._violation: ParticipantError | None = None
         self._other_write: ParticipantError | None = None
         # The errors of its statements after which another attempt can succeed.
         self._interruptions: list[Exception] = []
-        # Each with the name of its handler.
-        self._hooks: list[tuple[Callable[[bool], object], str]] = []
-
-    # ------------------------------------------------------------ statements
-
-    def defer(self, text: str) -> None:
-        """Run a statement without a result later; psycopg sends all these in one round trip."""
-        self._deferred.append(text)
-
-    def send(self, text: str, parameters: Parameters | None = None) -> Result:
-        """Run the deferred statements and an SQL text. Raises the library's errors."""
-        if self._deferred:
-            self._send_deferred()
-        return super().send(text, parameters)
-
-    def send_script(self, script: Sequence[str]) -> None:
-        """Run the deferred statements, and further ones without parameters and results."""
-        self._deferred += script
-        self._send_deferred()
-
-    def _send_deferred(self) -> None:
-        if script := self._deferred:
-            self._deferred = []
-            self.driver.send_script(self, script)
+        self._hooks: list[Callable[[bool], object]] = []
 
     # ------------------------------------------------------------ handlers
 
@@ -237,7 +207,6 @@ class SqlTransaction(SqlConnection):
         self._violation = None
         self._other_write = None
         self._interruptions = []
-        self._send_deferred()
         self.driver.before_handler(self)
         try:
             with running_handler(self), self.driver.watched(self), self._watched():
@@ -275,7 +244,12 @@ class SqlTransaction(SqlConnection):
 
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
-        self._hooks.append((hook, self._subject))
+        self._hooks.append(hook)
+
+    @property
+    def has_commit_hooks(self) -> bool:
+        """Whether the handler has registered an `on_commit` callback of Django."""
+        return False
 
     def note_violation(self, what: str) -> ParticipantError:
         """Return the error that is raised when the running handler returns."""
@@ -328,7 +302,6 @@ class SqlTransaction(SqlConnection):
         deferred constraint, and FenceUnavailable if the outcome is unknown. Raises ParticipantError
         if a hook has aborted or ended the transaction, so that a COMMIT would store nothing.
         """
-        self._send_deferred()
         if problem := self._problem():
             raise ParticipantError(f"{COMMIT_HOOK} {problem}")
         if is_aborted(self.driver_connection):
@@ -357,11 +330,11 @@ class SqlTransaction(SqlConnection):
     def _run_hooks(self, *, committed: bool) -> None:
         hooks = self._hooks
         self._hooks = []
-        for hook, subject in hooks:
+        for hook in hooks:
             try:
                 hook(committed)
             except Exception:
-                log_failed_hook(subject, committed=committed)
+                log_failed_hook(self._subject, committed=committed)
 
     # ------------------------------------------------------------ for each library
 

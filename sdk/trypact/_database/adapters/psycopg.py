@@ -64,9 +64,9 @@ class PsycopgDatabase(SqlDatabase):
         # The driver's own BEGIN has the connection's isolation level.
         with self._connection(limits, autocommit=False) as connection:
             transaction = PsycopgTransaction(connection, self._application_pool)
-            if read_committed:
-                transaction.defer(SET_READ_COMMITTED)
             try:
+                if read_committed:
+                    transaction.send(SET_READ_COMMITTED)
                 yield transaction
             finally:
                 transaction.close()

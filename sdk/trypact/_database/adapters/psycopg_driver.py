@@ -20,9 +20,6 @@ from trypact._database.running_handler import running_transaction
 class Psycopg(Driver):
     """Sync and async connections, which can send several statements in one round trip."""
 
-    def send_script(self, connection: SqlConnection, script: Sequence[str]) -> None:
-        self.send_together(connection, [(text, None) for text in script])
-
     def send_together(
         self, connection: SqlConnection, statements: Sequence[BoundText]
     ) -> list[Result]:
@@ -42,12 +39,6 @@ class SyncPsycopg(Psycopg):
         self, connection: SqlConnection, text: str, parameters: Parameters | None
     ) -> Result | None:
         return run_directly(connection.driver_connection, text, parameters)
-
-    def send_script(self, connection: SqlConnection, script: Sequence[str]) -> None:
-        text = "; ".join(script)
-        with connection.wrapped_errors(text):
-            if run_directly(connection.driver_connection, text, None) is None:
-                connection.driver_connection.execute(text, prepare=False)
 
     def before_handler(self, transaction: SqlTransaction) -> None:
         pass

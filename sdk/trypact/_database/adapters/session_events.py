@@ -18,11 +18,7 @@ if TYPE_CHECKING:
 class _DeferredEvent:
     """Replaces the listeners of one event of one session, and records its occurrences."""
 
-    def __init__(
-        self,
-        listeners: Callable[..., None],
-        recorded: list[partial[None]],
-    ) -> None:
+    def __init__(self, listeners: Callable[..., None], recorded: list[partial[None]]) -> None:
         self.listeners = listeners
         self._recorded = recorded
 

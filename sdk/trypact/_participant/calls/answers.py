@@ -9,7 +9,7 @@ from trypact._code_places import UNKNOWN_PLACE
 from trypact._database.outage_log import OutageLog
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
-from trypact._participant.calls.forms import Rehearsed
+from trypact._participant.calls.runner import Rehearsed
 from trypact._participant.calls.scheduler import Overloaded
 from trypact._participant.calls.transient import is_transient
 from trypact._participant.handlers.actions import Actions, HandlerNotFound

@@ -1,11 +1,20 @@
-"""Finds the database and the handler of calls, and passes the calls to the handler's form."""
+"""Finds the database and the handler of calls, and runs the calls through the fence.
+
+A plain function has a local transaction for each call. The calls of a batch handler share one, and
+so do the calls of all statements and counters. Each handler can also run a call alone, because the
+calls of a failed batch are repeated individually.
+"""
 
 import math
+import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
-from trypact._call import IncomingCall
+from trypact._call import Call, IncomingCall
+from trypact._database.running_handler import running_transaction
 from trypact._enums import Operation
 from trypact._participant.calls.databases import (
     ID_AGE_MAX_S,
@@ -13,16 +22,35 @@ from trypact._participant.calls.databases import (
     Databases,
     without_database,
 )
-from trypact._participant.calls.forms import BatchKey, Forms
+from trypact._participant.handlers import functions, statements
 from trypact._participant.handlers.actions import Actions, HandlerNotFound
-from trypact._participant.handlers.bound import BoundHandler
+from trypact._participant.handlers.bound import BoundHandler, Invoke, Job
 from trypact._participant.handlers.running import RunningHandlers
+from trypact._replays import handling
 from trypact.errors import Refuse
-from trypact.fence._rules import CallResult
+from trypact.fence._fence import Fence
+from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, Claim, HandlerResult
+from trypact.fence._store import ClaimHandler, Work
 from trypact.instrumentation import HandlerObserver
 
 if TYPE_CHECKING:
     from trypact.fence._sql.fence import SqlFence
+
+
+class Rehearsed(Exception):
+    """Replaces the outcome of a rehearsal's handler, so that the fence rolls back."""
+
+
+class BatchKey(NamedTuple):
+    """Calls with equal keys may share a local transaction."""
+
+    # A batch handler; None for all statements and counters.
+    handler: BoundHandler | None
+    # For all calls together. A larger call forms a batch of its own.
+    payload_bytes_max: int = sys.maxsize
+
+
+_STATEMENTS = BatchKey(None, statements.STATEMENT_PAYLOAD_BYTES_MAX)
 
 
 class Runner:
@@ -44,12 +72,11 @@ class Runner:
         self.batch_delay = batch_delay
         self.is_async = databases.first.is_async
         self.running = RunningHandlers(observer)
-        self.forms = Forms(actions, self.running)
         # For each busy worker: its database, and when its call times out.
         self._busy: dict[object, tuple[str, float]] = {}
 
     def batch_key(self, call: IncomingCall) -> BatchKey | None:
-        """Return a value that is equal for calls that may share a local transaction; else None."""
+        """Return the key of a call that may share a local transaction; else None."""
         try:
             handler = self.actions.handler_of(call)
         except HandlerNotFound:
@@ -57,9 +84,15 @@ class Runner:
         fence = self.databases.fences.get(call.database)
         if fence is None or type(fence) is not type(self.databases.first):
             return None
-        key = self.forms.of(handler).batch_key(call, fence, self.batch_size)
+        # Statements have a key even with a `batch_size` of 1, because a batch has their shortcut.
+        if handler.function is None and fence.groups_calls:
+            key = _STATEMENTS
+        elif handler.takes_batches and self.batch_size > 1:
+            key = BatchKey(handler)
+        else:
+            return None
         # These calls fail or have further checks, which concern no other call.
-        if key is None or call.rehearsal or call.slow_commit or call.is_replay:
+        if call.rehearsal or call.slow_commit or call.is_replay:
             return None
         return key if self.databases.is_identified(call.database, call.fence_id) else None
 
@@ -92,8 +125,77 @@ class Runner:
         age_max_s = 0 if first.is_replay else ID_AGE_MAX_S
         fence = self.databases.identified(first.database, first.fence_id, age_max_s)
         calls = list(map(BoundHandler.with_no_cancel, handlers, calls))
-        form = self.forms.of(handlers[0])
-        return form.run_batch(calls, fence) if is_batch else form.run_alone(calls[0], fence)
+        if is_batch and handlers[0].function is None:
+            return self._run_statements(handlers, calls, cast("SqlFence[Any]", fence))
+        # A failed batch is repeated call by call, which would run a single call's function twice.
+        if len(calls) == 1:
+            return self._run_alone(handlers[0], calls[0], fence)
+        return fence.run(calls, self._work(functions.invoke_batch, is_batch=True))
+
+    def _run_alone(
+        self, handler: BoundHandler, call: IncomingCall, fence: Fence
+    ) -> list[CallResult]:
+        if handler.function is None:
+            call = statements.with_effect(handler, call)
+            work = self._work(statements.invoke_alone, runs_user_code=False)
+        else:
+            work = self._work(functions.invoke_alone)
+        if call.rehearsal:
+            work = work._replace(handler=partial(_rehearse, work.handler))
+        return fence.run([call], work)
+
+    def _run_statements(
+        self,
+        handlers: Sequence[BoundHandler],
+        calls: Sequence[IncomingCall],
+        fence: "SqlFence[Any]",
+    ) -> list[CallResult]:
+        """Answer a batch in one local transaction, or its only call in one round trip."""
+        work = self._work(statements.invoke_batch, is_batch=True, runs_user_code=False)
+        try:
+            fence.check_isolation()
+            if not fence.groups_calls:
+                return [RUN_INDIVIDUALLY] * len(calls)
+            if len(calls) == 1:
+                result = statements.run_in_one_round_trip(
+                    handlers[0], calls[0], fence, self.running
+                )
+                if result is not None:
+                    return [result]
+        except Exception as error:
+            return fence.fail_batch(calls, work, error)
+        work = work._replace(batch_lock_wait_ms=statements.batch_lock_wait_ms(handlers, calls))
+        return fence.run(list(map(statements.with_effect, handlers, calls)), work)
+
+    def _work(self, invoke: Invoke, *, is_batch: bool = False, runs_user_code: bool = True) -> Work:
+        return Work(
+            partial(self.run_claimed, invoke),
+            runs_user_code=runs_user_code,
+            is_batch=is_batch,
+            on_lock_wait=self.running.report_lock_wait,
+        )
+
+    def run_claimed(
+        self, invoke: Invoke, claims: Sequence[Claim], handle: object
+    ) -> list[HandlerResult]:
+        """Decode the calls without a stored answer, pass them to `invoke`, and encode its results.
+
+        Raises the errors of the handler.
+        """
+        results: dict[int, HandlerResult] = {}
+        jobs: dict[int, Job] = {}
+        for n, claim in enumerate(claims):
+            handler = self.actions.handler_of(claim.call)
+            try:
+                jobs[n] = Job(handler, claim, handler.decode(claim, handle))
+            except Refuse as refusal:
+                results[n] = refusal
+        if calls := [job.call for job in jobs.values()]:
+            with self.running.context(calls, claims[0].call.timeout_ms), _handling(calls):
+                returned = invoke(list(jobs.values()), handle)
+                for (n, job), result in zip(jobs.items(), returned, strict=True):
+                    results[n] = job.handler.encode(job.claim.call, job.call, result, handle)
+        return [results[n] for n in range(len(claims))]
 
     def check_database(self) -> None:
         """Compare the handlers with the only database; tenants are compared at their first call.
@@ -118,3 +220,16 @@ class Runner:
             raise self.databases.choose(argument)
         except Refuse as refusal:
             return without_database(call, refusal)
+
+
+def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:
+    origin = (calls[0].xid, calls[0].branch_id, calls[0].operation) if len(calls) == 1 else ()
+    if calls[0].database and (transaction := running_transaction()):
+        transaction.is_tenant = True
+    return handling(*origin, is_replay=any(call.is_replay for call in calls))
+
+
+def _rehearse(handler: ClaimHandler[Any], claims: Sequence[Claim], handle: object) -> NoReturn:
+    with suppress(Refuse):
+        handler(claims, handle)
+    raise Rehearsed

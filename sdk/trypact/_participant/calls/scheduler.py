@@ -37,9 +37,8 @@ from trypact._call import Answer, IncomingCall
 from trypact._database.errors import causes, is_lock_timeout
 from trypact._enums import Kind, Operation
 from trypact._participant.calls.databases import DatabaseChosen, OtherFence
-from trypact._participant.calls.forms import BatchKey
 from trypact._participant.calls.lock_waits import LockWaits, retry_of_waiter
-from trypact._participant.calls.runner import Runner
+from trypact._participant.calls.runner import BatchKey, Runner
 from trypact._threads import in_own_thread
 from trypact.errors import FenceUnavailable, RetryLater
 from trypact.fence._rules import RUN_INDIVIDUALLY, CallResult, Key, key_of
@@ -130,7 +129,12 @@ class _Queue:
                     return max(n, 1)
         return size
 
-    def has_full_batch(self) -> bool:
+    def is_ready(self) -> bool:
+        """Whether a worker can take calls. A full batch does not wait for the end of a delay."""
+        if not self.calls or self.blocking is not None:
+            return False
+        if self.delay is None:
+            return True
         return len(self.calls) >= self.size or self.next_size() < len(self.calls)
 
     def end_delay(self) -> None:
@@ -229,20 +233,20 @@ class Scheduler:
     def _add(self, queued: _QueuedCall) -> None:
         """Queue a call, or have it wait for an earlier call of its branch."""
         call = queued.call
-        lock_waits = self._databases[queued.call.database].lock_waits
+        lock_waits = self._databases[call.database].lock_waits
         key = key_of(call)
         now = self._loop.time()
         is_waiter = lock_waits.is_waiter(call, now)
         if key in self._branches:
             self._branches[key].append(queued)
         elif is_waiter and not lock_waits.admit(call, self._branches, self._runner.workers):
-            _notify(queued, retry_of_waiter(queued.call.attempt))
+            _notify(queued, retry_of_waiter(call.attempt))
         else:
             self._branches[key] = deque()
             # On MySQL, a batch with a new waiter would keep its other rows locked for a second.
             alone = is_waiter or (now < lock_waits.short_until and self._has_long_lock_waits)
-            batch_key = None if alone else self._runner.batch_key(queued.call)
-            self._queue_for(queued, batch_key).calls.append(queued)
+            batch_key = None if alone else self._runner.batch_key(call)
+            self._enqueue(queued, batch_key)
 
     def _release_branch(self, queued: _QueuedCall) -> list[_QueuedCall]:
         """Return a finished call with its repetitions, and queue the other calls of its branch."""
@@ -260,15 +264,15 @@ class Scheduler:
             self._add(other)
         _notify(queued, Overloaded())
 
-    def _queue_for(self, queued: _QueuedCall, batch_key: BatchKey | None) -> _Queue:
+    def _enqueue(self, queued: _QueuedCall, batch_key: BatchKey | None) -> None:
         call = queued.call
-        database = queued.call.database
+        database = call.database
         key = (database, (call.action, call.operation) if batch_key is None else batch_key)
         if key not in self._queues:
             self._queues[key] = _Queue(
                 self._databases[database], batch_key, self._runner.batch_size
             )
-        return self._queues[key]
+        self._queues[key].calls.append(queued)
 
     def _schedule_start(self) -> None:
         # In the next iteration of the loop, so that all calls of one message form one batch.
@@ -298,7 +302,7 @@ class Scheduler:
         busy = self._running - sum(database.running for database in self._stalled)
         stalled_at = self._loop.time() - STALL_S * _QUEUE_STALL_SHARE
         has_stall = any(q.running and q.progressed_at <= stalled_at for q in self._queues.values())
-        ready = [(key, queue) for key, queue in self._queues.items() if self._is_ready(queue)]
+        ready = [(key, queue) for key, queue in self._queues.items() if queue.is_ready()]
         for key, queue in sorted(ready, key=lambda each: each[1].running):
             spare = self._spare_workers if has_stall and not queue.running else 0
             # A slow server with many databases must not get all connections for each of them.
@@ -307,11 +311,6 @@ class Scheduler:
                 self._queues[key] = self._queues.pop(key)
                 return queue
         return None
-
-    def _is_ready(self, queue: _Queue) -> bool:
-        if not queue.calls or queue.blocking is not None:
-            return False
-        return queue.delay is None or queue.has_full_batch()
 
     def _take(self, queue: _Queue) -> list[_QueuedCall]:
         """Remove and return the first calls of a queue; reject those that waited too long."""
@@ -380,7 +379,7 @@ class Scheduler:
             if self._closed or not calls or calls[0].start_before <= now:
                 return None
             for other in list(self._queues.values()):
-                if other.running < queue.running and self._is_ready(other):
+                if other.running < queue.running and other.is_ready():
                     return None
             return self._limit_waits(calls.popleft(), now)
 
@@ -439,7 +438,7 @@ class Scheduler:
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
         for queued, result in results:
             if result is RUN_INDIVIDUALLY:
-                self._queue_for(queued, None).calls.append(queued)
+                self._enqueue(queued, None)
                 continue
             database = self._databases[queued.call.database]
             answer = result

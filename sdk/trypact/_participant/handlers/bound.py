@@ -1,7 +1,6 @@
-"""Decodes calls, passes them to a service's handler, and encodes its results for the fence."""
+"""Decodes the calls of a service's handler, and encodes its results for the fence."""
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -16,10 +15,9 @@ from trypact._code_places import UNKNOWN_PLACE, Place, raising_place
 from trypact._database.running_handler import running_transaction
 from trypact._enums import Kind, Operation
 from trypact._participant.handlers.marks import is_batch_handler
-from trypact._participant.handlers.running import RunningHandlers
 from trypact._participant.sql.problems import UnfitTable
 from trypact._protocol.results import result_difference
-from trypact._replays import forbid_replay, handling
+from trypact._replays import forbid_replay
 from trypact.errors import (
     HandlerAnswer,
     ParticipantError,
@@ -40,13 +38,6 @@ Handler = Callable[..., object]
 
 # A function of a request's type, which receives the valid payload of each Try or message.
 ON_NEW_PAYLOAD = "__trypact_on_new_payload__"
-
-
-def _handling(calls: Sequence[Call[object]]) -> AbstractContextManager[None]:
-    origin = (calls[0].xid, calls[0].branch_id, calls[0].operation) if len(calls) == 1 else ()
-    if calls and calls[0].database and (transaction := running_transaction()):
-        transaction.is_tenant = True
-    return handling(*origin, is_replay=any(call.is_replay for call in calls))
 
 
 class BoundHandler:
@@ -178,35 +169,6 @@ class Job(NamedTuple):
 Invoke = Callable[[Sequence[Job], Any], Sequence[object]]
 
 
-def run_handler(
-    claims: Sequence[tuple[BoundHandler, Claim]],
-    handle: Any,
-    running: RunningHandlers,
-    invoke: Invoke,
-) -> list[HandlerResult]:
-    """Return a result for each claimed call. Raises the errors of the handler.
-
-    Args:
-        claims: the calls with their handlers.
-        handle: the open connection.
-        running: surrounds the handler.
-        invoke: runs the user's code for the calls with a valid payload.
-    """
-    results: dict[int, HandlerResult] = {}
-    jobs: dict[int, Job] = {}
-    for n, (handler, claim) in enumerate(claims):
-        try:
-            jobs[n] = Job(handler, claim, handler.decode(claim, handle))
-        except Refuse as refusal:
-            results[n] = refusal
-    if calls := [job.call for job in jobs.values()]:
-        with running.context(calls, claims[0][1].call.timeout_ms), _handling(calls):
-            returned = invoke(list(jobs.values()), handle)
-            for (n, job), result in zip(jobs.items(), returned, strict=True):
-                results[n] = job.handler.encode(job.claim.call, job.call, result, handle)
-    return [results[n] for n in range(len(claims))]
-
-
 def _may_fail_for_good(call: IncomingCall, handle: object) -> bool:
     """Whether a call may be refused after its handler has succeeded.
 
@@ -227,7 +189,7 @@ def _encode(call: Call[object], result: object, incoming: IncomingCall) -> bytes
     if isinstance(result, PendingType):
         forbid_replay("starts pending work")
         return result
-    if call.is_replay and getattr(running_transaction(), "has_commit_hooks", False):
+    if call.is_replay and (transaction := running_transaction()) and transaction.has_commit_hooks:
         forbid_replay("registers an `on_commit` callback")
     subject = f"{call.action} {call.operation}"
     try:

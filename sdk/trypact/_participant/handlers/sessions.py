@@ -1,8 +1,4 @@
-"""Passes an ORM session to handlers, if they are annotated with one or their fence has a factory.
-
-def try_(self, call: Call[Reserve], session: Session) -> None:
-session.add(Reservation(xid=call.xid))
-"""
+"""Passes an ORM session to a handler that is annotated with one, or whose fence has a factory."""
 
 import inspect
 import sys

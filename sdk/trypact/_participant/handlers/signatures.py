@@ -5,7 +5,17 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from types import SimpleNamespace
-from typing import Annotated, Any, Never, NoReturn, TypeVar, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Never,
+    NoReturn,
+    Protocol,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 from trypact._call import Call
 from trypact._participant.handlers.marks import is_batch_handler, is_statement
@@ -180,7 +190,7 @@ def annotation_of(handler: Callable[..., object], position: int) -> object:
 def _may_be(annotation: object, given: type) -> bool:
     """Whether an annotation accepts a class. Annotations that are not plain classes accept any."""
     wanted = get_origin(annotation) or annotation
-    if wanted is Any or not isinstance(wanted, type) or getattr(wanted, "_is_protocol", False):
+    if wanted is Any or not isinstance(wanted, type) or Protocol in wanted.__bases__:
         return True
     return issubclass(given, wanted)
 

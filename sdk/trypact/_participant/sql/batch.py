@@ -190,26 +190,29 @@ def _execute(
         return
     for text in prelude:
         transaction.send(text)
-    for entry, run in runs:
-        if not entry.has_error:
-            _execute_isolated(transaction, entry, run)
+    _execute_isolated(transaction, runs)
 
 
-def _execute_isolated(transaction: SqlTransaction, entry: _Entry, run: Run) -> None:
+def _execute_isolated(transaction: SqlTransaction, runs: Sequence[tuple[_Entry, Run]]) -> None:
+    """Send one run after another, so that an error affects only its own entry."""
     # The other databases roll back only the statement that has failed.
     needs_savepoint = transaction.backend.aborts_at_error
+    savepoint = "SAVEPOINT trypact_run"
     if needs_savepoint:
-        transaction.send_script(["SAVEPOINT trypact"])
-    try:
-        entry.results += send(transaction, [run])
-    except Exception as error:
-        if _affects_all(transaction, error):
-            raise
-        entry.has_error = True
-        if needs_savepoint:
-            transaction.defer("ROLLBACK TO trypact")
-    if needs_savepoint:
-        transaction.defer("RELEASE trypact")
+        transaction.send(savepoint)
+    for entry, run in runs:
+        if entry.has_error:
+            continue
+        try:
+            entry.results += send(transaction, [run])
+        except Exception as error:
+            if _affects_all(transaction, error):
+                raise
+            entry.has_error = True
+        if needs_savepoint and entry.has_error:
+            transaction.send(f"ROLLBACK TO {savepoint}")
+        elif needs_savepoint:
+            transaction.send_together([(f"RELEASE {savepoint}", None), (savepoint, None)])
 
 
 def _affects_all(transaction: SqlTransaction, error: Exception) -> bool:

@@ -30,7 +30,7 @@ Try would otherwise be taken for the first one, and reserve again.
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import text
 
@@ -51,7 +51,6 @@ from trypact.fence._rules import (
     key_of,
     new_row,
 )
-from trypact.fence._store import HandleT
 
 ResultT = TypeVar("ResultT")
 
@@ -74,13 +73,14 @@ _Returned = tuple[str, str, str, str, str, bytes, str, int]
 _ON_CONFLICT = "ON CONFLICT (xid, branch_id) DO UPDATE SET"
 
 
-class SqlRows(Generic[HandleT]):
+class SqlRows:
     """The fence's rows in an open transaction; implements `LocalTransaction`.
 
     Args:
         transaction: the open transaction.
         sql: the statements for its database.
         limits: those that the claim applies on PostgreSQL; None for no limits.
+        is_guarded: False for statements and counters, which receive the transaction itself.
     """
 
     def __init__(
@@ -88,17 +88,20 @@ class SqlRows(Generic[HandleT]):
         transaction: SqlTransaction,
         sql: "Upserts",
         limits: TimeLimits | None = None,
+        *,
+        is_guarded: bool = True,
     ) -> None:
-        self.transaction = transaction
+        self._transaction = transaction
         self._sql = sql
         self._limits = limits
+        self._is_guarded = is_guarded
         # The claimed rows, as this transaction has written them; None for a row with _WITHOUT_TRY.
         self._written: dict[Key, Row | None] = {}
 
     def claim(self, calls: Sequence[IncomingCall], now_us: int) -> list[Claim]:
         rows = sorted([_claiming_row(call, now_us) for call in calls])
         before: dict[Key, Row | None] = {}
-        for returned in self._sql.claim(self.transaction, rows, self._limits):
+        for returned in self._sql.claim(self._transaction, rows, self._limits):
             xid, branch_id, action, kind, status, result, reason, updated_at = returned
             key = (xid, branch_id)
             row = decode_row(action, kind, status, bytes(result), reason)
@@ -111,33 +114,35 @@ class SqlRows(Generic[HandleT]):
             self._written[key] = None if reason == _WITHOUT_TRY else row
         return [Claim(call, before[key_of(call)]) for call in calls]
 
-    def run(self, handler: Callable[[HandleT], ResultT], subject: str) -> ResultT:
-        return self.transaction.run(handler, subject)
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+        if not self._is_guarded:
+            return handler(self._transaction)
+        return self._transaction.run(handler, subject)
 
     def store(self, rows: Mapping[Key, Row | None], now_us: int) -> None:
         changed = []
         for key, row in rows.items():
             if row is None:
-                self.transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
+                self._transaction.execute(self._sql.delete, {"xid": key[0], "branch_id": key[1]})
             elif row != self._written[key]:
                 self._written[key] = row
                 changed.append(complete_row(key, row, now_us))
         if changed:
-            self.transaction.send(*self._sql.store(list(map(self._storable, changed))))
+            self._transaction.send(*self._sql.store(list(map(self._storable, changed))))
 
     def _storable(self, row: FenceRow) -> FenceRow:
         """Escape a reason if the connection lacks some characters, as MySQL's utf8 does."""
-        query = self.transaction.backend.holds_unicode
-        if row.reason.isascii() or not query or self.transaction.send(query).rows[0][0]:
+        query = self._transaction.backend.holds_unicode
+        if row.reason.isascii() or not query or self._transaction.send(query).rows[0][0]:
             return row
         return row._replace(reason=row.reason.encode("ascii", "backslashreplace").decode())
 
     @property
     def has_written(self) -> bool:
-        return self.transaction.has_written
+        return self._transaction.has_written
 
     def commit(self) -> None:
-        self.transaction.commit()
+        self._transaction.commit()
 
 
 def _claiming_row(call: IncomingCall, now_us: int) -> FenceRow:

@@ -64,7 +64,11 @@ class SqlFence(Fence[HandleT]):
         return run_in_one_round_trip(self._rows, call, statement, self.now())
 
     def check_isolation(self) -> None:
-        """Require READ COMMITTED. At a stricter level, a batch shares a snapshot and gap locks."""
+        """Clear `groups_calls`, with a warning, unless the isolation level is READ COMMITTED.
+
+        At a stricter level, a batch would share a snapshot and gap locks. Only the first call reads
+        the level. Raises FenceUnavailable.
+        """
         if self._has_checked_level or not self.groups_calls:
             return
         shown = self.read(lambda connection: connection.send(connection.backend.show_isolation))

@@ -15,7 +15,6 @@ from trypact._database.time_limits import (
     SHORT_LOCK_WAIT_MS,
     TimeLimits,
     time_limits,
-    user_code_limits,
 )
 from trypact.fence._inspection import (
     ExpiredPage,
@@ -32,6 +31,9 @@ from trypact.fence._store import HandleT, Work
 # One page of changed rows scans so many keys, and returns so many rows.
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
+# A batch handler that also writes through a connection of its own can wait for a row that its batch
+# has locked. The server cannot detect this deadlock, because the batch's session is only idle.
+BATCH_IDLE_TIMEOUT_MS = 3_000
 
 
 class FenceTable(Generic[HandleT]):
@@ -72,17 +74,20 @@ class FenceTable(Generic[HandleT]):
     @contextmanager
     def begin(
         self, calls: Sequence[IncomingCall] = (), work: Work[HandleT] | None = None
-    ) -> Iterator[SqlRows[HandleT]]:
+    ) -> Iterator[SqlRows]:
         timeout_ms = max([call.timeout_ms for call in calls], default=0)
-        limits = work.limits(timeout_ms) if work else user_code_limits(timeout_ms)
+        runs_user_code = work is None or work.runs_user_code
+        limits = time_limits(timeout_ms, runs_user_code=runs_user_code)
         if work and work.is_batch:
             limits = limits.with_lock_wait(max(SHORT_LOCK_WAIT_MS, work.batch_lock_wait_ms))
+            if runs_user_code:
+                limits = limits._replace(idle_ms=BATCH_IDLE_TIMEOUT_MS)
         else:
             limits = limits.with_lock_wait((calls and calls[0].lock_wait_ms) or limits.lock_ms)
         with self.transaction(limits) as opened:
-            yield SqlRows(opened, self._upserts, limits)
+            yield SqlRows(opened, self._upserts, limits, is_guarded=runs_user_code)
 
-    def join(self, handle: HandleT) -> SqlRows[HandleT]:
+    def join(self, handle: HandleT) -> SqlRows:
         return SqlRows(self.database.join(handle), self._upserts, None)
 
     def classify_error(self, error: Exception) -> ErrorClass:
@@ -105,7 +110,7 @@ class FenceTable(Generic[HandleT]):
         values["actions"] = sorted({row.action for row in rows})
         limits = time_limits().with_lock_wait(LONG_LOCK_WAIT_MS)
         with self.transaction(limits, read_committed=True) as transaction:
-            transaction.backend.limit_transaction(limits, transaction.defer)
+            transaction.backend.limit_transaction(limits, transaction.send)
             deleted = transaction.execute(self.sql.delete_removable, values).changed
             if deleted:
                 transaction.execute(self.sql.mark_cleanup, {"before_us": before_us})

@@ -1,0 +1,46 @@
+"""Calls a plain function or a batch handler. Both public functions are an `Invoke`."""
+
+from collections.abc import Sequence
+from typing import Any, cast
+
+from trypact._call import require_finished
+from trypact._participant.handlers.bound import Handler, Job
+from trypact.errors import HandlerAnswer, ParticipantError
+from trypact.fence._fence import follows_database_error
+from trypact.fence._rules import RUN_INDIVIDUALLY
+
+
+def invoke_alone(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    """Run the only call of a local transaction."""
+    (job,) = jobs
+    if job.handler.takes_batches:
+        (result,) = _call_batch_handler(jobs, handle)
+    else:
+        result = cast("Handler", job.handler.function)(job.call, handle)
+    if isinstance(result, HandlerAnswer):
+        # Only an exception rolls back the handler's writes.
+        raise result
+    return [result]
+
+
+def invoke_batch(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    """Run the calls of one batch handler."""
+    results = _call_batch_handler(jobs, handle)
+    # The batch itself may have caused an error of the database, so it does not justify a refusal.
+    return [RUN_INDIVIDUALLY if follows_database_error(one) else one for one in results]
+
+
+def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
+    calls = [job.call for job in jobs]
+    results = cast("Handler", jobs[0].handler.function)(calls, handle)
+    subject = f"the batch handler of {calls[0].action} {calls[0].operation}"
+    require_finished(results, subject)
+    if results is None or results is False:
+        return [results] * len(calls)
+    if not isinstance(results, Sequence) or len(results) != len(calls):
+        returned = len(results) if isinstance(results, Sequence) else type(results).__name__
+        raise ParticipantError(
+            f"{subject} returned {returned} for {len(calls)} calls; allowed: a list with one item "
+            "for each call, or None"
+        )
+    return results

@@ -1,0 +1,92 @@
+"""Passes calls to their statements and counters, which run no code of the user.
+
+The modules for SQL are imported at their use, because other fences do not need them.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, cast
+
+from trypact._call import IncomingCall
+from trypact._enums import Operation
+from trypact._participant.handlers.bound import BoundHandler, Job
+from trypact._participant.handlers.running import RunningHandlers
+from trypact._participant.sql.problems import UnfitTable
+from trypact.errors import HandlerAnswer
+from trypact.fence._rules import CallResult
+
+if TYPE_CHECKING:
+    from trypact._database.adapters.guard import SqlTransaction
+    from trypact._participant.sql.action import SqlAction
+    from trypact._participant.sql.execution import Execution
+    from trypact.fence._sql.fence import SqlFence
+
+# A batch of statements keeps its locks for as long as all lines of its calls take. The size of the
+# payloads is a measure of these lines that needs no decoding.
+STATEMENT_PAYLOAD_BYTES_MAX = 16 * 1024
+# A batch of orders has to outwait a similar batch of another instance, which needs the same popular
+# rows. So it waits 1 ms for this many bytes, which are about one line; see decision 0060.
+_BYTES_PER_LOCK_WAIT_MS = 16
+
+
+def with_effect(handler: BoundHandler, call: IncomingCall) -> IncomingCall:
+    """Add the record of a Try, so that the claim stores it without a further statement."""
+    if call.operation is Operation.TRY and handler.sql and handler.sql.records_effect:
+        # An invalid request fails again after the claim, where it affects no other call.
+        with suppress(Exception):
+            decoded = handler.argument(call)
+            return call._replace(effect=handler.sql.effect(decoded), decoded=decoded)
+    return call
+
+
+def batch_lock_wait_ms(handlers: Sequence[BoundHandler], calls: Sequence[IncomingCall]) -> int:
+    """Return how long a batch may wait for a lock, which grows with the lines of its calls."""
+    size = 0
+    for handler, call in zip(handlers, calls, strict=True):
+        if handler.sql and handler.sql.has_lines(call.operation):
+            size += len(call.payload)
+    return min(size, STATEMENT_PAYLOAD_BYTES_MAX) // _BYTES_PER_LOCK_WAIT_MS
+
+
+def run_in_one_round_trip(
+    handler: BoundHandler, incoming: IncomingCall, fence: "SqlFence[Any]", running: RunningHandlers
+) -> CallResult | None:
+    """Answer a call in one round trip; return None if its statement needs more."""
+    sql = handler.sql
+    if not (sql and fence.fits_one_round_trip and sql.is_one_statement(incoming.operation)):
+        return None
+    call = handler.argument(incoming)
+    if (statement := sql.lone(call, fence)) is None:
+        return None
+    with running.context([call], incoming.timeout_ms):
+        return fence.run_in_one_round_trip(incoming, statement)
+
+
+def invoke_alone(jobs: Sequence[Job], transaction: "SqlTransaction") -> Sequence[object]:
+    """Run the only call of a local transaction."""
+    (job,) = jobs
+    execution = _execution_of(job, transaction)
+    result = execution.run(transaction)
+    execution.check_deferred(transaction)
+    return [result]
+
+
+def invoke_batch(jobs: Sequence[Job], transaction: "SqlTransaction") -> Sequence[object]:
+    """Run the calls of any statements and counters."""
+    from trypact._participant.sql.batch import run_batch
+
+    executions: list[Execution | None] = []
+    for job in jobs:
+        try:
+            executions.append(_execution_of(job, transaction))
+        except HandlerAnswer:
+            executions.append(None)
+    return run_batch(executions, transaction)
+
+
+def _execution_of(job: Job, transaction: "SqlTransaction") -> "Execution":
+    sql = cast("SqlAction", job.handler.sql)
+    try:
+        return sql.execution(job.call, job.claim.try_effect, transaction)
+    except UnfitTable as error:
+        raise error.as_failure() from None
