@@ -290,10 +290,6 @@ class Participant(Generic[HandleT]):
                 raise ValueError(f"{self.name} already subscribes to {topic}")
         if not topics:
             raise ValueError("subscribe: no topics; allowed: at least one")
-        # `batch_handler` may have followed the registration, which checks this too.
-        for (verb, _), handlers in self._declared.handlers.items():
-            if any(handler.takes_batches for handler in handlers.values()):
-                require_sql(f"{self.name}.{verb}", self.fence, "a batch handler")
 
         def decorate(target: TargetT) -> TargetT:
             name = verb or handler_name(target).rpartition(".")[2]

@@ -86,7 +86,10 @@ def submit_together(participant: Participant, calls: Sequence[IncomingCall]) -> 
     indirect=["inventory"],
 )
 def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_call(
-    inventory: Inventory, takes: str, monkeypatch: pytest.MonkeyPatch
+    inventory: Inventory,
+    takes: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     # Both tenants have the same row, so the second batch must not start beside a slow first one.
     monkeypatch.setattr("trypact._participant.calls.scheduler.STALL_S", LONG_S)
@@ -112,6 +115,8 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
         assert submit_together(participant, raised) == ["ok", "short", "ok"]
         assert balances(inventory) == [(5, 0)]
         assert sizes == [3, 2, 3, 1, 1, 1]
+    # A raised refusal is an ordinary event, and logs no warning.
+    assert "the batch handler of" not in caplog.text
 
 
 @pytest.mark.parametrize("name", ["redis", "mongodb", "external", "async external"])

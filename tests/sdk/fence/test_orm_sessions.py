@@ -247,7 +247,7 @@ def test_handler_with_session_needs_fence_over_sqlalchemy(tmp_path: Path) -> Non
     rows = SqlAlchemyFence(sqlite_engine(tmp_path / "shop.db"))
     rows.create_tables()
     hall = Participant("hall", fence=ExternalFence(rows))
-    hall.tcc("book")(Book)
+    hall.saga("book", compensation=False)(Book().try_)
 
     with pytest.raises(TypeError, match="takes a Session, but its fence passes a Effect"):
-        answer_one(hall, incoming("a", "1"))
+        answer_one(hall, incoming("a", "1")._replace(kind=Kind.SAGA))
