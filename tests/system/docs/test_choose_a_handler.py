@@ -1,7 +1,6 @@
 """Each form of handler that the guides show serves the same orders, judged by the rows."""
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -11,9 +10,8 @@ import trypact
 from sqlalchemy import Engine
 from trypact._call import IncomingCall, Ok, Refused
 from trypact.fence import postgresql_engine
-from trypact.fence._rules import RUN_INDIVIDUALLY
 
-from tests.support.calls import answer_many, answer_one
+from tests.support.calls import answer_many
 from tests.support.pages import sections
 from tests.support.servers.process import start_coordinator
 
@@ -55,7 +53,8 @@ def participant_of(form: str, name: str, engine: Engine) -> trypact.Participant:
     exec(SET_UP.text, names)
     exec(BLOCKS["Functions"][0].text, names)
     shop = names["shop"] = trypact.Participant(name, fence=names["fence"])
-    exec(BLOCKS[form][0].text, names)
+    for block in BLOCKS[form]:
+        exec(block.text, names)
     return shop
 
 
@@ -100,14 +99,14 @@ async def test_form_sells_exactly_the_stock(form: str, coordinator: str, engine:
     assert stock(engine) == [("cup", 88, 0), ("tea", 1, 0)]
 
 
-def test_raised_refusal_of_a_batch_refuses_only_the_short_call_and_logs_no_warning(
-    engine: Engine, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("action", ["shop.reserve", "shop.reserve_with_margin"])
+def test_batch_handler_refuses_only_the_short_call_and_keeps_none_of_its_writes(
+    engine: Engine, action: str
 ) -> None:
     shop = participant_of("Batch handlers", "shop", engine)
-    calls = tries_of_tea(20, 6, 5)
+    calls = [call._replace(action=action) for call in tries_of_tea(20, 6, 2, 3)]
+    # The handler's sort moves this call to the front.
+    calls[-1] = calls[-1]._replace(payload=b'{"sku": "cup", "n": 3}')
 
-    assert answer_many(shop, calls) == [RUN_INDIVIDUALLY] * 3
-    assert stock(engine) == [("cup", 100, 0), ("tea", 25, 0)]
-    assert [type(answer_one(shop, call)) for call in calls] == [Ok, Refused, Ok]
-    assert stock(engine) == [("cup", 100, 0), ("tea", 0, 25)]
-    assert [one.message for one in caplog.records if one.levelno >= logging.WARNING] == []
+    assert answer_many(shop, calls) == [Ok(), Refused("out_of_stock"), Ok(), Ok()]
+    assert stock(engine) == [("cup", 97, 3), ("tea", 3, 22)]
