@@ -16,6 +16,7 @@ paths:
   /v1/transactions/{xid}:
     parameters:
       - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/revision"
     put:
       operationId: startTransaction
       summary: Run a one-shot transaction, or without branches start an interactive one
@@ -51,6 +52,7 @@ paths:
     parameters:
       - $ref: "#/components/parameters/xid"
       - $ref: "#/components/parameters/branch_id"
+      - $ref: "#/components/parameters/revision"
     put:
       operationId: tryBranch
       summary: Add a branch to an interactive transaction, and call its Try
@@ -92,6 +94,7 @@ paths:
         description: The header trypact-call of the request that the service has received.
         schema: {$ref: "#/components/schemas/BranchId"}
         example: call
+      - $ref: "#/components/parameters/revision"
     post:
       operationId: endCall
       summary: End the incoming call of a joined service, before its response
@@ -138,6 +141,7 @@ paths:
   /v1/transactions/{xid}/commit:
     parameters:
       - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/revision"
     post:
       operationId: commit
       summary: Decide Confirm
@@ -172,6 +176,7 @@ paths:
   /v1/transactions/{xid}/rollback:
     parameters:
       - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/revision"
     post:
       operationId: rollback
       summary: Decide Cancel, even for an unknown xid
@@ -197,6 +202,7 @@ paths:
     parameters:
       - $ref: "#/components/parameters/xid"
       - $ref: "#/components/parameters/branch_id"
+      - $ref: "#/components/parameters/revision"
     post:
       operationId: cancelDelivery
       summary: Cancel a delayed message or notice of a decided transaction
@@ -219,6 +225,7 @@ paths:
     parameters:
       - $ref: "#/components/parameters/xid"
       - $ref: "#/components/parameters/branch_id"
+      - $ref: "#/components/parameters/revision"
     post:
       operationId: report
       summary: Complete a pending operation, with the token of its participant
@@ -256,11 +263,6 @@ paths:
                   accepted:
                     type: boolean
                     description: False for a late or duplicate report, which changed nothing.
-                  cancels_declined:
-                    type: boolean
-                    description: >-
-                      Always true: a Cancel follows the refusal of a pending Try,
-                      unless its call had no_cancel.
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 
@@ -277,9 +279,17 @@ paths:
         description: Unique for each process, and sorts by the time of its start.
         schema: {type: string, pattern: "^[!-~]+$", minLength: 1, maxLength: 128}
         example: 1767225600000-9f3c51aa
+      - $ref: "#/components/parameters/revision"
     put:
       operationId: registerInstance
       summary: Register a process of a participant, or send its heartbeat
+      parameters:
+        - name: revision
+          in: query
+          required: true
+          description: The revision of the protocol in which the process can be called.
+          schema: {type: integer, enum: [1]}
+          example: 1
       requestBody:
         required: true
         content:
@@ -468,6 +478,11 @@ components:
       description: Optional only on a loopback address, until the first token is created.
 
   parameters:
+    revision:
+      name: revision
+      in: query
+      description: The revision of the protocol for which the sender was written.
+      schema: {type: integer, enum: [1]}
     xid:
       name: xid
       in: path

@@ -1,13 +1,6 @@
-"""Arranges an Explanation as labelled lines, in the same order for the API and the terminal."""
+"""Arranges an Explanation as labelled lines, in the same order for alerts and the terminal."""
 
 from trypact.v1 import admin_pb2
-
-
-def explanation_of(response: admin_pb2.ShowTransactionResponse) -> admin_pb2.Explanation:
-    """Return the explanation of a response. A coordinator of release 0.4 sends only a text."""
-    if response.HasField("explained"):
-        return response.explained
-    return admin_pb2.Explanation(summary=response.explanation)
 
 
 def first_line(explanation: admin_pb2.Explanation) -> str:

@@ -8,9 +8,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from trypact._protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2, participant_pb2, transaction_pb2
 
-# Stands for the SkipResult that a response lacks.
-SKIP_NOT_REPORTED = "NOT_REPORTED"
-
 
 def as_json(message: Any) -> dict[str, Any]:
     """Return all fields of a message for `-o json`, as docs/reference/cli.md describes them.
@@ -74,14 +71,8 @@ def kind_name(number: int) -> str:
 
 def skip_outcome(tx: Any, branch_id: str) -> tuple[str, str]:
     """Return the name of a skip's result and its advice, from the transaction in its response."""
-    for branch in tx.branches:
-        if branch.id == branch_id and branch.skip_result:
-            name = enum_name(admin_pb2.SkipResult.DESCRIPTOR, branch.skip_result)
-            return name, branch.skip_advice
-    return SKIP_NOT_REPORTED, (
-        "The coordinator has reported no result. Before 0.5, it skips in the journal only, so "
-        "repeat the skip after its upgrade, and correct the data only then."
-    )
+    (branch,) = (each for each in tx.branches if each.id == branch_id)
+    return enum_name(admin_pb2.SkipResult.DESCRIPTOR, branch.skip_result), branch.skip_advice
 
 
 def exception_fields(branch: Any) -> dict[str, str]:

@@ -148,7 +148,7 @@ groups:
             `trypact cluster` shows which one. Check the network, the setting `advertise` and, with
             TLS, TRYPACT_CA.
 
-      - alert: TrypactBreakerOpen
+      - alert: TrypactParticipantUnresponsive
         expr: trypact_participant_unresponsive > 0
         for: 1m
         labels: {severity: ticket}

@@ -263,6 +263,9 @@ func (c *Client) transaction(
 	return transaction.toTransaction(), nil
 }
 
+// protocolRevision makes a coordinator reject the requests that it could misunderstand.
+const protocolRevision = "1"
+
 // errStuck ends the repetitions of a request, because the settlement may need an operator.
 var errStuck = errors.New("the transaction is decided, but stuck and not settled")
 
@@ -346,7 +349,7 @@ func (c *Client) newRequest(method, path string, value any) (*http.Request, erro
 	if err != nil {
 		return nil, err
 	}
-	address := strings.TrimRight(c.URL, "/") + path
+	address := strings.TrimRight(c.URL, "/") + path + "?revision=" + protocolRevision
 	request, err := http.NewRequest(method, address, bytes.NewReader(body))
 	if err != nil || !strings.HasPrefix(address, "http") {
 		return nil, errCoordinatorURL

@@ -15,6 +15,7 @@
     │   │   └── LimitExceeded
     │   ├── Unauthenticated
     │   ├── NotAllowed
+    │   ├── UnsupportedRevision
     │   ├── UnknownParticipant
     │   ├── UnknownAction
     │   ├── KindNotServed
@@ -118,6 +119,7 @@ __all__ = [
     "UnknownParticipant",
     "UnknownTopic",
     "UnknownTransaction",
+    "UnsupportedRevision",
     "WrongTable",
     "XidConflict",
     "by_code",
@@ -338,6 +340,12 @@ class NotAllowed(RequestRefused):
     """The token of this process lacks a scope, or the transaction belongs to another token."""
 
     code = "NOT_ALLOWED"
+
+
+class UnsupportedRevision(RequestRefused):
+    """The coordinator does not serve this SDK's revision of the protocol; upgrade the older one."""
+
+    code = "UNSUPPORTED_REVISION"
 
 
 class UnknownParticipant(RequestRefused):

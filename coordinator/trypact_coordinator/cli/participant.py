@@ -181,7 +181,7 @@ def list_(output: Format, server: str, timeout: int) -> None:
 
 
 def _calls(row: Any) -> str:
-    failing = ", no response" if row.breaker == registry_pb2.CIRCUIT_STATE_OPEN else ""
+    failing = ", no response" if row.is_unresponsive else ""
     return f"{row.calls_in_flight} in flight, {row.calls_queued} queued{failing}"
 
 

@@ -33,6 +33,7 @@
     ├── ShuttingDown
     ├── NotReady
     ├── OtherInstallation               the caller must correct the address
+    ├── UnsupportedRevision             the caller or the coordinator needs an upgrade
     ├── JournalError                    an operator must fix the journal
     │   ├── HeldElsewhere               another coordinator must process the request
     │   ├── JournalUnavailable
@@ -294,6 +295,13 @@ class OtherInstallation(CoordinatorError):
 
     status = "UNAVAILABLE"
     reason = "OTHER_INSTALLATION"
+
+
+class UnsupportedRevision(CoordinatorError):
+    """This coordinator does not serve the caller's revision of the protocol."""
+
+    status = "UNIMPLEMENTED"
+    reason = "UNSUPPORTED_REVISION"
 
 
 class JournalError(CoordinatorError):

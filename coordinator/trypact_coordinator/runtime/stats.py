@@ -29,6 +29,7 @@ from trypact_coordinator.core.errors import (
     UnknownAction,
     UnknownParticipant,
     UnknownTopic,
+    UnsupportedRevision,
     XidConflict,
 )
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
@@ -78,6 +79,7 @@ _REJECTIONS: tuple[type[CoordinatorError], ...] = (
     Unauthenticated,
     NotAllowed,
     OtherInstallation,
+    UnsupportedRevision,
     Overloaded,
     Starting,
     ShuttingDown,

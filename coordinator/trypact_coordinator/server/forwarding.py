@@ -17,7 +17,8 @@ from trypact._protocol.channels import (
     connect_timeout,
     ping_options,
 )
-from trypact._protocol.metadata import AUTHORIZATION
+from trypact._protocol.metadata import AUTHORIZATION, REVISION_KEY
+from trypact._protocol.revision import OLDEST_REVISION
 
 from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.server.access import FORWARDED
@@ -88,6 +89,8 @@ class Forwarder:
         received = dict(context.invocation_metadata() or ()) if context else {}
         metadata = [(FORWARDED, _signed(context.peer() if context else "-", self._secret))]
         metadata += [(key, received[key]) for key in (AUTHORIZATION, OVER_HTTP) if key in received]
+        # The other coordinator may be older, and must serve each request that it understands.
+        metadata.append((REVISION_KEY, received.get(REVISION_KEY, str(OLDEST_REVISION))))
         if len(self._channels) > _CHANNELS_MAX:
             await self._channels.pop(next(iter(self._channels))).close()
         call: Any = self._channel(address).unary_unary(method, None, None)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from trypact._protocol.admin_socket import OFF, socket_path
 from trypact._protocol.certificate import ServerCertificate
 from trypact._protocol.channels import ACCEPTED_PINGS, ping_options
-from trypact._protocol.metadata import INSTALLATION
+from trypact._protocol.metadata import ANY_INSTALLATION, INSTALLATION, ONLY_INSTALLATION
 from trypact.v1 import (
     access_pb2,
     access_pb2_grpc,
@@ -59,6 +59,7 @@ from trypact_coordinator.server.listen_address import (
 from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.registry_service import RegistryService
+from trypact_coordinator.server.revision import check_revision
 from trypact_coordinator.server.transaction_service import TransactionService
 
 SERVICES: tuple[str, ...] = (
@@ -237,14 +238,16 @@ class Server:
         return nullcontext()
 
     async def _admit(self, method: str, context: Any, request: object) -> Caller:
-        expected = dict(context.invocation_metadata() or ()).get(INSTALLATION)
-        if expected and self._ready and expected != self._installation:
+        metadata = dict(context.invocation_metadata() or ())
+        check_revision(metadata)
+        expected = metadata.get(INSTALLATION, "").removeprefix(ONLY_INSTALLATION)
+        if self._ready and expected not in ("", ANY_INSTALLATION, self._installation):
             own = self._installation or "of a journal in memory"
             raise OtherInstallation(
                 f"the coordinator belongs to the installation {own}, not to {expected}"
             )
         caller = await self._authorize(method, context, request)
-        if expected == "" and self._installation:
+        if expected == ANY_INSTALLATION and self._installation:
             await context.send_initial_metadata(((INSTALLATION, self._installation),))
         return caller
 

@@ -183,9 +183,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         # Otherwise a message that the caller publishes next could miss the new subscriber.
         await self._coordinator.registration.wait_for_other_coordinators()
         warning = "; ".join(filter(None, (warning, _end_of(instance))))
-        return registry_pb2.AddParticipantResponse(
-            secret=secret, warning=warning, has_headers=bool(instance.headers)
-        )
+        return registry_pb2.AddParticipantResponse(secret=secret, warning=warning)
 
     async def RotateSecret(
         self, request: registry_pb2.RotateSecretRequest, context: object
@@ -229,9 +227,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
                 for verb, kinds in view.actions
             ],
             instances=[_instance(row, view) for row in view.instances],
-            breaker=registry_pb2.CIRCUIT_STATE_OPEN
-            if queue.is_unresponsive
-            else registry_pb2.CIRCUIT_STATE_CLOSED,
+            is_unresponsive=queue.is_unresponsive,
             calls_in_flight=queue.in_flight,
             calls_queued=queue.queued,
             orphaned_xids=view.orphaned_xids,

@@ -10,7 +10,6 @@ from typing import Any
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
-from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import Spec
 from trypact_coordinator.ports import DecisionStatus
@@ -150,7 +149,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             return initiator_pb2.EndCallResponse()
         ended = wire.ended_call_of(request)
         await self._coordinator.initiators.end_call(xid, ended, _rights(), call.secret)
-        return initiator_pb2.EndCallResponse(receipts_checked=True)
+        return initiator_pb2.EndCallResponse()
 
     async def Commit(
         self, request: initiator_pb2.CommitRequest, context: object
@@ -162,9 +161,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             wire.wait_until_of(request.wait_until),
             _rights(),
         )
-        return initiator_pb2.CommitResponse(
-            outcome=wire.transaction_outcome(tx), receipts_checked=True
-        )
+        return initiator_pb2.CommitResponse(outcome=wire.transaction_outcome(tx))
 
     async def Rollback(
         self, request: initiator_pb2.RollbackRequest, context: object
@@ -224,10 +221,6 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.GetDecisionsRequest, context: object
     ) -> initiator_pb2.GetDecisionsResponse:
         """Return the decisions for many xids."""
-        if request.began_until_us:
-            # If it were ignored, its sender would delete rows that reconciliation still needs.
-            allowed = "0; upgrade this service, so that the coordinator cleans its fence"
-            raise InvalidArgument("began_until_us", "is no longer supported", allowed)
         statuses = await self._coordinator.initiators.decisions(list(request.xids), _rights())
         return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
@@ -245,9 +238,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             wire.reported_answer(request.answer, ahead_us),
             _rights(),
         )
-        return initiator_pb2.ReportBranchResponse(
-            decision=wire.number(decision), accepted=accepted, cancels_declined=True
-        )
+        return initiator_pb2.ReportBranchResponse(decision=wire.number(decision), accepted=accepted)
 
 
 def _rights() -> Rights:

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 from trypact._protocol import limits
-from trypact._protocol.version_guard import GUARD_ID, needs_guard
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.comparison import comparable
@@ -192,17 +191,12 @@ def _run_fields(
 ) -> dict[str, Any]:
     """Check and convert the fields that EndCall and Commit have in common."""
     branch_ids = tuple(request.branch_ids)
-    if needs_guard(request):
-        if branch_ids[-1:] != (GUARD_ID,):
-            why = "lacks the last entry that `requires` and `failed_call_ids` need"
-            raise InvalidArgument("branch_ids", why, f"the ids, followed by {GUARD_ID!r}")
-        branch_ids = branch_ids[:-1]
     for branch_id in branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
     for name in request.requires:
         check_requirement(name)
     if request.call_ids and not request.run_id:
-        allowed = "the id of the run, which the libraries send since release 0.4"
+        allowed = "the id of the run, as in the header trypact-run of its calls"
         raise InvalidArgument("run_id", "is missing, although the run has made calls", allowed)
     return {
         "branch_ids": branch_ids,

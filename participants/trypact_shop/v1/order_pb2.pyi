@@ -1654,7 +1654,7 @@ class OrderEvent(_message.Message):
     """In seconds since 1970."""
     actor: _builtins.str
     """The user or the service that caused the change: "buyer 3", "seller 21", "warehouse", or
-    "system" for a timer. Empty for a change by 0.3.0 or earlier.
+    "system" for a timer.
     """
     def __init__(
         self,

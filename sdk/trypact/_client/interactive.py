@@ -36,7 +36,6 @@ from trypact._client.rpc import Rpc, RpcClient, RpcSteps
 from trypact._enums import BranchState, DeliverOn, Kind, WaitUntil
 from trypact._outcome import BranchOutcome, Outcome
 from trypact._protocol.text import shorten
-from trypact._protocol.version_guard import guarded
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.payload import decode
 from trypact.v1 import initiator_pb2
@@ -449,9 +448,7 @@ class InitiatedTransaction(BranchRegistrar, Generic[BranchIdT]):
         )
         try:
             yield from self._ensure_begun()
-            outcome = yield from self._rpc_client.call_for_outcome(
-                _rpc.COMMIT, guarded(request), self.xid
-            )
+            outcome = yield from self._rpc_client.call_for_outcome(_rpc.COMMIT, request, self.xid)
         except errors.AlreadyCancelled as error:
             raise (yield from self._cancellation_error(error)) from error
         except errors.RequestRefused as error:
@@ -570,9 +567,7 @@ class JoinedTransactionBase(BranchRegistrar):
             **context.report(),
         )
         try:
-            yield from self._rpc_client.call_for_branch(
-                _rpc.END_CALL, guarded(request), self._get_request
-            )
+            yield from self._rpc_client.call_for_branch(_rpc.END_CALL, request, self._get_request)
         except (errors.XidConflict, errors.CallNotJoined) as rejection:
             yield from self._cancel(str(rejection))
             raise

@@ -157,10 +157,11 @@ class RpcFailure:
 
 # Part of gRPC's message for a request above the size limit.
 _TOO_LARGE = "larger than max"
-# These depend on registrations and tokens, so an earlier attempt can have been accepted.
+# These depend on registrations, tokens and versions, so an earlier attempt can have been accepted.
 _AFTER_ACCEPTANCE = (
     errors.Unauthenticated,
     errors.NotAllowed,
+    errors.UnsupportedRevision,
     errors.UnknownParticipant,
     errors.UnknownAction,
     errors.KindNotServed,

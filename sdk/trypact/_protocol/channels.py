@@ -28,7 +28,16 @@ from trypact._protocol.connection_faults import (
     fault_of,
     is_unsent,
 )
-from trypact._protocol.metadata import INSTALLATION, TLS_PREFIX, Metadata, reason_of
+from trypact._protocol.metadata import (
+    ANY_INSTALLATION,
+    INSTALLATION,
+    ONLY_INSTALLATION,
+    REVISION_KEY,
+    TLS_PREFIX,
+    Metadata,
+    reason_of,
+)
+from trypact._protocol.revision import REVISION
 
 Options = Sequence[tuple[str, Any]]
 
@@ -124,6 +133,20 @@ class ConnectionFailed(grpc.aio.AioRpcError):
         )
 
 
+def _coordinator_without_revisions(address: str) -> grpc.aio.AioRpcError:
+    """Return the error for a coordinator before 0.6, which takes "any" for an installation's id."""
+    # Imported here, so that the command line starts faster.
+    from google.rpc import code_pb2, error_details_pb2, status_pb2
+
+    message = f"The coordinator at {address} is older than 0.6. Upgrade it to the sender's version."
+    status = status_pb2.Status(code=code_pb2.UNIMPLEMENTED, message=message)
+    info = error_details_pb2.ErrorInfo(reason="UNSUPPORTED_REVISION", domain="trypact")
+    status.details.add().Pack(info)
+    trailer = grpc.aio.Metadata(("grpc-status-details-bin", status.SerializeToString()))
+    code = grpc.StatusCode.UNIMPLEMENTED
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailer, message, "")
+
+
 class Target(NamedTuple):
     """The destination of a connection, for a caller that resolves host names itself."""
 
@@ -201,10 +224,11 @@ class Connector:
         return self.peer is COORDINATOR and not self.installation
 
     def metadata(self, others: Iterable[tuple[str, str]]) -> Metadata:
-        """Return the metadata of a call."""
-        if self.peer is COORDINATOR:
-            return (*others, (INSTALLATION, self.installation))
-        return tuple(others)
+        """Return the metadata of a call. A forwarded call has its sender's revision in `others`."""
+        if self.peer is not COORDINATOR:
+            return tuple(others)
+        allowed = ONLY_INSTALLATION + self.installation if self.installation else ANY_INSTALLATION
+        return tuple({REVISION_KEY: str(REVISION), INSTALLATION: allowed, **dict(others)}.items())
 
     def on_headers(self, headers: Any) -> None:
         """Keep the installation that the first response names."""
@@ -337,6 +361,8 @@ class _ReplacedChannel:
         """Process the error of a call; return the exception for its caller."""
         self._connector.on_headers(error.initial_metadata())
         fault = self._fault_of(error, connection.security)
+        if fault is Fault.OTHER_INSTALLATION and self._connector.needs_installation:
+            return _coordinator_without_revisions(self.address)
         if fault is None:
             # gRPC itself reports these statuses too.
             if error.code().name not in ("DEADLINE_EXCEEDED", "INTERNAL"):
@@ -357,12 +383,14 @@ class _ReplacedChannel:
 
     def _fault_of(self, error: Any, security: Security) -> Fault | None:
         """Return the fault of the connection; None for an error of this call only."""
+        reason = reason_of(error.trailing_metadata())
         if error.code().name in NO_RESPONSE:
-            reason = reason_of(error.trailing_metadata())
             if reason is None:
                 has_worked = self._connector.state(self.address).has_worked
                 return fault_of(error.details() or "", security, has_worked=has_worked)
             return Fault.OTHER_INSTALLATION if reason == "OTHER_INSTALLATION" else None
+        if reason == "UNSUPPORTED_REVISION":
+            return None
         return self._connector.peer.rejections.get(error.code().name)
 
 

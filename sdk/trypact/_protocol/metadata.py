@@ -16,9 +16,13 @@ PING = "trypact-ping"
 # Authenticates callers of the coordinator: `authorization: Bearer TOKEN`.
 AUTHORIZATION = "authorization"
 BEARER = "Bearer "
-# The id of the only installation that may process a call. If it is empty, the coordinator returns
-# its own id in the headers of the response.
+# The revision of the protocol; see revision.py.
+REVISION_KEY = "trypact-revision"
+# The installations that may process a call: "only ID", or "any". With "any", the coordinator
+# returns its own id under the same key in the headers of the response.
 INSTALLATION = "trypact-installation"
+ANY_INSTALLATION = "any"
+ONLY_INSTALLATION = "only "
 # The endpoint of a participant that serves TLS starts with this.
 TLS_PREFIX = "tls:"
 # A replaced token file is read again within this time.

@@ -216,15 +216,15 @@ WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
 
 # ---------------------------------------------------------------- the stored form of a row
 
-# The SQL routines and earlier releases read and write the same texts.
+# The SQL routines read and write the same texts.
 _FAILED_RESULT = b"failed"
 _NO_CANCEL_REASON = "no cancel"
 _RUNS_AGAIN_REASON = "runs again"
 # Precedes the reason of a declined Try; by the value of `Refused.failed`.
 _DECLINED_PREFIX = {False: "refused: ", True: "failed: "}
-# Precedes the effect of a Try. The routines and 0.4 ignore such a reason.
+# Precedes the effect of a Try. The routines ignore such a reason.
 EFFECT_PREFIX = "effect: "
-# Precedes the former status of a skipped row. 0.4 ignores it, and takes the operation for done.
+# Precedes the former status of a skipped row.
 SKIPPED_PREFIX = "skipped: "
 
 
@@ -401,8 +401,7 @@ _NEEDS_NO_SKIP = (Resolution.DONE, Resolution.ALREADY_CANCELLED, Resolution.ALRE
 def skip(claim: Claim) -> tuple[SkipResult, Row]:
     """Return the answer to the skip of a call, and a row with which its handler never runs.
 
-    A closed row has the status of the operation's success, so that cleanup and earlier releases
-    treat it as finished.
+    A closed row has the status of the operation's success, so that cleanup treats it as finished.
     """
     call, row = claim
     if row is None:

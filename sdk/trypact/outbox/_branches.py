@@ -21,6 +21,7 @@ from trypact.errors import (
     TransactionCancelled,
     TrypactError,
     Unauthenticated,
+    UnsupportedRevision,
 )
 from trypact.outbox._message import TRANSACTION_TOPIC, Message
 from trypact.outbox._publisher import Delivered, Failed, PublishResult, Sent, Unknown
@@ -33,6 +34,7 @@ _UNKNOWN_RESULT = (
     Overloaded,
     CoordinatorFault,
     Unauthenticated,
+    UnsupportedRevision,
 )
 _BRANCH_ID = "message"
 

@@ -602,7 +602,7 @@ class TransactionSummary(_message.Message):
     """The `Cause.id`; empty if the transaction is not stuck."""
     may_end_by_itself: _builtins.bool
     """It is stuck, but needs no operator yet: waiting can help, and its cause has lasted for less
-    than two minutes. Coordinators before 0.4 never set this.
+    than two minutes.
     """
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -711,8 +711,8 @@ class BranchDetail(_message.Message):
     instance: _builtins.str
     """The address or URL of the instance that has reported `exception`."""
     skip_result: Global___SkipResult.ValueType
-    """Of an operator's last skip; unspecified without one, and from coordinators before 0.5. The
-    state is not SKIPPED if the operation succeeded during the skip.
+    """Of an operator's last skip; unspecified without one. The state is not SKIPPED if the operation
+    succeeded during the skip.
     """
     skip_advice: _builtins.str
     """Describes `skip_result`, and what is left to correct by hand."""
@@ -936,28 +936,24 @@ class ShowTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
-    EXPLAINED_FIELD_NUMBER: _builtins.int
-    explanation: _builtins.str
-    """The content of `explained` as plain text."""
     @_builtins.property
     def transaction(self) -> Global___TransactionDetail: ...
+    @_builtins.property
+    def explanation(self) -> Global___Explanation: ...
     @_builtins.property
     def now(self) -> _timestamp_pb2.Timestamp:
         """The journal's time, for computing ages."""
 
-    @_builtins.property
-    def explained(self) -> Global___Explanation: ...
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
-        explanation: _builtins.str = ...,
+        explanation: Global___Explanation | None = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
-        explained: Global___Explanation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["explained", b"explained", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explained", b"explained", "explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1765,7 +1761,7 @@ class SkipBranchRequest(_message.Message):
     """If set, the request is rejected with CAUSE_CHANGED unless the branch is stuck with this cause."""
     journal_only: _builtins.bool
     """Does not call the participant. Otherwise the request fails with SKIP_UNACKNOWLEDGED if the
-    participant is unreachable or too old.
+    participant is unreachable or does not support skips.
     """
     def __init__(
         self,

@@ -644,17 +644,12 @@ Global___EndCallRequest: _TypeAlias = EndCallRequest  # noqa: Y015
 class EndCallResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    RECEIPTS_CHECKED_FIELD_NUMBER: _builtins.int
-    receipts_checked: _builtins.bool
-    """As in CommitResponse."""
     def __init__(
         self,
-        *,
-        receipts_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["receipts_checked", b"receipts_checked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -717,10 +712,6 @@ class CommitRequest(_message.Message):
     def requires(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The participants, such as "account", or actions, such as "account.debit", that must each have a
         tcc or saga branch of this run, at any depth.
-
-        A coordinator of release 0.4 would ignore this field and the next one. With either of them,
-        `branch_ids` must therefore end with "needs-a-coordinator-of-0.5", which is no branch, so that
-        such a coordinator rejects the request.
         """
 
     @_builtins.property
@@ -759,20 +750,16 @@ class CommitResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOME_FIELD_NUMBER: _builtins.int
-    RECEIPTS_CHECKED_FIELD_NUMBER: _builtins.int
-    receipts_checked: _builtins.bool
-    """Always true after a success. The SDK of release 0.4 logs a warning without it."""
     @_builtins.property
     def outcome(self) -> _transaction_pb2.TransactionOutcome: ...
     def __init__(
         self,
         *,
         outcome: _transaction_pb2.TransactionOutcome | None = ...,
-        receipts_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "receipts_checked", b"receipts_checked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1022,20 +1009,16 @@ class GetDecisionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     XIDS_FIELD_NUMBER: _builtins.int
-    BEGAN_UNTIL_US_FIELD_NUMBER: _builtins.int
-    began_until_us: _builtins.int
-    """No longer supported: a request with another value than 0 is rejected."""
     @_builtins.property
     def xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         xids: _abc.Iterable[_builtins.str] | None = ...,
-        began_until_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_until_us", b"began_until_us", "xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1106,25 +1089,19 @@ class ReportBranchResponse(_message.Message):
 
     DECISION_FIELD_NUMBER: _builtins.int
     ACCEPTED_FIELD_NUMBER: _builtins.int
-    CANCELS_DECLINED_FIELD_NUMBER: _builtins.int
     decision: _transaction_pb2.Decision.ValueType
     """The current decision. After Cancel, the participant must undo the reported work."""
     accepted: _builtins.bool
     """False for a late or duplicate report, which changed nothing."""
-    cancels_declined: _builtins.bool
-    """Always true: a Cancel follows a declined Try, unless its call had `no_cancel`. The libraries
-    of release 0.4 log a warning without it.
-    """
     def __init__(
         self,
         *,
         decision: _transaction_pb2.Decision.ValueType = ...,
         accepted: _builtins.bool = ...,
-        cancels_declined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "cancels_declined", b"cancels_declined", "decision", b"decision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "decision", b"decision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

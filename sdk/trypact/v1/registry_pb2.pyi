@@ -46,25 +46,6 @@ INSTANCE_STATE_REVOKED: InstanceState.ValueType  # 4
 """Its token has lost the right to register it. It gets no calls."""
 Global___InstanceState: _TypeAlias = InstanceState  # noqa: Y015
 
-class _CircuitState:
-    ValueType = _typing.NewType("ValueType", _builtins.int)
-    V: _TypeAlias = ValueType  # noqa: Y015
-
-class _CircuitStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CircuitState.ValueType], _builtins.type):
-    DESCRIPTOR: _descriptor.EnumDescriptor
-    CIRCUIT_STATE_UNSPECIFIED: _CircuitState.ValueType  # 0
-    CIRCUIT_STATE_CLOSED: _CircuitState.ValueType  # 1
-    CIRCUIT_STATE_OPEN: _CircuitState.ValueType  # 2
-    CIRCUIT_STATE_HALF_OPEN: _CircuitState.ValueType  # 3
-
-class CircuitState(_CircuitState, metaclass=_CircuitStateEnumTypeWrapper): ...
-
-CIRCUIT_STATE_UNSPECIFIED: CircuitState.ValueType  # 0
-CIRCUIT_STATE_CLOSED: CircuitState.ValueType  # 1
-CIRCUIT_STATE_OPEN: CircuitState.ValueType  # 2
-CIRCUIT_STATE_HALF_OPEN: CircuitState.ValueType  # 3
-Global___CircuitState: _TypeAlias = CircuitState  # noqa: Y015
-
 @_typing.final
 class Action(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -256,29 +237,18 @@ class RenewRequest(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     CLOCK_AHEAD_US_FIELD_NUMBER: _builtins.int
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
-    ORPHANED_XIDS_FIELD_NUMBER: _builtins.int
-    CLEANUP_LAG_MS_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
-    MORE_ORPHANED_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     instance: _builtins.str
     clock_ahead_us: _builtins.int
     """How far the participant's clock is ahead of the coordinator's, in microseconds, as measured by
     earlier heartbeats. Negative if it is behind, 0 if it is unknown.
     """
-    cleanup_lag_ms: _builtins.int
-    """Ignored, like `orphaned_xids`."""
     process_id: _builtins.str
     """As in RegisterRequest. The instance is unknown if another process has taken its name."""
-    more_orphaned: _builtins.int
-    """Ignored, like `orphaned_xids`."""
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition:
         """The last known position; unset if there is none."""
-
-    @_builtins.property
-    def orphaned_xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ignored, because the coordinator cleans the fences."""
 
     def __init__(
         self,
@@ -287,14 +257,11 @@ class RenewRequest(_message.Message):
         instance: _builtins.str = ...,
         clock_ahead_us: _builtins.int = ...,
         journal_position: Global___JournalPosition | None = ...,
-        orphaned_xids: _abc.Iterable[_builtins.str] | None = ...,
-        cleanup_lag_ms: _builtins.int = ...,
         process_id: _builtins.str = ...,
-        more_orphaned: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanup_lag_ms", b"cleanup_lag_ms", "clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "more_orphaned", b"more_orphaned", "orphaned_xids", b"orphaned_xids", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,23 +395,19 @@ class AddParticipantResponse(_message.Message):
 
     SECRET_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
-    HAS_HEADERS_FIELD_NUMBER: _builtins.int
     secret: _builtins.str
     """Only if this call has generated it. No call returns it again."""
     warning: _builtins.str
     """For the user, for example that the registration ends with a token. Empty if there is none."""
-    has_headers: _builtins.bool
-    """Whether the request had headers, which were stored."""
     def __init__(
         self,
         *,
         secret: _builtins.str = ...,
         warning: _builtins.str = ...,
-        has_headers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_headers", b"has_headers", "secret", b"secret", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -554,16 +517,14 @@ class Participant(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
-    BREAKER_FIELD_NUMBER: _builtins.int
+    IS_UNRESPONSIVE_FIELD_NUMBER: _builtins.int
     CALLS_IN_FLIGHT_FIELD_NUMBER: _builtins.int
     CALLS_QUEUED_FIELD_NUMBER: _builtins.int
     ORPHANED_XIDS_FIELD_NUMBER: _builtins.int
     MORE_ORPHANED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    breaker: Global___CircuitState.ValueType
-    """OPEN if the last 8 calls of an action had no response, otherwise CLOSED. The name is from
-    release 0.1.0, which had a circuit breaker.
-    """
+    is_unresponsive: _builtins.bool
+    """The last 8 calls of one of its actions had no response."""
     calls_in_flight: _builtins.int
     calls_queued: _builtins.int
     more_orphaned: _builtins.int
@@ -574,7 +535,7 @@ class Participant(_message.Message):
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Instance]: ...
     @_builtins.property
     def orphaned_xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The latest reports of its live instances; see RenewRequest."""
+        """Transactions with a reservation in its fence that the last cleanup has found to be orphaned."""
 
     def __init__(
         self,
@@ -582,7 +543,7 @@ class Participant(_message.Message):
         name: _builtins.str = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
         instances: _abc.Iterable[Global___Instance] | None = ...,
-        breaker: Global___CircuitState.ValueType = ...,
+        is_unresponsive: _builtins.bool = ...,
         calls_in_flight: _builtins.int = ...,
         calls_queued: _builtins.int = ...,
         orphaned_xids: _abc.Iterable[_builtins.str] | None = ...,
@@ -590,7 +551,7 @@ class Participant(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "breaker", b"breaker", "calls_in_flight", b"calls_in_flight", "calls_queued", b"calls_queued", "instances", b"instances", "more_orphaned", b"more_orphaned", "name", b"name", "orphaned_xids", b"orphaned_xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "calls_in_flight", b"calls_in_flight", "calls_queued", b"calls_queued", "instances", b"instances", "is_unresponsive", b"is_unresponsive", "more_orphaned", b"more_orphaned", "name", b"name", "orphaned_xids", b"orphaned_xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

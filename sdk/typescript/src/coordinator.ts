@@ -18,6 +18,8 @@ import { parse, stringify } from "./json.js";
 import { checkOptions } from "./options.js";
 import { decodeTransaction, type WireTransaction } from "./transaction.js";
 
+// With the revision of the protocol, a coordinator rejects requests that it could misunderstand.
+const REVISION = 1;
 const DEFAULT_DEADLINE_MS = 60_000;
 // The coordinator responds within 30 s, so a longer silence means a dead connection.
 const ATTEMPT_TIMEOUT_MS = 35_000;
@@ -168,7 +170,7 @@ export class Coordinator {
   }
 
   #open({ method, path, headers, body }: Request, signal: AbortSignal) {
-    const url = `${this.url}/v1/${path.map(encodeURIComponent).join("/")}`;
+    const url = `${this.url}/v1/${path.map(encodeURIComponent).join("/")}?revision=${REVISION}`;
     return new Promise<http.IncomingMessage>((resolve, reject) => {
       const options = { method, headers, signal, agent: this.#agent };
       this.#protocol.request(url, options, resolve).on("error", reject).end(body);

@@ -19,7 +19,6 @@ from trypact_coordinator.console import bulk
 from trypact_coordinator.console.pages import audit
 from trypact_coordinator.console.pages import bulk as bulk_pages
 from trypact_coordinator.core.transaction import BranchState
-from trypact_coordinator.message_fields import skip_outcome
 
 from tests.support.cli import run
 from tests.support.console import Browser, form_token_of, sign_in, text_of
@@ -197,12 +196,6 @@ async def test_skip_needs_journal_only_until_the_participant_is_upgraded(
     harness.participant.skip = upgraded
     assert "Confirm of money had not taken effect" in (await run(*single, server=server)).out
     assert "NOT_APPLIED" in (await run("audit", "list", "-o", "json", server=server)).out
-
-
-def test_skip_has_no_result_when_the_coordinator_reports_none() -> None:
-    old = admin_pb2.TransactionDetail(branches=[{"id": "money", "state": "BRANCH_STATE_SKIPPED"}])
-
-    assert skip_outcome(old, "money")[0] == "NOT_REPORTED"
 
 
 async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: Harness) -> None:

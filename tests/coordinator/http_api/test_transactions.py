@@ -412,7 +412,7 @@ async def test_report_completes_a_pending_try(harness: Harness, http: httpx.Asyn
     report = await http.post("ok/branches/reserve/report", json=done)
     await http.post("refused/branches/reserve/report", json={"operation": "try", "refused": "no"})
 
-    assert report.json() == {"decision": "confirm", "accepted": True, "cancels_declined": True}
+    assert report.json() == {"decision": "confirm", "accepted": True}
     assert '"result":{"a":2,"b":1}' in (await http.put("ok", json=ORDER)).text
     assert problem(await http.put("refused", json=ORDER)) == (409, "BRANCH_REFUSED")
     assert not (await http.post("ok/branches/reserve/report", json=done)).json()["accepted"]
@@ -459,7 +459,7 @@ async def test_forwarded_start_matches_a_repetition_in_another_notation(
     start = initiator_pb2.ExecuteRequest(
         begin=begin, branches=[branch("reserve", payload=b"19.90")]
     )
-    forwarder, context = Forwarder(), exchange.Exchange(harness.server, {}, "-", 0)
+    forwarder, context = Forwarder(), exchange.Exchange(harness.server, {}, "-", 0, None)
     held = core_errors.HeldElsewhere(harness.server.address, is_new=True)
     await forwarder.forward("/trypact.v1.TransactionService/Execute", start, held, context)
     await forwarder.close()

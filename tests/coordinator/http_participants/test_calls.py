@@ -290,7 +290,7 @@ async def fail_a_ping(port: int) -> None:
         await until(pinged.is_set)
 
 
-async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
+async def test_stuck_branch_resumes_when_the_service_is_back(
     service: Service, tmp_path: Path
 ) -> None:
     flags = {"backoff_cap_ms": "10ms", "attempts_until_stuck": 10, "stuck_retry_interval_ms": "1h"}
@@ -310,7 +310,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         await service.start()
 
         await until(lambda: service.operations("x") and not len(coordinator))
-        assert (await deployment.json("participant list"))[0]["breaker"] == "CLOSED"
+        assert not (await deployment.json("participant list"))[0]["is_unresponsive"]
         metrics = await scrape(deployment.server.http_url)
         assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
         assert metrics("participant_unresponsive", participant="limits") == 0

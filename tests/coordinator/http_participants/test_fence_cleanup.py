@@ -2,7 +2,6 @@
 
 import contextlib
 import sqlite3
-import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
@@ -36,9 +35,7 @@ from tests.support.http_participant import Deployment, Service, deployed, respon
 from tests.support.language_services import SECRET, install_fence
 from tests.support.metrics_client import scrape
 from tests.support.routines import Session
-from tests.support.servers.process import ServerProcess
 from tests.support.waiting import until
-from tests.system.upgrade.last_release import environment_of
 
 pytestmark = pytest.mark.processes
 
@@ -231,37 +228,6 @@ async def test_coordinator_cleans_the_fence_of_a_python_participant(
         await check_cleanup(tmp_path, Fence("fees", f"sqlite:///{file}"), front)
     engine.dispose()
     await async_engine.dispose()
-
-
-RELEASED_PARTICIPANT = """
-import sys, trypact, trypact.fence as fence
-fees = trypact.Participant("fees", fence=fence.SqlAlchemyFence(fence.sqlite_engine(sys.argv[1])))
-fees.message("note")(lambda call, connection: None)
-fees.run("127.0.0.1:0", coordinator=sys.argv[2])
-"""
-
-
-async def test_coordinator_raises_no_alarm_for_a_participant_of_the_last_release(
-    tmp_path: Path, release: Path
-) -> None:
-    fence = Fence("fees", f"sqlite:///{tmp_path}/fees.db")
-    fence.run(sa.schema.CreateTable(TABLE))
-    young = fence.row("confirmed", "use", "tcc", "CONFIRMED")._replace(updated_at=now_us())
-    keys = fence.insert([young, young._replace(xid="unknown", status="TRIED")])
-
-    @contextlib.asynccontextmanager
-    async def front(address: str) -> AsyncIterator[None]:
-        command = [sys.executable, "-c", RELEASED_PARTICIPANT, f"{tmp_path}/fees.db", address]
-        process = ServerProcess(command, environment_of(release))
-        try:
-            yield
-        finally:
-            process.kill()
-
-    async with two_days_later(tmp_path, "fees", front) as deployment:
-        assert fence.changed_at().keys() == keys | {MARKER}
-        assert await lag_s(deployment, "fees") < 3600
-        assert not (await deployment.command("participant orphans fees")).out
 
 
 async def test_coordinators_clean_equal_parts_of_the_fences(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Deployment]:
 async def send(
     site: Deployment, method: str, process_id: str, token: str = "", **body: object
 ) -> httpx.Response:
-    url = f"{site.server.http_url}/v1/participants/limits/instances/{process_id}"
+    url = f"{site.server.http_url}/v1/participants/limits/instances/{process_id}?revision=1"
     headers = {"authorization": f"Bearer {token}"} if token else {}
     async with httpx.AsyncClient() as http:
         return await http.request(method, url, json=body or None, headers=headers)

@@ -287,7 +287,7 @@ def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | 
 
 
 def instance_over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | None:
-    path = f"../participants/{fields.get('participant')}/instances/1"
+    path = f"../participants/{fields.get('participant')}/instances/1?revision=1"
     if method == "Register" and "url" in fields:
         topics = [topic for action in fields["actions"] for topic in action.topics]
         actions = [{"verb": "tell", "kinds": ["message"], "topics": topics}]

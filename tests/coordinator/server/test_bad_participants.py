@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact.v1.transaction_pb2 import Answer, HandlerException
 from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.explanation_text import as_text
 
 from tests.support.cli import run
 from tests.support.harness import MESSAGE, NOTICE, Harness, branch
@@ -85,8 +86,8 @@ async def test_advice_follows_the_code_of_a_failure_whatever_its_wording(
     await harness.participant.called("b", "Try", 3)
     shown = await show(harness)
 
-    assert f"What to do: {advice}" in shown.explanation
-    assert message in shown.explanation
+    assert f"What to do: {advice}" in as_text(shown.explanation)
+    assert message in as_text(shown.explanation)
     [failing] = shown.transaction.branches
     assert (failing.last_answer, failing.failure) == (admin_pb2.ANSWER_KIND_UNKNOWN, failure)
     entry = shown.transaction.timeline[-1]
@@ -189,8 +190,8 @@ async def test_refused_confirm_is_stuck_at_once(harness: Harness) -> None:
 
     reason = shown.transaction.summary.stuck_reason
     assert reason == "inventory: Confirm of b: no such reservation"
-    assert "inventory refused" in shown.explanation
-    assert "`trypact tx skip-branch x b --reason ...`" in shown.explanation
+    assert "inventory refused" in as_text(shown.explanation)
+    assert "`trypact tx skip-branch x b --reason ...`" in as_text(shown.explanation)
     # The search uses the journal, which is updated slightly later.
     stuck = admin_pb2.ListTransactionsRequest(filter="stuck=true")
     while not (found := await harness.admin.ListTransactions(stuck)).transactions:

@@ -4,7 +4,6 @@ import re
 import textwrap
 
 import pytest
-from trypact.v1 import admin_pb2
 from trypact_coordinator.core.events import (
     CommitRequested,
     DecideCommand,
@@ -27,7 +26,7 @@ from trypact_coordinator.core.transaction import (
     Kind,
     Operation,
 )
-from trypact_coordinator.explanation_text import as_text, explanation_of
+from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.server.explain.explanation import describe, explain
 
 from tests.coordinator.server.scenario import (
@@ -220,12 +219,6 @@ def test_explain_recommends_one_action_when_several_branches_are_stuck() -> None
     assert "why balance refuses" in action
     assert "skip-branch order-17 money" in action
     assert "(inventory.reserve): “UNAVAILABLE: refused”. Start inventory." in background
-
-
-def test_explanation_is_the_text_when_an_older_coordinator_sends_no_fields() -> None:
-    response = admin_pb2.ShowTransactionResponse(explanation="It waits.\n\nWhat to do: nothing.")
-
-    assert as_text(explanation_of(response)) == response.explanation
 
 
 def test_explain_flags_refused_confirm_as_not_allowed() -> None:

@@ -8,7 +8,9 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 import trypact
-from trypact._protocol.version_guard import guarded
+from trypact._protocol import channels
+from trypact._protocol.metadata import REVISION_KEY
+from trypact._protocol.revision import REVISION
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 
@@ -59,11 +61,21 @@ async def test_forwarded_commit_is_checked_for_its_participants(pair: Pair) -> N
     await pair.driving.begin("17")
     commit = initiator_pb2.CommitRequest(xid="17", requires=["account"])
 
-    # A coordinator of 0.4 would confirm a request without the guard.
-    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
-        await pair.other.transactions.Commit(commit)
     with refused("FAILED_PRECONDITION", "PARTICIPANT_MISSING"):
-        await pair.other.transactions.Commit(guarded(commit))
+        await pair.other.transactions.Commit(commit)
+
+
+async def test_forwarded_request_keeps_its_revision_when_the_first_coordinator_is_newer(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "REVISION", REVISION + 1)
+    await pair.driving.begin("17")
+    commit = initiator_pb2.CommitRequest(xid="17", branch_ids=["b"])
+
+    await pair.other.try_(branch("b"), "17")
+    reply = await pair.other.transactions.Commit(commit, metadata=((REVISION_KEY, str(REVISION)),))
+
+    assert reply.outcome.state == CONFIRMED
 
 
 async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pair: Pair) -> None:

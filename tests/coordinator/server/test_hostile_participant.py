@@ -131,8 +131,6 @@ async def large_heartbeat(attacker: Attacker) -> None:
     await attacker.register()
     with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED"):
         await attacker.renew("x" * (limits.INSTANCE_BYTES_MAX + 1))
-    assert (await attacker.renew(orphaned_xids=["\x1b[2J"])).known
-    assert not any(view.orphaned for view in attacker.harness.coordinator.registry.overview())
 
 
 async def absurd_numbers(attacker: Attacker) -> None:

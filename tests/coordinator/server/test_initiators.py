@@ -379,15 +379,6 @@ async def test_get_decision_cancels_unknown_xid_on_request(harness: Harness) -> 
         await harness.execute(branch())
 
 
-async def test_get_decisions_rejects_a_cutoff_instead_of_ignoring_it(harness: Harness) -> None:
-    request = initiator_pb2.GetDecisionsRequest(xids=["x"], began_until_us=1)
-
-    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT") as found:
-        await harness.transactions.GetDecisions(request)
-
-    assert found[0].fields == ["began_until_us"]
-
-
 async def test_execute_returns_cancel_before_its_branches_are_cancelled(harness: Harness) -> None:
     harness.participant.on("money", "Try", refuses("balance_low"))
     harness.participant.on("stock", "Cancel", hangs())

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2
+from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.runtime.transactions import group_commit
 
 from tests.support.harness import TCC, Harness, branch, hold_journal, refused
@@ -202,7 +203,7 @@ async def test_explanation_reports_journal_that_accepts_no_writes(
 ) -> None:
     async def explanation() -> str:
         shown = await harness.admin.ShowTransaction(admin_pb2.ShowTransactionRequest(xid="x"))
-        return str(shown.explanation)
+        return as_text(shown.explanation)
 
     await harness.begin("x")
     gate, writer, now = hold_journal(harness, monkeypatch), harness.coordinator.writer, [0.0]

@@ -119,7 +119,7 @@ FAULTS: dict[str, tuple[Series, str]] = {
         {"trypact_requests_not_forwarded_total": "0+1x90"},
         "c:7080 cannot reach another coordinator.",
     ),
-    "TrypactBreakerOpen": (
+    "TrypactParticipantUnresponsive": (
         {"trypact_participant_unresponsive{participant=inventory}": "1+0x89"},
         "inventory does not respond to calls.",
     ),
@@ -161,7 +161,7 @@ ALERT_LABELS = {
     "TrypactParticipantStuck": {"participant": "inventory"},
     "TrypactTransactionsFailing": {"participant": "inventory"},
     "TrypactFenceDiffers": {"participant": "inventory"},
-    "TrypactBreakerOpen": {"participant": "inventory"},
+    "TrypactParticipantUnresponsive": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},
     "TrypactPurgeLags": {"trypact_cleaner": "inbox"},

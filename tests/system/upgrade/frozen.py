@@ -17,8 +17,8 @@ MIGRATIONS = (
     "coordinator/trypact_coordinator/journal/migrations/*/[0-9]*.sql",
     "sdk/trypact/django/migrations/[0-9]*.py",
 )
-FORMATS = "tests/**/upgrade/formats"
-ROUTINES = "sdk/trypact/fence/*routines"
+FORMATS = "tests/system/upgrade/formats"
+ROUTINES = "sdk/trypact/fence/_routines"
 # The changelog names this command if users must install the routines again.
 INSTALL_ROUTINES = "trypact fence sql"
 
@@ -54,20 +54,15 @@ def migrations(released: Path, current: Path) -> Iterator[str]:
 
 
 def stored_formats(released: Path, current: Path) -> Iterator[str]:
-    # A release may have the folder at another place.
-    old, new = (tree / min(_paths(tree, FORMATS)) for tree in (released, current))
-    return _changed_files(old, new, "*")
+    return _changed_files(released, current, f"{FORMATS}/*")
 
 
 def fence_routines(released: Path, current: Path) -> Iterator[str]:
     before, now = (
         (tree / "CHANGELOG.md").read_text().count(INSTALL_ROUTINES) for tree in (released, current)
     )
-    # A release may have the folder under another name.
-    folder = min(_paths(current, ROUTINES))
-    for file in _paths(released, f"{ROUTINES}/*.sql"):
-        path = folder / file.name
-        old, new = _code(released / file), _code(current / path)
+    for path in _paths(released, f"{ROUTINES}/*.sql"):
+        old, new = _code(released / path), _code(current / path)
         for part in set(_INTERFACE.findall(old)) - set(_INTERFACE.findall(new)):
             yield f"{path}: no longer has {part}"
         if old != new and now <= before:

@@ -24,6 +24,11 @@ class Release(NamedTuple):
     version: str
     commit: str
 
+    @property
+    def runs_beside_successor(self) -> bool:
+        """Whether the promises of docs/reference/compatibility.md apply, which begin with 0.6.0."""
+        return tuple(map(int, self.version.split(".")[:2])) >= (0, 6)
+
 
 class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""

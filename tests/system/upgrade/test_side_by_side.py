@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -42,16 +41,6 @@ pytestmark = pytest.mark.processes
 COUNT_OPEN = "SELECT count(*) FROM transactions WHERE due_at IS NOT NULL"
 
 
-@pytest.fixture
-def other(tmp_path: Path) -> Path:
-    """A copy of the working tree, which takes the place of a release."""
-    for folder in ("coordinator", "sdk/trypact"):
-        shutil.copytree(ROOT / folder, tmp_path / "other" / folder)
-    (tmp_path / "other/examples").mkdir()
-    shutil.copy(ROOT / "examples/tcc.py", tmp_path / "other/examples")
-    return tmp_path / "other"
-
-
 def run_python(
     tree: Path, script: Path, folder: Path, *arguments: str, stdin: bytes = b""
 ) -> bytes:
@@ -78,9 +67,9 @@ def reencode_transaction(release: Path) -> None:
     assert run_python(release, Path(__file__).with_name("reencode.py"), release, stdin=rows) == rows
 
 
-def test_release_keeps_every_field_of_a_transaction(release: Path) -> None:
+def test_release_keeps_every_field_of_a_transaction(predecessor: Path) -> None:
     """Otherwise a takeover by a coordinator of the release would lose data."""
-    reencode_transaction(release)
+    reencode_transaction(predecessor)
 
 
 @pytest.mark.soak
@@ -109,8 +98,8 @@ def run_example(release: Path, folder: Path) -> None:
         coordinator.kill()
 
 
-def test_released_sdk_works_with_the_new_coordinator(release: Path, tmp_path: Path) -> None:
-    run_example(release, tmp_path)
+def test_released_sdk_works_with_the_new_coordinator(predecessor: Path, tmp_path: Path) -> None:
+    run_example(predecessor, tmp_path)
 
 
 @pytest.mark.soak
@@ -232,17 +221,17 @@ def installation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Ins
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 async def test_upgrade_and_rollback_fail_no_payment(
-    release: Path, installation: Installation
+    predecessor: Path, installation: Installation
 ) -> None:
     payments = installation.payments
     async with payments.running():
-        await installation.start(release)
+        await installation.start(predecessor)
         async with payments.sending():
-            async with installation.unfinished_payments(release, ROOT, "upgrade"):
+            async with installation.unfinished_payments(predecessor, ROOT, "upgrade"):
                 await installation.upgrade()
             await installation.command(ROOT, "reconcile")
-            async with installation.unfinished_payments(ROOT, release, "rollback"):
-                await installation.roll_back(release)
+            async with installation.unfinished_payments(ROOT, predecessor, "rollback"):
+                await installation.roll_back(predecessor)
         for is_done in (
             payments.has_all_receipts,
             lambda: execute(installation.journal, COUNT_OPEN) == [(0,)],

@@ -15,7 +15,7 @@ from trypact.v1 import admin_pb2, transaction_pb2
 from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Format, output_option, print_prose, print_rows
-from trypact_coordinator.message_fields import SKIP_NOT_REPORTED, skip_outcome, state_name
+from trypact_coordinator.message_fields import skip_outcome, state_name
 
 journal_only_option = click.option(
     "--journal-only",
@@ -134,21 +134,9 @@ def skip_branch(
         xid=xid, branch_id=branch_id, reason=reason, actor=actor, journal_only=journal_only
     )
     (tx,) = _call_each([(xid, request)], lambda tx: skip_outcome(tx, branch_id)[0], **options)
-    result, advice = skip_outcome(tx, branch_id)
-    if result == SKIP_NOT_REPORTED and not journal_only:
-        raise skip_not_reported()
+    _, advice = skip_outcome(tx, branch_id)
     if options["output"] in (Format.TABLE, Format.WIDE):
         print_prose(advice)
-
-
-def skip_not_reported() -> CommandError:
-    """Return the error for a skip that a coordinator has run without its participant."""
-    return CommandError(
-        "the skip is recorded in the journal only",
-        "the coordinator is too old to have the participant close the fence row",
-        "Repeat `trypact tx skip-branch` after its upgrade, and correct the data only then.",
-        PARTLY_DONE,
-    )
 
 
 def _retried(tx: Any) -> str:

@@ -16,12 +16,11 @@ from trypact_coordinator.cli.output import print_prose, print_table
 from trypact_coordinator.cli.tx.actions import (
     journal_only_option,
     reason_options,
-    skip_not_reported,
 )
 from trypact_coordinator.cli.tx.search import quoted, search
 from trypact_coordinator.console.bulk import Plan, Run, filter_for
 from trypact_coordinator.console.model.commands import find_command_kind
-from trypact_coordinator.message_fields import SKIP_NOT_REPORTED, remaining_text
+from trypact_coordinator.message_fields import remaining_text
 from trypact_coordinator.text import one_line
 
 _NAMES = ("retry", "pause", "resume", "cancel", "skip-branch")
@@ -80,8 +79,6 @@ def bulk(
                 click.echo(f"rejected {xid}: {one_line(message)}", err=True)
             click.echo(_progress(run))
     _raise_if_incomplete(run, options["server"])
-    if SKIP_NOT_REPORTED in {each.result for each in run.skipped} and not options["journal_only"]:
-        raise skip_not_reported()
 
 
 def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> Plan:
@@ -107,7 +104,7 @@ def _print_preview(name: str, plan: Plan) -> None:
     if plan.ambiguous:
         print_prose(
             f"In {plan.ambiguous} of them, the branch to skip is ambiguous. Select them with "
-            "--cause or --filter participant=NAME, which needs a coordinator of 0.5 or later."
+            "--cause or --filter participant=NAME."
         )
     if plan.remaining:
         read = len(plan.commands) + plan.excluded

@@ -42,6 +42,7 @@ from trypact_coordinator.cli.tx.show import (
     print_transaction,
 )
 from trypact_coordinator.durations import briefly
+from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.message_fields import (
     as_json,
     mark_name,
@@ -301,7 +302,7 @@ def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, tim
         responses, raise_errors = _show_each(client, xids, with_payloads=payloads)
 
     def view(response: Any) -> dict[str, Any]:
-        return as_json(response.transaction) | {"explanation": response.explanation}
+        return as_json(response.transaction) | {"explanation": as_text(response.explanation)}
 
     if output is Format.JSON and len(xids) == 1 and len(responses) == 1 and xids != ("-",):
         print_json(view(responses[0]))

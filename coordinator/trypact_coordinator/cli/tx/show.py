@@ -16,7 +16,7 @@ from trypact_coordinator.cli.output import (
     style_of,
 )
 from trypact_coordinator.durations import briefly
-from trypact_coordinator.explanation_text import explanation_of, field_groups, first_line
+from trypact_coordinator.explanation_text import field_groups, first_line
 from trypact_coordinator.message_fields import (
     answer_name,
     branch_state_name,
@@ -74,7 +74,7 @@ def print_transaction(response: Any, *, wide: bool) -> None:
 
 def print_explanation(response: Any, omitted: Container[tuple[str, str]] = ()) -> None:
     """Print the explanation of a ShowTransactionResponse, without the omitted labelled texts."""
-    explanation = explanation_of(response)
+    explanation = response.explanation
     print_prose(first_line(explanation))
     groups = field_groups(explanation)
     print_fields([[field for field in group if field not in omitted] for group in groups])

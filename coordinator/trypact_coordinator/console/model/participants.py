@@ -43,7 +43,7 @@ class ParticipantRow:
         """Why its transactions are delayed; "" if they are not."""
         if not self.live_instances:
             return "no live instance"
-        if self.participant.breaker == registry_pb2.CIRCUIT_STATE_OPEN:
+        if self.participant.is_unresponsive:
             return "does not respond"
         # The current interval may have no saved calls yet.
         if [each.tone for each in self.intervals[-2:] if each.calls][-1:] == ["bad"]:

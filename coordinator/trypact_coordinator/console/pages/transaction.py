@@ -9,7 +9,6 @@ from trypact_coordinator.console.forms import read_form
 from trypact_coordinator.console.model.commands import find_command_text
 from trypact_coordinator.console.model.waterfall import waterfall
 from trypact_coordinator.console.site import Site
-from trypact_coordinator.explanation_text import explanation_of
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.timeline import combine_repeated
 
@@ -35,7 +34,7 @@ async def transaction(site: Site, request: Request) -> Response:
             raise
         return site.renderer.page(request, "not_found", 404, xid=xid, reason=str(error))
     tx, now = response.transaction, micros(response, "now")
-    explanation = explanation_of(response)
+    explanation = response.explanation
     commands = {(each.kind, each.branch_id): each for each in tx.summary.allowed_commands}
     action = explanation.recommendation
     recommended = commands.pop((action.kind, action.branch_id), None)

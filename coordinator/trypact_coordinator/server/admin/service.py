@@ -47,7 +47,6 @@ from trypact_coordinator.core.transaction import (
     Transaction,
     current_exception,
 )
-from trypact_coordinator.explanation_text import as_text
 from trypact_coordinator.ports import ROWS_IN_TURN, Query
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
@@ -242,11 +241,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         participants = self._coordinator.registry.participants()
         over_http = {name for name, each in participants.items() if each.has_url}
         stall = self._coordinator.writer.stalled_for()
-        explained = describe(tx, now, stall, over_http, transaction.branches)
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
-            explanation=as_text(explained),
-            explained=explained,
+            explanation=describe(tx, now, stall, over_http, transaction.branches),
             now=wire.timestamp(now),
         )
 

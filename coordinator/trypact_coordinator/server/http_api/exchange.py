@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from trypact._protocol.limits import HTTP_WAIT_MS_MAX
-from trypact._protocol.metadata import AUTHORIZATION
+from trypact._protocol.metadata import AUTHORIZATION, REVISION_KEY
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import (
@@ -59,10 +59,16 @@ class Exchange:
         headers: of the request, with names in lower case.
         peer: the address of the client, as gRPC writes it.
         until: the WaitUntil of the request.
+        revision: of the protocol, as `check_revision` takes it.
     """
 
     def __init__(
-        self, server: Server, headers: Mapping[bytes, bytes], peer: str, until: int
+        self,
+        server: Server,
+        headers: Mapping[bytes, bytes],
+        peer: str,
+        until: int,
+        revision: bytes | None,
     ) -> None:
         self._server = server
         self._headers = headers
@@ -71,10 +77,13 @@ class Exchange:
         # The call of a joined service, which needs it to read the transaction.
         self._joined: dict[str, str] = {}
         token = headers.get(b"authorization")
-        self._metadata = ((AUTHORIZATION, _printable(token)),) if token else ()
+        passed = {AUTHORIZATION: token or None, REVISION_KEY: revision}
+        self._metadata = [
+            (key, _printable(text)) for key, text in passed.items() if text is not None
+        ]
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        """Return the token and the front, but no other header, which could pass for forwarding."""
+        """Return the token, the revision and the front. Other headers could pass for forwarding."""
         return (*self._metadata, (OVER_HTTP, "1"))
 
     def peer(self) -> str:

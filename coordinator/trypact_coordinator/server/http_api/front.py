@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 import structlog
 from trypact._protocol.limits import HTTP_BODY_BYTES_MAX
+from trypact._protocol.revision import REVISION
 from trypact.v1 import initiator_pb2
 
 from trypact_coordinator.core.errors import (
@@ -35,11 +36,11 @@ _SMALL_BODY_BYTES = 16 * 1024
 # A parsed body can need 30 times its size, so large ones are parsed one after another.
 _PARSING = ThreadPoolExecutor(1, "json")
 
-_UNTIL: Mapping[bytes, int] = {
-    b"": initiator_pb2.WAIT_UNTIL_UNSPECIFIED,
-    b"until=begun": initiator_pb2.WAIT_UNTIL_BEGUN,
-    b"until=decided": initiator_pb2.WAIT_UNTIL_DECIDED,
-    b"until=settled": initiator_pb2.WAIT_UNTIL_SETTLED,
+_UNTIL: Mapping[bytes | None, int] = {
+    None: initiator_pb2.WAIT_UNTIL_UNSPECIFIED,
+    b"begun": initiator_pb2.WAIT_UNTIL_BEGUN,
+    b"decided": initiator_pb2.WAIT_UNTIL_DECIDED,
+    b"settled": initiator_pb2.WAIT_UNTIL_SETTLED,
 }
 _INVALID = InvalidArgument.reason
 _EXPOSED = (
@@ -59,6 +60,8 @@ class _Route(NamedTuple):
     # Whether the limit for concurrent requests applies. Heartbeats are exempt, because an overload
     # would otherwise make healthy instances lapse.
     is_limited: bool = True
+    # The coordinator calls a registered process, which must therefore understand its calls.
+    requires_revision: bool = False
 
 
 # The segments of the path that are not ids -> HTTP method -> route.
@@ -86,7 +89,13 @@ _ROUTES: Mapping[tuple[bytes, ...], Mapping[str, _Route]] = {
         "POST": _Route("ReportBranch", requests.report, Exchange.report)
     },
     (b"participants", b"instances", b""): {
-        "PUT": _Route("Register", requests.register, Exchange.register, is_limited=False),
+        "PUT": _Route(
+            "Register",
+            requests.register,
+            Exchange.register,
+            is_limited=False,
+            requires_revision=True,
+        ),
         "DELETE": _Route("Deregister", requests.deregister, Exchange.deregister),
     },
 }
@@ -151,17 +160,17 @@ class Front:
         try:
             self._check_sender(headers, has_token=has_token)
             route, ids = _route_of(scope["method"], scope["raw_path"])
-            until = _until_of(route, scope["query_string"])
+            until, revision = _read_query(route, scope["query_string"])
         except Problem as problem:
             # The route may be unknown, but only these methods can add work.
             if self._server is not None and scope["method"] in ("PUT", "POST"):
                 needs_token = self._requires_token or problem.code == NotAllowed.reason
-                rejected = Exchange(self._server, headers, "", _UNTIL[b""])
+                rejected = Exchange(self._server, headers, "", _UNTIL[None], None)
                 rejected.count_rejection("Execute", problem, needs_token=needs_token)
             raise
         if self._server is None:
             raise problem_of(status_of(Starting()))
-        exchange = Exchange(self._server, headers, _peer_of(scope["client"]), until)
+        exchange = Exchange(self._server, headers, _peer_of(scope["client"]), until, revision)
         if self._requires_token and not has_token:
             raise exchange.problem_of(route.method, Unauthenticated(_EXPOSED))
         length = int(headers.get(b"content-length", 0))
@@ -259,12 +268,21 @@ def _route_of(method: str, path: bytes) -> tuple[_Route, list[str]]:
     return routes[method], [unquote(each) for each in ids]
 
 
-def _until_of(route: _Route, query: bytes) -> int:
-    if query and not (route.has_until and query in _UNTIL):
-        allowed = "until=begun, until=decided, until=settled" if route.has_until else "none"
-        why = f"query: is not supported; allowed: {allowed}. Write a question mark in an id as %3F."
+def _read_query(route: _Route, query: bytes) -> tuple[int, bytes | None]:
+    """Return the WaitUntil and the revision of a request."""
+    pairs = [each.partition(b"=") for each in query.split(b"&")] if query else []
+    parameters = {name: value for name, _, value in pairs}
+    is_repeated = len(parameters) < len(pairs)
+    revision = parameters.pop(b"revision", b"" if route.requires_revision else None)
+    until = parameters.pop(b"until", None) if route.has_until else None
+    if parameters or is_repeated or until not in _UNTIL:
+        waits = "until=begun, until=decided, until=settled, " if route.has_until else ""
+        why = (
+            f"query: is not supported; allowed: {waits}revision={REVISION}. Write a question mark "
+            "in an id as %3F."
+        )
         raise Problem(400, _INVALID, why)
-    return _UNTIL[query]
+    return _UNTIL[until], revision
 
 
 def _peer_of(client: tuple[str, int] | None) -> str:

@@ -12,7 +12,6 @@ import msgspec
 from google.protobuf.message import DecodeError
 from trypact._protocol.ids import default_branch_id
 from trypact._protocol.limits import ACTIONS_MAX, BRANCHES_MAX, INSTANCE_BYTES_MAX
-from trypact._protocol.version_guard import guarded
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
@@ -246,16 +245,14 @@ def end_call(body: Any, xid: str, call_id: str) -> initiator_pb2.EndCallRequest:
     fields = _END_CALL(body, "")
     if "branches" not in fields and not fields.get("failure"):
         raise InvalidArgument("branches, failure", "are both missing", "one of them")
-    return guarded(initiator_pb2.EndCallRequest(xid=xid, call_id=call_id, **_run_fields(fields)))
+    return initiator_pb2.EndCallRequest(xid=xid, call_id=call_id, **_run_fields(fields))
 
 
 def commit(body: Any, xid: str) -> initiator_pb2.CommitRequest:
     """Return the request that decides Confirm."""
     fields = _COMMIT(body, "")
     deliveries = _deliveries(fields, fields["branches"])
-    return guarded(
-        initiator_pb2.CommitRequest(xid=xid, deliveries=deliveries, **_run_fields(fields))
-    )
+    return initiator_pb2.CommitRequest(xid=xid, deliveries=deliveries, **_run_fields(fields))
 
 
 def rollback(body: Any, xid: str) -> initiator_pb2.RollbackRequest:

@@ -35,6 +35,7 @@ _STATUS_BY_REASON = {
     errors.UnknownAction.reason: 400,
     errors.KindNotServed.reason: 400,
     errors.UnknownTopic.reason: 400,
+    errors.UnsupportedRevision.reason: 400,
     errors.AlreadyConfirmed.reason: 410,
     errors.Overloaded.reason: 429,
     errors.TransactionFrozen.reason: 500,
@@ -156,7 +157,7 @@ def cancelled_delivery(cancelled: bool) -> Response:
 
 def report(decision: int, accepted: bool) -> Response:
     """Return the response to a report."""
-    body = {"decision": _DECISIONS[decision], "accepted": accepted, "cancels_declined": True}
+    body = {"decision": _DECISIONS[decision], "accepted": accepted}
     return Response(200, _encode(body))
 
 

@@ -158,7 +158,7 @@ class CounterAction:
             if effect:
                 return self._recorded_execution(call, effect, connection)
             if self._declared.meaning is Meaning.TOTAL and self._kind is Kind.TCC:
-                # A counter of 0.4 has already decreased the column, but a statement may have not.
+                # The Try had another handler, which may or may not have decreased the column.
                 raise _wait(call, "its Try has left no record, so it was no counter with `total`")
         elif call.is_replay:
             # The Try has passed `where` before, and the restore may have reset these columns too.

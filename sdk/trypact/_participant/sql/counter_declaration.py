@@ -110,7 +110,7 @@ def taken_column(
         raise ValueError(
             f'column: does not state whether {name} includes {reserved}; allowed: total="{name}" '
             f'if {name} minus {reserved} can be taken, or free="{name}" if all of {name} can be '
-            "taken, as `column` has meant in 0.4"
+            "taken"
         )
     if meaning is not Meaning.TAKE and reserved is None:
         raise ValueError(

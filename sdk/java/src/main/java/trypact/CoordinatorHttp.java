@@ -31,6 +31,8 @@ record CoordinatorHttp(
   /** A response in JSON. */
   record Answer(int status, JsonNode body, Duration retryAfter) {}
 
+  // With the revision of the protocol, a coordinator rejects requests that it could misunderstand.
+  private static final int REVISION = 1;
   private static final long SECOND_NS = 1_000_000_000;
   // The coordinator answers within 20 s, so after this time the connection is probably dead.
   private static final long ATTEMPT_NS = 30 * SECOND_NS;
@@ -121,7 +123,7 @@ record CoordinatorHttp(
 
   /** Returns a request for a path below `/v1/`, with the current token. The body may be null. */
   HttpRequest request(String method, String path, JsonNode body) {
-    var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path));
+    var request = HttpRequest.newBuilder(URI.create(url + "/v1/" + path + "?revision=" + REVISION));
     String bearer = token.get().strip();
     if (!bearer.isEmpty()) {
       request.header("authorization", "Bearer " + bearer);

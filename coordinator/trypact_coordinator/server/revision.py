@@ -1,0 +1,31 @@
+"""Compares the protocol's revision of a request with the revisions that this coordinator serves."""
+
+from collections.abc import Mapping
+
+from trypact._protocol.metadata import INSTALLATION, REVISION_KEY
+from trypact._protocol.revision import OLDEST_REVISION, REVISION
+
+from trypact_coordinator.core.errors import UnsupportedRevision
+
+_SERVED = [str(number) for number in range(OLDEST_REVISION, REVISION + 1)]
+
+
+def check_revision(metadata: Mapping[str, str]) -> None:
+    """Raise UnsupportedRevision unless the coordinator serves the revision of a call.
+
+    Only a request that was written by hand may omit it. The SDK also sends an installation, and the
+    HTTP server passes "" for a route that requires a revision.
+    """
+    revision = metadata.get(REVISION_KEY)
+    if revision in _SERVED or (revision is None and INSTALLATION not in metadata):
+        return
+    allowed = f"allowed: revision={' or '.join(_SERVED)}"
+    if not revision:
+        raise UnsupportedRevision(
+            f"The request names no revision of the protocol; {allowed}. If a trypact library or "
+            "command has sent it, upgrade that sender to the coordinator's version."
+        )
+    raise UnsupportedRevision(
+        f"The request has revision {revision[:16]!r} of the protocol; {allowed}. Upgrade the "
+        "coordinator or the sender, whichever is older."
+    )

@@ -1,0 +1,106 @@
+"""A process of 0.5.0 and one of the working tree fail at their first contact, without an effect.
+
+Delete this module when `last-release.toml` names 0.6.0.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.sdk.languages.abilities.initiators import pay, run_system, script
+from tests.support.language_services import TOOL_SECONDS_MAX
+from tests.support.repository import ROOT
+from tests.support.servers.process import BIN, free_address, start_coordinator
+from tests.support.waiting import SECONDS_MAX
+from tests.system.upgrade.last_release import environment_of
+
+pytestmark = pytest.mark.processes
+
+# Prints the first error of each kind of contact.
+SERVICE = """
+import asyncio, logging, sys
+import trypact
+from trypact.fence import SqlAlchemyFence, sqlite_engine
+
+async def main(address):
+    async with trypact.Client(address) as client:
+        with trypact.SyncClient(address) as blocking:
+            for request in (
+                client.execute("order", [trypact.message("bank.note")]),
+                client.decision("a", cancel_if_unknown=True),
+                asyncio.to_thread(blocking.decision, "b", cancel_if_unknown=True),
+            ):
+                print(*await asyncio.gather(request, return_exceptions=True))
+
+    fence = SqlAlchemyFence(sqlite_engine("bank.db"))
+    fence.create_tables()
+    bank = trypact.Participant("bank", fence=fence)
+    bank.message("note", request=dict)(lambda call, connection: None)
+    warnings = asyncio.Queue()
+    logging.getLogger("trypact.participant").addFilter(warnings.put_nowait)
+    async with bank.serve(coordinator=address):
+        print((await warnings.get()).getMessage())
+
+asyncio.run(main(sys.argv[1]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("older", "message"),
+    [("service", "upgrade that sender"), ("coordinator", "is older than 0.6")],
+)
+def test_clients_participant_and_command_are_rejected_with_the_remedy(
+    release: Path, tmp_path: Path, older: str, message: str
+) -> None:
+    sender, receiver = (release, ROOT) if older == "service" else (ROOT, release)
+    coordinator, address = start_coordinator("memory:", "127.0.0.1:0", environment_of(receiver))
+
+    def run(tree: Path, *command: str | Path) -> subprocess.CompletedProcess[str]:
+        variables = {**os.environ, **environment_of(tree), "TRYPACT_SERVER": address}
+        return subprocess.run(
+            command,
+            cwd=tmp_path,
+            env=variables,
+            capture_output=True,
+            text=True,
+            timeout=2 * SECONDS_MAX,
+            check=False,
+        )
+
+    try:
+        service = run(sender, sys.executable, "-c", SERVICE, address)
+        command = run(sender, BIN / "trypact", "tx", "list")
+        stored = [
+            json.loads(run(receiver, BIN / "trypact", kind, "list", "-o", "json").stdout)
+            for kind in ("tx", "participant")
+        ]
+    finally:
+        coordinator.kill()
+
+    errors = [*service.stdout.splitlines(), " ".join(command.stderr.split())]
+    assert [message in each for each in errors] == [True] * 5, (errors, service.stderr)
+    assert stored == [[], []]
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.parametrize("language", ["Go", "Java", "TypeScript"])
+def test_old_coordinator_rejects_the_new_library(
+    release: Path, tmp_path: Path, postgres_url: str, language: str
+) -> None:
+    listen = free_address()
+    coordinator, _ = start_coordinator(
+        "memory:", "127.0.0.1:0", environment_of(release), ("--http-listen", listen)
+    )
+    try:
+        with run_system(tmp_path, postgres_url) as system:
+            system.url = f"http://{listen}"
+            response = system.start(language, "shop").run(script(pay()))
+    finally:
+        coordinator.kill()
+
+    assert "query: is not supported" in response
