@@ -14,7 +14,7 @@ from tests.support.sdk_reference import exported
 pytestmark = pytest.mark.reads_repository
 
 # The code blocks show old code too. A code span can continue on the next line.
-TEXT = " ".join(re.sub(r"(?ms)^```.*?^```", "", read("CHANGELOG.md").text).split())
+TEXT = " ".join(re.sub(r"(?ms)^ *```.*?^ *```", "", read("CHANGELOG.md").text).split())
 SPANS = sorted(set(re.findall(r"`([^`]+)`", TEXT)))
 # These names belong to Spring's properties or to gRPC.
 NOT_PYTHON = re.compile(r"trypact\.(feign|spring|url|v1\.\w+)")
