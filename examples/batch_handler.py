@@ -5,7 +5,7 @@ refused, so the Try returns an answer for each call instead, and the batch stays
 
 The Try locks the rows of all calls in a fixed order, so that two instances cannot deadlock. It then
 decides each call in memory, counting the seats that earlier calls have taken, and writes the sums.
-Batches need a `SqlAlchemyFence` or a `PsycopgFence`.
+Batches need a fence in a SQL database.
 
 With `trypact dev` in another terminal, request 100 seats of which 60 are free:
 

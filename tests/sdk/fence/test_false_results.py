@@ -88,7 +88,7 @@ def test_fence_rolls_back_each_other_operation_whose_result_is_false(store: Stoc
     for kind in (Kind.TCC, Kind.SAGA):
         answer(reserving(store, None), kind, Operation.TRY)
     handlers = [reserving(store, result) for result in FALSE[:3]]
-    if not hasattr(store, "asynchronous"):
+    if store.fence.dialect:
         handlers += [trypact.batch_handler(reserving(store, each)) for each in (False, [False])]
     for handler, (kind, operation) in itertools.product(handlers, AFTER_THE_DECISION):
         with pytest.raises(ParticipantError, match=RETRY):

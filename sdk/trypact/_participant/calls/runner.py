@@ -72,6 +72,12 @@ class Runner:
         self.batch_delay = batch_delay
         self.is_async = databases.first.is_async
         self.running = RunningHandlers(observer)
+        self._lone_function = self._work(functions.invoke_alone)
+        self._function_batch = self._work(functions.invoke_batch, is_batch=True)
+        self._lone_statement = self._work(statements.invoke_alone, runs_user_code=False)
+        self._statement_batch = self._work(
+            statements.invoke_batch, is_batch=True, runs_user_code=False
+        )
         # For each busy worker: its database, and when its call times out.
         self._busy: dict[object, tuple[str, float]] = {}
 
@@ -130,16 +136,16 @@ class Runner:
         # A failed batch is repeated call by call, which would run a single call's function twice.
         if len(calls) == 1:
             return self._run_alone(handlers[0], calls[0], fence)
-        return fence.run(calls, self._work(functions.invoke_batch, is_batch=True))
+        return fence.run(calls, self._function_batch)
 
     def _run_alone(
         self, handler: BoundHandler, call: IncomingCall, fence: Fence
     ) -> list[CallResult]:
         if handler.function is None:
             call = statements.with_effect(handler, call)
-            work = self._work(statements.invoke_alone, runs_user_code=False)
+            work = self._lone_statement
         else:
-            work = self._work(functions.invoke_alone)
+            work = self._lone_function
         if call.rehearsal:
             work = work._replace(handler=partial(_rehearse, work.handler))
         return fence.run([call], work)
@@ -151,7 +157,7 @@ class Runner:
         fence: "SqlFence[Any]",
     ) -> list[CallResult]:
         """Answer a batch in one local transaction, or its only call in one round trip."""
-        work = self._work(statements.invoke_batch, is_batch=True, runs_user_code=False)
+        work = self._statement_batch
         try:
             fence.check_isolation()
             if not fence.groups_calls:
