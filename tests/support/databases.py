@@ -100,7 +100,13 @@ def savepoint(handle: Any) -> AbstractContextManager[Any]:
     """A savepoint in a handler's transaction, which an exception rolls back."""
     if isinstance(handle, psycopg.Connection):
         return handle.transaction()
-    nested: AbstractContextManager[Any] = handle.begin_nested()
+    nested: AbstractContextManager[Any]
+    if hasattr(handle, "alias"):
+        from django.db import transaction
+
+        nested = transaction.atomic(handle.alias)
+    else:
+        nested = handle.begin_nested()
     return nested
 
 

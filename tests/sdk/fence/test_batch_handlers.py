@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from django.db import transaction
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, Kind, Participant, Refuse, batch_handler
@@ -39,7 +38,7 @@ def take(call: Call[Move], handle: Any) -> None:
 
 def take_behind_savepoint(call: Call[Move], handle: Any) -> Refuse | None:
     try:
-        with transaction.atomic(handle.alias) if hasattr(handle, "alias") else savepoint(handle):
+        with savepoint(handle):
             take(call, handle)
     except Refuse as refusal:
         return refusal

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, text
-from sqlalchemy.exc import ProgrammingError
 from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact._database.adapters.guard import SqlConnection
 from trypact._enums import Kind, Operation
@@ -15,6 +14,7 @@ from trypact.fence._rules import RUN_INDIVIDUALLY, HandlerResult
 from tests.sdk.fence.stock import (
     BATCHING,
     ENGINES,
+    LOCKING,
     PSYCOPG,
     SQLITE,
     Gate,
@@ -35,7 +35,9 @@ def with_stores(names: Sequence[str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("shop", stores, indirect=True)
 
 
-every_fence = with_stores(BATCHING)
+every_fence = with_stores(LOCKING)
+# For tests that call the methods of a driver, or count its statements.
+every_plain_driver = with_stores(BATCHING)
 # For tests that use SQLAlchemy's events or its connections.
 every_engine = with_stores(ENGINES)
 
@@ -68,7 +70,7 @@ def statuses(shop: Shop) -> dict[str, str]:
         return {row.xid: row.status for row in found}
 
 
-@every_fence
+@every_plain_driver
 @pytest.mark.parametrize("size", [1, 64])
 def test_fence_needs_one_statement_for_its_claim_and_one_for_results(
     shop: Shop, seen: list[str], size: int
@@ -149,7 +151,7 @@ def test_batch_runs_calls_of_one_branch_in_order(shop: Shop) -> None:
     assert shop.stock == (8, 0, 2)
 
 
-@every_fence
+@every_plain_driver
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
 def test_batch_fails_only_the_call_whose_handler_ends_transaction(shop: Shop, ending: str) -> None:
     def end(connection: Connection) -> bytes:
@@ -187,15 +189,15 @@ def test_batch_rejects_statements_that_end_the_transaction(shop: Shop, ending: s
 
     # In MySQL and MariaDB, END only closes a block, so the server itself rejects it here.
     is_invalid = ending == "END" and shop.fence.dialect in ("mysql", "mariadb")
-    error = ProgrammingError if is_invalid else ParticipantError
-    assert [type(each) for each in results] == [Ok, error, error, Ok]
+    error = "ProgrammingError" if is_invalid else "ParticipantError"
+    assert [type(each).__name__ for each in results] == ["Ok", error, error, "Ok"]
     assert (statuses(shop), shop.stock) == ({"a": "TRIED", "d": "TRIED"}, (6, 4, 0))
     # The neighbours took effect once, even after a retry.
     assert shop.run_many([calls[0], calls[3]]) == [results[0], results[3]]
     assert shop.stock == (6, 4, 0)
 
 
-@every_fence
+@every_plain_driver
 def test_batch_leaves_no_row_of_late_try_when_handler_commits_through_driver(shop: Shop) -> None:
     def commit(calls: Sequence[BatchCall], connection: Any) -> list[HandlerResult]:
         results = run_all(calls, connection)
@@ -301,7 +303,7 @@ def test_batch_commits_writes_of_handler_that_leaves_savepoint_open(shop: Shop) 
     assert shop.stock == (6, 4, 0)
 
 
-@every_fence
+@every_plain_driver
 def test_batch_isolates_handler_that_commits_the_connection(shop: Shop) -> None:
     def commit(connection: Connection) -> bytes:
         connection.commit()

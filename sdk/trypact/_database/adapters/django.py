@@ -227,21 +227,24 @@ class DjangoTransaction(SqlTransaction):
     def _check(
         self,
         execute: Callable[..., ResultT],
-        text: str,
+        statement: object,
         parameters: Parameters | None,
         many: bool,
         context: Mapping[str, BaseDatabaseWrapper],
     ) -> ResultT:
         """Check a handler's statement on any of this thread's connections, and run it."""
+        text = (
+            statement.decode(errors="replace") if isinstance(statement, bytes) else str(statement)
+        )
         alias = context["connection"].alias
         if alias != self.handle.alias:
-            self.check_other_statement(str(text), f"to the database {alias!r}")
-            return execute(text, parameters, many, context)
-        self.check_statement(str(text))
+            self.check_other_statement(text, f"to the database {alias!r}")
+            return execute(statement, parameters, many, context)
+        self.check_statement(text)
         try:
-            return execute(text, parameters, many, context)
+            return execute(statement, parameters, many, context)
         except DatabaseError as error:
-            self.note_error(error, str(text))
+            self.note_error(error, text)
             raise
 
     def _problem(self) -> str:
