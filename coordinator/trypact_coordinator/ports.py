@@ -303,13 +303,14 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     # When its process registered.
     registered_at: int = 0
     # Distinguishes processes with this name, and sorts by their start; "" if it is unknown.
-    # For a fixed URL, its secret headers as lines.
     process_id: str = ""
     credential: Credential = Credential()
     # Whether it could register only because tokens were optional.
     is_anonymous: bool = False
     # Whether a coordinator has noticed that its heartbeats are overdue.
     has_lapsed: bool = False
+    # The secret headers of a fixed URL, with one "NAME: VALUE" on each line.
+    header_lines: str = ""
 
     @property
     def key(self) -> str:
@@ -332,7 +333,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     @property
     def headers(self) -> tuple[tuple[str, str], ...]:
         """The lower-case name and the value of each secret header of a fixed URL."""
-        lines = self.process_id.split("\n") if self.is_fixed_url else ()
+        lines = self.header_lines.split("\n")
         parts = (line.partition(":") for line in lines if line.strip())
         return tuple((name.lower(), value.strip()) for name, _, value in parts)
 
@@ -361,10 +362,10 @@ class KnownFence(msgspec.Struct, frozen=True, gc=False):
     # With its database; see `fence_of`.
     participant: str
     id: str
+    # The instance or the operator that has supplied the id.
+    source: str
     # When it replaced another fence, which has the earlier operations; 0 if it is the first.
     since: int = 0
-    # The instance or the operator that has supplied the id; "" if release 0.2.0 has stored it.
-    source: str = ""
 
     @property
     def key(self) -> str:

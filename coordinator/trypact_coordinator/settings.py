@@ -538,7 +538,7 @@ def _declared_instance(name: str, environment: Mapping[str, str], table: object)
         headers = _secret("headers", each.headers_file, each.headers_variable, environment)
     instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
     credential = Credential(name=SETTINGS_FILE)
-    return replace(instance, call_keys=(secret,), process_id=headers, credential=credential)
+    return replace(instance, call_keys=(secret,), header_lines=headers, credential=credential)
 
 
 def _secret(name: str, file: str, variable: str, environment: Mapping[str, str]) -> str:

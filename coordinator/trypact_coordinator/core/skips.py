@@ -41,7 +41,7 @@ def skip_command(draft: Draft, event: SkipCommand) -> None:
         draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
     elif branch.is_contradicted or (row and row.closed):
         # The only change of a settled branch. The closed row may itself have settled it: a refusal
-        # ends a notice, and an instance of release 0.4 answers OK.
+        # ends a notice.
         draft.update_branch(index, state=BranchState.SKIPPED, stuck=False)
     if event.audit:
         event = replace(event, audit=replace(event.audit, detail=result.name))

@@ -229,11 +229,6 @@ class BranchSpec(
     # With `share_result`: the start of the id that comes from the call of a joined service.
     id_prefix: str = ""
 
-    def stored_fields(self) -> tuple[object, ...]:
-        """Return the fields of the stored format, which omits those of an unshared result."""
-        fields = msgspec.structs.astuple(self)
-        return fields if self.share_result else fields[:-2]
-
     def id_for(self, follower: "BranchSpec") -> str:
         """Return the id as a follower has named it: a joined service does not know its prefix."""
         is_same_call = follower.id.startswith(self.id_prefix)
@@ -265,8 +260,10 @@ def participant_of(action: str) -> str:
     return action.partition(".")[0]
 
 
-class HandlerException(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """An exception of a handler, for operators only. The journal stores the names of the fields."""
+class HandlerException(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
+    """An exception of a handler, for operators only."""
 
     type: str = ""
     # The innermost frame of the application's code.
@@ -419,9 +416,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
     @property
     def skip_result(self) -> SkipResult | None:
-        """The result of a skip. Release 0.4 skipped only in the journal, and stored 0."""
-        is_skip = self.kind is EntryKind.SKIPPED
-        return SkipResult(self.number or SkipResult.JOURNAL_ONLY) if is_skip else None
+        """The result of a skip; None for any other entry."""
+        return SkipResult(self.number) if self.kind is EntryKind.SKIPPED else None
 
 
 class CancelCause(IntEnum):
@@ -467,11 +463,11 @@ class Cancellation(
         )
 
 
-class Receipt(msgspec.Struct, frozen=True, gc=False):
+class Receipt(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The evidence that a service has joined a call of one run, and finished it without error."""
 
     call_id: str
-    # The run that has sent the call. Release 0.4 could store "", which matches no run.
+    # The run that has sent the call.
     run_id: str
 
 
@@ -614,8 +610,8 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
 def current_exception(tx: Transaction, branch: Branch) -> HandlerException | None:
     """Return the exception of a branch's last call; after a successful Cancel, of its last Try.
 
-    The timeline shows whether the stored exception still applies, because a coordinator of release
-    0.4 records later answers without removing it.
+    The branch keeps its exception through later answers, so that a Cancel which is retried does not
+    erase why the Try has failed. The timeline shows whether the exception applies.
     """
     exception = branch.last_exception
     if exception is None:

@@ -305,8 +305,14 @@ def fingerprint(
     and trace context. It is stored, so a field that a later release adds must not change the
     fingerprints of transactions that leave the field unset.
     """
-    whole = (name, timeout_ms, [spec.stored_fields() for spec in branches], metadata)
+    whole = (name, timeout_ms, [_hashed_fields(spec) for spec in branches], metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()
+
+
+def _hashed_fields(spec: BranchSpec) -> tuple[object, ...]:
+    """Return a branch's fields, with `share_result` and `id_prefix` only for a shared result."""
+    fields = msgspec.structs.astuple(spec)
+    return fields if spec.share_result else fields[:-2]
 
 
 def check_lifetime(field: str, duration_ms: int) -> None:

@@ -5,7 +5,8 @@ written once. `progress` is everything that changes, including the timeline, and
 every record. This is a hot path: it encodes tuples instead of maps and does not copy the
 transaction.
 
-Migrations do not rewrite rows, so a release that writes a new format must still read this one.
+Migrations do not rewrite these rows, so a release that writes a new format must still read the
+earlier formats.
 
 Coordinators of two successive releases can use the same journal. A new field at the end of a struct
 is therefore read by one release, and written by the next one. A decoder rejects fields that it does
@@ -33,6 +34,7 @@ from trypact_coordinator.core.transaction import (
     State,
     Transaction,
 )
+from trypact_coordinator.journal import release_0_5
 
 
 class _SpecBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -43,7 +45,7 @@ class _SpecBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The fields of `Branch` from its state to its database, in the same order."""
+    """The fields of `Branch` after its spec and its role, in the same order."""
 
     state: BranchState
     attempt: int
@@ -60,8 +62,8 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     tried: bool
     retry_after_at: int
     fence: FenceStatus | None
-    # Written only if it is set.
-    database: str = ""
+    database: str
+    last_exception: HandlerException | None
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -77,25 +79,24 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     decided_at: int
     settled_at: int
     cancellation: Cancellation | None
-    # With the exceptions and the receipts; see `_stored_calls`.
     ended_calls: tuple[str, ...]
+    receipts: tuple[Receipt, ...]
     timeline: tuple[Entry, ...]
     deadline_at: int
     doubt: Doubt | None
 
 
-_FORMAT = b"\x01"
+_SPEC_FORMAT = b"\x01"
+_PROGRESS_FORMAT = b"\x02"
 _encode = msgspec.msgpack.Encoder().encode
-_EXCEPTIONS_PREFIX = "! "
-_decode_exceptions = msgspec.json.Decoder(dict[str, HandlerException]).decode
 _decode_spec = msgspec.msgpack.Decoder(_SpecBlob).decode
 _decode_progress = msgspec.msgpack.Decoder(_ProgressBlob).decode
 
 
 def encode_spec(tx: Transaction) -> bytes:
     """Encode the initiator's request: the specs and the creation time."""
-    branches = [branch.spec.stored_fields() for branch in tx.branches]
-    return _FORMAT + _encode((tx.spec, branches, tx.created_at, tx.former_participants))
+    branches = [branch.spec for branch in tx.branches]
+    return _SPEC_FORMAT + _encode((tx.spec, branches, tx.created_at, tx.former_participants))
 
 
 def encode_progress(tx: Transaction) -> bytes:
@@ -117,12 +118,12 @@ def encode_progress(tx: Transaction) -> bytes:
             b.tried,
             b.retry_after_at,
             b.fence,
+            b.database,
+            b.last_exception,
         )
-        + ((b.database,) if b.database else ())
         for b in tx.branches
     ]
-    exceptions = {b.spec.id: b.last_exception for b in tx.branches if b.last_exception}
-    return _FORMAT + _encode(
+    return _PROGRESS_FORMAT + _encode(
         (
             branches,
             tx.state,
@@ -136,7 +137,8 @@ def encode_progress(tx: Transaction) -> bytes:
             tx.decided_at,
             tx.settled_at,
             tx.cancellation,
-            _stored_calls(tx, exceptions) if exceptions or tx.receipts else tx.ended_calls,
+            tx.ended_calls,
+            tx.receipts,
             tx.timeline,
             tx.deadline_at,
             tx.doubt,
@@ -144,48 +146,32 @@ def encode_progress(tx: Transaction) -> bytes:
     )
 
 
-def _stored_calls(tx: Transaction, exceptions: dict[str, HandlerException]) -> list[str]:
-    """Return the ids of the ended calls, the exceptions as "! JSON", and receipts as "CALL RUN".
-
-    The stored format has no field for exceptions or receipts. The space and the "!" mark them,
-    because an id has neither. A coordinator of release 0.4 reads the exceptions as a receipt that
-    matches no call, so it keeps them, never shows them, and deletes them with the payloads.
-    """
-    stored = list(tx.ended_calls)
-    if exceptions:
-        stored.append(_EXCEPTIONS_PREFIX + msgspec.json.encode(exceptions).decode())
-    return stored + [f"{each.call_id} {each.run_id}" for each in tx.receipts]
-
-
 def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
     """Decode a transaction from its two blobs. Raises UnreadableRow."""
     try:
-        if unknown := {spec[0], progress[0]} - {_FORMAT[0]}:
-            raise UnreadableRow(
-                f"transaction {xid} is written in format {max(unknown)}, and this trypact reads "
-                f"{_FORMAT[0]}. Use the version that wrote it."
-            )
-        return _join(_decode_spec(memoryview(spec)[1:]), _decode_progress(memoryview(progress)[1:]))
-    except (msgspec.MsgspecError, IndexError, ValueError) as error:
+        request = _decode_spec(_content(xid, spec, _SPEC_FORMAT))
+        if progress[:1] == release_0_5.PROGRESS_FORMAT:
+            converted = release_0_5.convert_progress(memoryview(progress)[1:], request.branches)
+            return _join(request, _decode_progress(converted))
+        return _join(request, _decode_progress(_content(xid, progress, _PROGRESS_FORMAT)))
+    except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
         raise UnreadableRow(f"the row of transaction {xid} is damaged: {error}") from error
+
+
+def _content(xid: str, blob: bytes, format_byte: bytes) -> memoryview:
+    """Return a blob without its format byte. Raises UnreadableRow for another format."""
+    if blob[0] != format_byte[0]:
+        raise UnreadableRow(
+            f"transaction {xid} is written in format {blob[0]}, and this trypact reads "
+            f"{format_byte[0]}. Use the version that wrote it."
+        )
+    return memoryview(blob)[1:]
 
 
 def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
     fields = asdict(request) | asdict(progress)
-    exceptions: dict[str, HandlerException] = {}
-    calls: list[str] = []
-    receipts: list[Receipt] = []
-    for each in progress.ended_calls:
-        if each.startswith(_EXCEPTIONS_PREFIX):
-            exceptions = _decode_exceptions(each.removeprefix(_EXCEPTIONS_PREFIX))
-        elif " " in each:
-            receipts.append(Receipt(*each.split(" ", 1)))
-        else:
-            calls.append(each)
-    fields["ended_calls"] = tuple(calls)
-    fields["receipts"] = tuple(receipts)
     fields["branches"] = tuple(
-        Branch(spec, role, *(*astuple(branch), exceptions.get(spec.id)))
+        Branch(spec, role, *astuple(branch))
         for spec, role, branch in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True
         )

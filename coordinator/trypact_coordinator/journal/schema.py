@@ -1,18 +1,19 @@
 """The journal's schema: numbered migrations for each database, and the version checks.
 
 The functions that need a database are generators: they yield the name of a query (the reply is its
-single row) or a Migration to apply. So they are written once for all databases, whose
+single row) or an Upgrade to apply. So they are written once for all databases, whose
 `run_steps` execute them.
 """
 
 import re
-from collections.abc import Generator
+from collections.abc import Generator, Iterable, Sequence
 from importlib import resources
 from typing import Any, TypeVar
 
 import msgspec
 
 from trypact_coordinator.core.errors import NotAJournal, SchemaMismatch
+from trypact_coordinator.journal import release_0_5
 
 ResultT = TypeVar("ResultT")
 # A named parameter of SQLite.
@@ -20,7 +21,7 @@ _PARAMETER = re.compile(r":([a-z_]+)")
 
 
 class Migration(msgspec.Struct, frozen=True):
-    """One step of the schema. It is applied and recorded in one transaction.
+    """One step of the schema.
 
     MySQL commits each statement at once, so its migrations must be repeatable.
     """
@@ -38,6 +39,33 @@ class Migration(msgspec.Struct, frozen=True):
         return self.name.startswith("add_")
 
 
+class Upgrade(msgspec.Struct, frozen=True):
+    """The migrations that a database lacks.
+
+    They are recorded in one commit with the converted objects, so that neither a crash nor another
+    coordinator finds a version between them.
+    """
+
+    # 0 for an empty database.
+    version_before: int
+    migrations: tuple[Migration, ...]
+
+    @property
+    def needs_stop(self) -> bool:
+        """Whether the journal exists, and its coordinators must not write after the upgrade."""
+        return self.version_before > 0 and not all(each.is_additive for each in self.migrations)
+
+    def changed_objects(self, rows: Iterable[Sequence[Any]]) -> list[dict[str, Any]]:
+        """Return the parameters of `save_object` for each row of `all_objects` that changes."""
+        if self.version_before != release_0_5.SCHEMA_VERSION:
+            return []
+        return [
+            {"kind": kind, "key": key, "content": converted}
+            for kind, key, content in rows
+            if (converted := release_0_5.convert_object(kind, content)) != content
+        ]
+
+
 class SchemaVersion(msgspec.Struct, frozen=True):
     """The version of a database's schema, and the lowest one whose release can use it."""
 
@@ -52,11 +80,8 @@ class MigrationResult(msgspec.Struct, frozen=True):
     version_after: int
 
 
-# Development versions numbered other schemas from 1, in a table with another name. The query
-# `count_tables` recognises their journals by this number of tables.
-_DEVELOPMENT_TABLES = 3
 _EMPTY = SchemaVersion(0, 0)
-SchemaSteps = Generator[str | Migration, Any, ResultT]
+SchemaSteps = Generator[str | Upgrade, Any, ResultT]
 
 
 def migrations(database: str) -> tuple[Migration, ...]:
@@ -98,15 +123,9 @@ def find_version(location: str) -> SchemaSteps[SchemaVersion | None]:
     Args:
         location: the database's path or URL, for error messages.
     """
-    tables, migration_tables, development_tables = yield "count_tables"
+    tables, migration_tables = yield "count_tables"
     if not tables:
         return None
-    if not migration_tables and development_tables == _DEVELOPMENT_TABLES:
-        raise NotAJournal(
-            f"the journal {location} was written by a development version of trypact, and cannot "
-            "be read or migrated. Complete its open transactions with that version, and then "
-            "start with a new journal."
-        )
     if not migration_tables:
         raise NotAJournal(
             f"the database {location} contains tables, but no journal. "
@@ -121,11 +140,14 @@ def require_version(database: str, location: str) -> SchemaSteps[int]:
     found, needed = version.newest, migrations(database)[-1].version
     if version.usable_from <= needed <= found:
         return found
-    remedy = (
-        "Run `trypact journal migrate`."
-        if found < needed
-        else "It was written by a newer trypact: use that version."
-    )
+    url = f"sqlite:///{location}" if database == "sqlite" else location
+    command = f"`trypact journal migrate --journal {url}`"
+    if found > needed:
+        remedy = "It was written by a newer trypact: use that version."
+    elif upgrade_from(database, version).needs_stop:
+        remedy = f"Stop all its coordinators, back it up, and run {command}."
+    else:
+        remedy = f"Run {command}."
     raise SchemaMismatch(
         f"the journal {location} has schema version {found}, and this trypact needs version "
         f"{needed}. {remedy}"
@@ -143,11 +165,13 @@ def create_or_require_schema(database: str, location: str) -> SchemaSteps[None]:
 def migrate(database: str, location: str) -> SchemaSteps[MigrationResult]:
     """Apply the missing migrations. Raises SchemaMismatch for a newer schema."""
     before = (yield from find_version(location)) or _EMPTY
-    yield from missing_migrations(database, before)
+    upgrade = upgrade_from(database, before)
+    if upgrade.migrations:
+        yield upgrade
     return MigrationResult(before.newest, (yield from require_version(database, location)))
 
 
-def missing_migrations(database: str, version: SchemaVersion | None) -> list[Migration]:
+def upgrade_from(database: str, version: SchemaVersion | None) -> Upgrade:
     """Return the migrations that a database lacks; all for an empty one."""
     newest = (version or _EMPTY).newest
-    return [migration for migration in migrations(database) if migration.version > newest]
+    return Upgrade(newest, tuple(each for each in migrations(database) if each.version > newest))

@@ -211,7 +211,7 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         settled_at=T0 + 5,
         cancellation=Cancellation(CancelCause.GIVEN_UP, "gone", "ann", "a", 3, *unreachable),
         ended_calls=("pay", "pay/fee"),
-        receipts=(Receipt("pay", "5f1c"), Receipt("pay/fee", "")),
+        receipts=(Receipt("pay", "5f1c"), Receipt("pay/fee", "9a0e")),
         former_participants=("mail",),
         doubt=Doubt.NO_EVIDENCE,
         timeline=(

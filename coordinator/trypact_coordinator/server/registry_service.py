@@ -167,7 +167,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         instance = replace(
             wire.instance_of(registration, 0),
             call_keys=(request.secret,) if request.secret else (),
-            process_id=request.headers,
+            header_lines=request.headers,
             credential=Credential() if is_anonymous else _owner_of_url(),
             is_anonymous=is_anonymous,
         )

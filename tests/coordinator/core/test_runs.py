@@ -1,7 +1,6 @@
 """Receipts of joined calls: their limits, and their stored form."""
 
 import pytest
-from msgspec.structs import replace
 from trypact._protocol.limits import JOINED_CALLS_MAX, RECEIPTS_MAX
 from trypact_coordinator.core.errors import CallNotJoined, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, RollbackRequested
@@ -96,14 +95,3 @@ def test_codec_keeps_ended_calls_and_the_order_of_receipts() -> None:
         Receipt("call", "a"),
         Receipt("call/call-2", "a"),
     )
-
-
-def test_codec_reads_a_call_that_an_older_coordinator_has_appended_to_receipts() -> None:
-    tx = with_receipts(1).tx
-    # Release 0.3 takes each stored entry for the id of a call.
-    rewritten = replace(tx, ended_calls=(*codec._stored_calls(tx, {}), "call-2"), receipts=())
-
-    loaded = stored_and_loaded(rewritten)
-
-    assert loaded.ended_calls == ("call", "call-2")
-    assert loaded.receipts == (Receipt("call", "run0"),)

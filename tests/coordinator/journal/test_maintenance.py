@@ -111,11 +111,10 @@ async def test_migrate_creates_schema_in_empty_database(url: str, database: str)
     await seed(url)
 
 
-async def test_journal_of_a_development_version_is_rejected_and_not_changed(
+async def test_database_with_other_tables_is_rejected_and_not_changed(
     url: str, tmp_path: Path
 ) -> None:
     await seed(url)
-    # It has the current version number, in a table with the name that those versions used.
     execute(url, "ALTER TABLE journal_migrations RENAME TO migrations")
     tables = ("migrations", "term", "location", "transactions")
     before = [execute(url, f"SELECT * FROM {table}") for table in tables]
@@ -130,7 +129,7 @@ async def test_journal_of_a_development_version_is_rejected_and_not_changed(
         copy(url, other, "me"),
         copy(other, url, "me"),
     ):
-        with pytest.raises(NotAJournal, match=r"development version.* start with a new journal"):
+        with pytest.raises(NotAJournal, match="contains tables, but no journal"):
             await operation
     assert [execute(url, f"SELECT * FROM {table}") for table in tables] == before
 
@@ -142,9 +141,13 @@ async def test_migrate_applies_missing_migration(
     released = migrations(database)
     newer = Migration(released[-1].version + 1, "colours", "CREATE TABLE colours (name text);")
     monkeypatch.setattr(schema, "migrations", lambda name: (*released, newer))
-    with pytest.raises(SchemaMismatch, match="Run `trypact journal migrate`"):
+    with pytest.raises(
+        SchemaMismatch, match=r"Stop all .* run `trypact journal migrate --journal "
+    ):
         await open_journal(url).open("me")
-    with pytest.raises(SchemaMismatch, match="Run `trypact journal migrate`"):
+    with pytest.raises(
+        SchemaMismatch, match=r"Stop all .* run `trypact journal migrate --journal "
+    ):
         await verify(url)
     result = await migrate(url)
     assert (result.version_before, result.version_after) == (released[-1].version, newer.version)
@@ -325,7 +328,7 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
         ("cause = 'x'", "column cause is 'x'"),
         ("participants = {}", "column participants is ()"),
         ("state = 4, settled_at = 1, due_at = NULL", "column due_at is None"),
-        ("spec = progress", "the row of transaction d is damaged"),
+        ("progress = spec", "the row of transaction d is damaged"),
     ],
 )
 async def test_verify_reports_contradicting_columns(

@@ -184,6 +184,7 @@ async def test_other_sqlite_schema_version_is_rejected(
     await journal.open("me")
     await journal.close()
     with sqlite3.connect(path) as connection:
+        connection.execute("DELETE FROM journal_migrations WHERE version > 1")
         connection.execute("UPDATE journal_migrations SET version = ?", (version,))
     message = await open_error(path, SchemaMismatch)
     assert f"schema version {version}" in message

@@ -11,10 +11,6 @@ from configparser import ConfigParser
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
-from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
-
 from tests.support.repository import ROOT
 
 RECORD = "last-release.toml"
@@ -32,22 +28,6 @@ class Release(NamedTuple):
 
 class ReleaseUnavailable(Exception):
     """No release is recorded, or this copy of the repository does not contain it."""
-
-
-def transaction_without_exceptions() -> Transaction:
-    """Return the full sample as release 0.4 writes it."""
-    tx = full_transaction()
-    return replace(tx, branches=tuple(replace(each, last_exception=None) for each in tx.branches))
-
-
-def plain_transaction() -> Transaction:
-    """Return the sample without the fields that are stored only if they are set."""
-    tx = transaction_without_exceptions()
-    branches = (
-        replace(each, database="", spec=replace(each.spec, share_result=False, id_prefix=""))
-        for each in tx.branches
-    )
-    return replace(tx, branches=tuple(branches), receipts=())
 
 
 def last_release(repository: Path = ROOT) -> Release:

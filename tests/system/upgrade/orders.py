@@ -1,7 +1,7 @@
 """Two order services and their bank, which run with the SDK of either version.
 
 As a program, this module needs the SDK of 0.5. It interrupts an order of each service at each
-stage, and commits those of `Stage.COMMITTED` at SIGUSR1.
+stage, commits those of `Stage.COMMITTED` at SIGUSR1, and leaves two reminders with their timers.
 """
 
 import asyncio
@@ -172,6 +172,9 @@ async def interrupt_orders(coordinator: str, timeout_s: str, *urls: str) -> None
             else:
                 threading.Thread(target=place, args=[order]).start()
                 await asyncio.to_thread(has_reached_stage[order.key].wait)
+        for xid, delay_s in (("due-reminder", 0.1), ("late-reminder", 3600)):
+            reminder = trypact.message("mail.remind", {}, id="remind", delay=delay_s)
+            await asyncio.to_thread(services.clients["shop"].execute, "remind", [reminder], xid=xid)
         print("all orders are interrupted")
         await asyncio.Event().wait()
 

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 from msgspec import msgpack
+from msgspec.structs import replace
 from sqlalchemy.schema import CreateIndex, CreateTable
 from trypact.fence import _redis as redis
 from trypact.fence import fence_table
@@ -19,48 +20,95 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 from trypact_coordinator.audit import AuditEntry, hash_of
 from trypact_coordinator.core.errors import UnreadableRow
-from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.transaction import (
+    Branch,
+    BranchSpec,
+    Entry,
+    EntryKind,
+    Kind,
+    Role,
+    SkipResult,
+    Transaction,
+)
 from trypact_coordinator.core.validation import fingerprint
-from trypact_coordinator.journal import codec, sql_objects
+from trypact_coordinator.journal import codec, release_0_5, sql_objects
 from trypact_coordinator.journal.outcome import outcome_rows
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
-from trypact_coordinator.ports import TrafficCounts, TrafficInterval
+from trypact_coordinator.ports import KnownFence, TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime import stats
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 
-from tests.system.upgrade.last_release import plain_transaction, transaction_without_exceptions
-
 FORMATS = Path(__file__).with_name("formats")
-SAMPLES = pytest.mark.parametrize(
-    ("number", "tx"),
-    [
-        (1, plain_transaction()),
-        (2, msgspec.structs.replace(transaction_without_exceptions(), receipts=())),
-        (3, transaction_without_exceptions()),
-        (4, full_transaction()),
-    ],
-    ids=["plain", "without receipts", "without exceptions", "full"],
-)
+FORMATS_OF_0_5 = Path(__file__).with_name("formats_0_5")
 
 
-def recorded_blobs(number: int) -> list[bytes]:
+def recorded_blobs(file: Path = FORMATS / "transaction_1.txt") -> list[bytes]:
     """Return the two blobs of a sample, which are in hexadecimal with an empty line between."""
-    text = (FORMATS / f"transaction_{number}.txt").read_text()
-    return [bytes.fromhex(blob) for blob in text.split("\n\n")]
+    return [bytes.fromhex(blob) for blob in file.read_text().split("\n\n")]
 
 
-@SAMPLES
-def test_codec_reads_a_recorded_transaction(number: int, tx: Transaction) -> None:
-    assert codec.decode("everything", *recorded_blobs(number)) == tx
+def plain_transaction() -> Transaction:
+    """Return the sample without databases, exceptions, shared results and receipts."""
+    tx = full_transaction()
+    branches = []
+    for branch in tx.branches:
+        spec = replace(branch.spec, share_result=False, id_prefix="")
+        branches.append(replace(branch, spec=spec, database="", last_exception=None))
+    return replace(tx, branches=tuple(branches), receipts=())
 
 
-@SAMPLES
-def test_codec_writes_the_recorded_bytes(number: int, tx: Transaction) -> None:
-    assert [codec.encode_spec(tx), codec.encode_progress(tx)] == recorded_blobs(number)
+def test_codec_reads_the_recorded_transaction() -> None:
+    assert codec.decode("everything", *recorded_blobs()) == full_transaction()
+
+
+def test_codec_writes_the_recorded_bytes() -> None:
+    tx = full_transaction()
+
+    assert [codec.encode_spec(tx), codec.encode_progress(tx)] == recorded_blobs()
+
+
+@pytest.mark.parametrize("sample", ["plain", "full"])
+def test_codec_reads_a_transaction_of_release_0_5(sample: str) -> None:
+    tx = plain_transaction() if sample == "plain" else full_transaction()
+    # The second receipt in the file has no run.
+    tx = replace(tx, receipts=tx.receipts[:1])
+    spec, progress = recorded_blobs(FORMATS_OF_0_5 / f"{sample}_transaction.txt")
+
+    assert codec.decode("everything", spec, progress) == tx
+    # The next record replaces only the progress.
+    assert codec.decode("everything", spec, codec.encode_progress(tx)) == tx
+
+
+def test_codec_reads_a_skip_without_a_result_in_a_journal_of_release_0_5() -> None:
+    spec, progress = recorded_blobs(FORMATS_OF_0_5 / "plain_transaction.txt")
+    last_entry = msgpack.encode(plain_transaction().timeline[-1])
+    progress = progress.replace(last_entry, msgpack.encode(Entry(1, EntryKind.SKIPPED, "a")))
+
+    assert codec.decode("everything", spec, progress).skip_result("a") is SkipResult.JOURNAL_ONLY
+
+
+def test_codec_reads_the_database_of_a_local_commit_of_release_0_5_from_its_payload() -> None:
+    _, progress = recorded_blobs(FORMATS_OF_0_5 / "plain_transaction.txt")
+    tx = plain_transaction()
+    pivot = BranchSpec("local_commit", Kind.SAGA, "mall.local_commit", b'"acme"', pivot=True)
+    specs = (pivot, *(BranchSpec(name, Kind.MESSAGE, "mail.send") for name in "bf"))
+    spec = codec.encode_spec(replace(tx, branches=tuple(Branch(each, Role.SAGA) for each in specs)))
+
+    branches = codec.decode("everything", spec, progress).branches
+
+    assert [branch.database for branch in branches] == ["acme", "", ""]
+
+
+def test_migration_completes_a_known_fence_without_a_source() -> None:
+    stored = msgpack.encode({"participant": "bank", "id": "0f", "since": 7})
+
+    fence = msgpack.decode(release_0_5.convert_object("fence", stored), type=KnownFence)
+
+    assert fence == KnownFence("bank", "0f", "an unknown instance", since=7)
 
 
 def test_outcome_lacks_the_exceptions_of_its_transaction() -> None:
-    spec, progress = recorded_blobs(4)
+    spec, progress = recorded_blobs()
     [outcome] = outcome_rows([("everything", spec, progress)])
 
     assert b"KeyError" in progress
@@ -99,7 +147,7 @@ def test_traffic_has_the_recorded_fields_and_positions() -> None:
 
 @pytest.mark.parametrize("encoded", [0, 1])
 def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
-    blobs = recorded_blobs(2)
+    blobs = recorded_blobs()
     fields = msgpack.decode(blobs[encoded][1:])
     blobs[encoded] = blobs[encoded][:1] + msgpack.encode([*fields, "new"])
     with pytest.raises(UnreadableRow, match="at most length"):

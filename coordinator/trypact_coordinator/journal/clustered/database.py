@@ -17,7 +17,7 @@ import structlog
 from trypact._protocol.urls import hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import JournalUnavailable, StatementRejected
-from trypact_coordinator.journal.schema import Migration, SchemaSteps
+from trypact_coordinator.journal.schema import SchemaSteps, Upgrade
 from trypact_coordinator.journal.url import invalid_url
 
 CONNECT_TIMEOUT_S = 5
@@ -103,8 +103,18 @@ class Connection(ABC):
         """Run the queries of a function in one commit. It may be called again after a conflict."""
 
     @abstractmethod
-    async def apply(self, migration: Migration) -> None:
-        """Apply a migration and record it."""
+    async def apply(self, upgrade: Upgrade) -> None:
+        """Run the migrations, and call `record_upgrade` within a commit."""
+
+    async def record_upgrade(self, upgrade: Upgrade) -> None:
+        """Convert the objects, and record the migrations."""
+        if upgrade.needs_stop:
+            # A coordinator that has only paused would continue its lease without a version check.
+            await self.run_named("forbid_writes")
+            changed = upgrade.changed_objects(await self.run_named("all_objects"))
+            await self.run_many(self.database.sql["save_object"], changed)
+        for migration in upgrade.migrations:
+            await self.run_named("record_migration", version=migration.version, name=migration.name)
 
     async def __aenter__(self) -> Self:
         return self
@@ -127,7 +137,7 @@ class Connection(ABC):
         try:
             while True:
                 step = steps.send(row)
-                if isinstance(step, Migration):
+                if isinstance(step, Upgrade):
                     await self.apply(step)
                     row = None
                 else:

@@ -27,7 +27,7 @@ from trypact_coordinator.journal.clustered.database import (
     Server,
 )
 from trypact_coordinator.journal.mysql.literals import bind
-from trypact_coordinator.journal.schema import Migration
+from trypact_coordinator.journal.schema import Upgrade
 from trypact_coordinator.text import one_line
 
 IDLE_S_MAX = 3600
@@ -192,10 +192,11 @@ class MysqlConnection(Connection):
         self._is_atomic = False
         return rows
 
-    async def apply(self, migration: Migration) -> None:
-        await self.run(self._with_table_options(migration.sql).rstrip().encode())
+    async def apply(self, upgrade: Upgrade) -> None:
+        for migration in upgrade.migrations:
+            await self.run(self._with_table_options(migration.sql).rstrip().encode())
         await self.run_named("create_term", journal_id=token_hex(16), incarnation=token_hex(16))
-        await self.run_named("record_migration", version=migration.version, name=migration.name)
+        await self.atomically(lambda: self.record_upgrade(upgrade))
 
     def _with_table_options(self, sql: str) -> str:
         # Older row formats limit a key to 767 bytes.

@@ -26,8 +26,7 @@ async def migrate(url: str) -> schema.MigrationResult:
     database = MysqlDatabase(url)
     async with database.connected("trypact journal migrate", _TABLE_LOCK_TIMEOUT) as connection:
         version = await connection.run_steps(schema.find_version(database.location))
-        missing = schema.missing_migrations("mysql", version)
-        exclusive = version and version.newest and not all(each.is_additive for each in missing)
+        exclusive = schema.upgrade_from("mysql", version).needs_stop
         async with locked(database, "journal migrate") if exclusive else nullcontext():
             return await connection.run_steps(schema.migrate("mysql", database.location))
 

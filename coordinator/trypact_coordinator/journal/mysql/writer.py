@@ -121,7 +121,7 @@ class MysqlWriter(Writer):
 
 
 def _create_or_require_schema(location: str) -> schema.SchemaSteps[None]:
-    """Also continue the first migration, which has failed or which another coordinator runs."""
+    """Also continue the creation, which has failed or which another coordinator runs."""
     version = yield from schema.find_version(location)
     if version and version.newest:
         yield from schema.require_version("mysql", location)

@@ -26,7 +26,7 @@ from trypact_coordinator.journal.clustered.database import (
     joined,
     reads_from_replica,
 )
-from trypact_coordinator.journal.schema import Migration, load_queries
+from trypact_coordinator.journal.schema import Upgrade, load_queries
 from trypact_coordinator.text import one_line
 
 SQL = {name: query.encode() for name, query in load_queries("postgres").items()}
@@ -99,11 +99,12 @@ class PostgresConnection(AsyncConnection[Row], Connection):
             await self.close()
             raise journal_error(error) from error
 
-    async def apply(self, migration: Migration) -> None:
+    async def apply(self, upgrade: Upgrade) -> None:
         async def apply_and_record() -> None:
-            await self.run(migration.sql.encode())
-            await self.run_named("record_migration", version=migration.version, name=migration.name)
+            for migration in upgrade.migrations:
+                await self.run(migration.sql.encode())
             await self.run_named("create_term")
+            await self.record_upgrade(upgrade)
 
         await self.atomically(apply_and_record)
 

@@ -29,7 +29,7 @@ async def migrate(url: str) -> schema.MigrationResult:
     async with database.connected("trypact journal migrate") as connection:
         await require_schema(connection)
         version = await connection.run_steps(schema.find_version(database.location))
-        missing = schema.missing_migrations("postgres", version)
+        missing = schema.upgrade_from("postgres", version).migrations
         exclusive = not all(migration.is_additive for migration in missing)
         if not await acquire_lock(connection, exclusive=exclusive):
             raise await lock_error(connection)

@@ -101,8 +101,8 @@ WHERE number <= %(batch)s AND epoch NOT IN (SELECT epoch FROM coordinators);
 
 -- name: join
 DELETE heartbeats FROM heartbeats FORCE INDEX (PRIMARY) WHERE epoch IN (%(ended)s);
-INSERT INTO coordinators (epoch, id, name, address, "release", timeline)
-VALUES (%(epoch)s, %(id)s, %(name)s, %(address)s, %(release)s, %(timeline)s);
+INSERT INTO coordinators (epoch, id, name, address, "release", timeline, is_confirmed)
+VALUES (%(epoch)s, %(id)s, %(name)s, %(address)s, %(release)s, %(timeline)s, false);
 INSERT INTO heartbeats (epoch, number) VALUES (%(epoch)s, %(batch)s);
 INSERT INTO shards (id, holder) VALUES %(shards)s;
 
@@ -366,9 +366,7 @@ WHERE kind = 'instance' AND "key" IN (%(keys)s);
 SELECT "key", content, heartbeat FROM objects WHERE kind IN ('instance', 'removal');
 
 -- name: count_tables
-SELECT
-    count(*), count(CASE WHEN table_name = 'journal_migrations' THEN 1 END),
-    count(CASE WHEN table_name IN ('migrations', 'term', 'transactions') THEN 1 END)
+SELECT count(*), count(CASE WHEN table_name = 'journal_migrations' THEN 1 END)
 FROM information_schema.tables WHERE table_schema = database();
 
 -- name: schema_version

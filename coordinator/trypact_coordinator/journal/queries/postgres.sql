@@ -126,6 +126,12 @@ SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE pid = %(session)s AND pid <> pg_backend_pid() AND wait_event_type = 'Client'
     AND application_name = current_setting('application_name');
 
+-- name: forbid_writes
+-- Under the exclusive lock, each coordinator has lost its session. After it has connected again, it
+-- continues only the lease with its id. The rows remain, because they show whether a coordinator
+-- has stopped together with a primary.
+UPDATE coordinators SET id = gen_random_uuid()::text;
+
 -- name: confirm_timeline
 UPDATE coordinators SET timeline = %(timeline)s WHERE epoch = %(lease_epoch)s;
 
@@ -461,11 +467,9 @@ FROM pg_snapshot_xmin(pg_current_snapshot()) AS next
 LEFT JOIN objects ON changed_by >= %(since)s::text::xid8 AND kind <> 'traffic';
 
 -- name: count_tables
--- The numbers of all tables, of the table of migrations, and of those of a development version.
+-- The number of all tables, and whether the table of migrations is among them.
 -- Cloud services install extensions in each new database, so their tables and views do not count.
-SELECT
-    count(*), count(*) FILTER (WHERE relname = 'journal_migrations'),
-    count(*) FILTER (WHERE relname IN ('migrations', 'term', 'transactions'))
+SELECT count(*), count(*) FILTER (WHERE relname = 'journal_migrations')
 FROM pg_class
 WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p', 'v', 'm')
     AND NOT EXISTS (

@@ -203,10 +203,8 @@ ORDER BY settled_at, xid LIMIT :limit;
 DELETE FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
 
 -- name: count_tables
--- The numbers of all tables, of the table of migrations, and of those of a development version.
-SELECT
-    count(*), count(*) FILTER (WHERE name = 'journal_migrations'),
-    count(*) FILTER (WHERE name IN ('migrations', 'term', 'transactions'))
+-- The number of all tables, and whether the table of migrations is among them.
+SELECT count(*), count(*) FILTER (WHERE name = 'journal_migrations')
 FROM sqlite_schema
 WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite\_%' ESCAPE '\';
 

@@ -16,7 +16,7 @@ from trypact._protocol.private_files import OWNER_ONLY, create_private
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable
 from trypact_coordinator.journal.location import Location
-from trypact_coordinator.journal.schema import Migration, SchemaSteps, find_version, load_queries
+from trypact_coordinator.journal.schema import SchemaSteps, Upgrade, find_version, load_queries
 
 SQL = load_queries("sqlite")
 # Time to wait while another program, such as a backup, has the file locked.
@@ -190,7 +190,7 @@ def run_steps(connection: sqlite3.Connection, steps: SchemaSteps[_T]) -> _T:
     try:
         while True:
             step = steps.send(row)
-            if isinstance(step, Migration):
+            if isinstance(step, Upgrade):
                 _apply(connection, step)
                 row = None
             else:
@@ -200,14 +200,17 @@ def run_steps(connection: sqlite3.Connection, steps: SchemaSteps[_T]) -> _T:
         return result
 
 
-def _apply(connection: sqlite3.Connection, migration: Migration) -> None:
+def _apply(connection: sqlite3.Connection, upgrade: Upgrade) -> None:
     with commit(connection):
-        for statement in _statements(migration.sql):
-            connection.execute(statement)
-        connection.execute(
-            SQL["record_migration"], {"version": migration.version, "name": migration.name}
-        )
+        for migration in upgrade.migrations:
+            for statement in _statements(migration.sql):
+                connection.execute(statement)
+            connection.execute(
+                SQL["record_migration"], {"version": migration.version, "name": migration.name}
+            )
         connection.execute(SQL["create_term"])
+        objects = connection.execute(SQL["all_objects"]).fetchall()
+        connection.executemany(SQL["save_object"], upgrade.changed_objects(objects))
 
 
 def _statements(script: str) -> Iterator[str]:

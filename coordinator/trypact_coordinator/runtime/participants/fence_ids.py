@@ -186,7 +186,7 @@ class FenceIds:
         if not database and (route := self._registry.route(participant)):
             route.on_unreachable(endpoint)
         how = f"which is that of {twin.key}" if twin else f"and not {self.id_of(name)}"
-        if (known := twin or self._known.get(name)) and known.source:
+        if known := twin or self._known.get(name):
             how += f", as supplied by {known.source}"
         error = (
             f"{instance} of {name} has the fence {found}, {how}; connect the wrong instance to the "
@@ -225,7 +225,7 @@ class FenceIds:
                 raise UnknownParticipant(f"no fence of a participant {name!r} is known")
             since = old.since if old.id == fence_id else audit.at
             new = KnownFence(
-                name, fence_id, 0 if is_restored else since, f"the operator {audit.actor}"
+                name, fence_id, f"the operator {audit.actor}", 0 if is_restored else since
             )
             detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
             await self._objects.save(new, replace(audit, detail=detail))

@@ -350,7 +350,7 @@ class Registry:
                     if valid.endpoint != row.endpoint:
                         why = "are secret, and are not passed on to another URL"
                         raise InvalidArgument("headers", why, '--header again, or --header ""')
-                    row = replace(row, process_id=valid.process_id)
+                    row = replace(row, header_lines=valid.header_lines)
                 if valid and valid == replace(
                     row, renewed_at=valid.renewed_at, registered_at=valid.registered_at
                 ):

@@ -39,8 +39,7 @@ def check_registration(instance: Instance) -> None:
     check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
     if instance.is_fixed_url:
         _check_secrets(instance)
-    else:
-        check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
+    check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
     check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(
@@ -70,7 +69,7 @@ def check_registration(instance: Instance) -> None:
 def _check_secrets(instance: Instance) -> None:
     for secret in instance.call_keys:
         check_signing_secret(secret)
-    check_size("headers", instance.process_id, limits.SECRET_HEADERS_BYTES_MAX)
+    check_size("headers", instance.header_lines, limits.SECRET_HEADERS_BYTES_MAX)
     # Errors have only the position, because the name in a malformed line may be the secret.
     names = [name.replace("_", "-") for name, _ in instance.headers]
     for index, header in enumerate(instance.headers):

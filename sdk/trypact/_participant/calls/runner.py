@@ -18,7 +18,6 @@ from trypact._database.running_handler import running_transaction
 from trypact._enums import Operation
 from trypact._participant.calls.databases import (
     ID_AGE_MAX_S,
-    DatabaseChosen,
     Databases,
     without_database,
 )
@@ -219,11 +218,7 @@ class Runner:
         handlers = self.actions.handlers_of(call)
         handler = handlers.get(Operation.TRY) or handlers[Operation.DELIVER]
         try:
-            argument = handler.argument(call)
-            if call.action == self.actions.local_commit:
-                # The journal lacks this name only for an open order that release 0.5 has left.
-                raise DatabaseChosen(str(argument.request))
-            raise self.databases.choose(argument)
+            raise self.databases.choose(handler.argument(call))
         except Refuse as refusal:
             return without_database(call, refusal)
 
