@@ -54,7 +54,13 @@ class PostgresWriter(Writer):
                 raise await self.lease_error()
             return await work()
 
-        return await self._current().atomically(lock_and_work)
+        try:
+            return await self._current().atomically(lock_and_work)
+        except (InvalidRecord, RowLocked):
+            # At a rollback, psycopg deallocates all statements if it has prepared any of its own.
+            self._prepared.clear()
+            await self.run(b"DEALLOCATE ALL", None)
+            raise
 
     async def run_with_lease(self, query: str, parameters: Mapping[str, Any]) -> Sequence[Row]:
         return await self.run_named(query, **parameters)
