@@ -428,8 +428,7 @@ webhooks:
                       causes of stuck transactions.
                   exception_details:
                     type: object
-                    description: >-
-                      Only for a call with accepts_exception_details. Initiators never receive it.
+                    description: Initiators never receive it.
                     properties:
                       file: {type: string, description: Of the application's innermost frame.}
                       line: {type: integer}
@@ -469,6 +468,96 @@ webhooks:
           description: Failed, as for a call. With no_handler, the participant is not checked.
         default:
           description: The rows are unknown.
+  list_expired:
+    post:
+      operationId: listExpiredRows
+      summary: Reads a page of the expired rows of a participant's fence
+      description: Sent to the same URL as a call, and signed in the same way.
+      security: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/ListExpired"}
+      responses:
+        "200":
+          description: The rows from which the coordinator selects those to delete.
+          content:
+            application/json:
+              schema:
+                oneOf:
+                  - $ref: "#/components/schemas/ExpiredPage"
+                  - $ref: "#/components/schemas/Databases"
+        "401":
+          description: The signature is invalid.
+        "500":
+          description: Failed, as for a call. With no_handler, the fence is not cleaned.
+  delete_expired:
+    post:
+      operationId: deleteExpiredRows
+      summary: Deletes expired rows, unless they have changed
+      description: Sent to the same URL as a call, and signed in the same way.
+      security: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/DeleteExpired"}
+      responses:
+        "200":
+          description: The deletion is committed.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Deleted"}
+        "401":
+          description: The signature is invalid.
+        "500":
+          description: Failed, as for a call.
+  skip:
+    post:
+      operationId: skipBranch
+      summary: Closes the row of a branch, without running a handler
+      description: Sent to the same URL as a call, and signed in the same way.
+      security: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Skip"}
+      responses:
+        "200":
+          description: The committed result.
+          content:
+            application/json:
+              schema:
+                oneOf:
+                  - $ref: "#/components/schemas/SkipResult"
+                  - $ref: "#/components/schemas/Databases"
+        "401":
+          description: The signature is invalid.
+        "500":
+          description: Failed, as for a call. With no_handler, only the journal can skip a branch.
+  describe:
+    post:
+      operationId: describeAction
+      summary: Describes an action for `trypact conformance`; never sent by a coordinator
+      description: Sent to the same URL as a call, and signed in the same way.
+      security: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Describe"}
+      responses:
+        "200":
+          description: The facts that the suite cannot observe.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ActionDescription"}
+        "401":
+          description: The signature is invalid.
+        "500":
+          description: Failed, as for a call. With no_handler, none of the facts applies.
 
 components:
   securitySchemes:
@@ -787,9 +876,6 @@ components:
         tried:
           type: boolean
           description: For a Cancel whose Try has answered OK. Without its row, refuse it.
-        accepts_exception_details:
-          type: boolean
-          description: A response with the status 500 may have exception_details.
         no_cancel:
           type: boolean
           description: For the Try of a pivot or of a step after it, which no Cancel can follow.
@@ -831,7 +917,7 @@ components:
     Inspect:
       type: object
       description: Selects the rows of the branches, or without any a page of the changed rows.
-      required: [operation, participant, branches, changed_since_us, cursor, timeout_ms, payload]
+      required: [operation, participant, branches, changed_since_us, cursor, timeout_ms]
       properties:
         operation: {const: inspect}
         participant: {type: string}
@@ -849,36 +935,6 @@ components:
         changed_since_us: {$ref: "#/components/schemas/Microseconds"}
         cursor: {type: string}
         timeout_ms: {type: integer}
-        cleanup:
-          type: object
-          description: Deletes the given rows, or without any selects a page of the expired rows.
-          required: [retention_ms, before_us, rows]
-          properties:
-            retention_ms: {type: integer, format: int64}
-            before_us: {$ref: "#/components/schemas/Microseconds"}
-            rows:
-              type: array
-              maxItems: 200
-              items:
-                type: array
-                description: The xid, branch id, kind, status and action of a row.
-                items: {type: string}
-        skip:
-          type: object
-          description: Closes the row of the only branch, so that this operation cannot take effect.
-          required: [action, kind, operation]
-          properties:
-            action: {$ref: "#/components/schemas/Action"}
-            kind: {$ref: "#/components/schemas/Kind"}
-            operation: {enum: [try, confirm, cancel, deliver]}
-        shared_commits_of:
-          type: object
-          description: Set only by `trypact conformance`. Requests a description of this action.
-          required: [name, kind]
-          properties:
-            name: {$ref: "#/components/schemas/Action"}
-            kind: {$ref: "#/components/schemas/Kind"}
-        payload: {type: "null"}
     FencePage:
       type: object
       additionalProperties: false
@@ -896,38 +952,125 @@ components:
               branch_id: {$ref: "#/components/schemas/BranchId"}
               action: {$ref: "#/components/schemas/Action"}
               kind: {$ref: "#/components/schemas/Kind"}
-              status:
-                enum: [TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED, CANCEL_PENDING,
-                       CANCELLED, DELIVER_PENDING, DELIVERED]
+              status: {$ref: "#/components/schemas/FenceStatus"}
               changed_at_us: {$ref: "#/components/schemas/Microseconds"}
         now_us: {$ref: "#/components/schemas/Microseconds"}
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
+    FenceStatus:
+      enum: [TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED, CANCEL_PENDING, CANCELLED,
+             DELIVER_PENDING, DELIVERED]
+    ListExpired:
+      type: object
+      required: [operation, participant, retention_ms, cursor, timeout_ms]
+      properties:
+        operation: {const: list_expired}
+        participant: {type: string}
+        database: {$ref: "#/components/schemas/Database"}
+        fence_id: {$ref: "#/components/schemas/ExpectedFence"}
+        timeout_ms: {type: integer}
+        retention_ms: {type: integer, format: int64}
+        cursor: {type: string}
+    ExpiredPage:
+      type: object
+      additionalProperties: false
+      required: [rows, now_us, expired_until_us, next_cursor]
+      properties:
+        rows:
+          type: array
+          maxItems: 2000
+          items: {$ref: "#/components/schemas/ExpiredRow"}
+        now_us: {$ref: "#/components/schemas/Microseconds"}
         expired_until_us: {$ref: "#/components/schemas/Microseconds"}
-        skip:
+        next_cursor: {type: string, maxLength: 256}
+    ExpiredRow:
+      type: object
+      additionalProperties: false
+      required: [xid, branch_id, action, kind, status]
+      properties:
+        xid: {type: string}
+        branch_id: {$ref: "#/components/schemas/BranchId"}
+        action: {$ref: "#/components/schemas/Action"}
+        kind: {$ref: "#/components/schemas/Kind"}
+        status: {$ref: "#/components/schemas/FenceStatus"}
+    DeleteExpired:
+      type: object
+      required: [operation, participant, retention_ms, before_us, rows, timeout_ms]
+      properties:
+        operation: {const: delete_expired}
+        participant: {type: string}
+        database: {$ref: "#/components/schemas/Database"}
+        fence_id: {$ref: "#/components/schemas/ExpectedFence"}
+        timeout_ms: {type: integer}
+        retention_ms: {type: integer, format: int64}
+        before_us: {$ref: "#/components/schemas/Microseconds"}
+        rows:
+          type: array
+          maxItems: 200
+          items: {$ref: "#/components/schemas/ExpiredRow"}
+    Deleted:
+      type: object
+      additionalProperties: false
+      required: [ok]
+      properties:
+        ok: {type: "null"}
+    Skip:
+      type: object
+      required: [operation, participant, call, timeout_ms]
+      properties:
+        operation: {const: skip}
+        participant: {type: string}
+        database: {$ref: "#/components/schemas/Database"}
+        fence_id: {$ref: "#/components/schemas/ExpectedFence"}
+        timeout_ms: {type: integer}
+        call:
           type: object
-          description: The committed result of the request's `skip`; missing if that was ignored.
-          additionalProperties: false
-          required: [closed, previous_status]
+          description: The call that must not take effect afterwards.
+          required: [xid, branch_id, action, kind, operation]
           properties:
-            closed:
-              type: boolean
-              description: Whether this skip or an earlier one has closed the row.
-            previous_status:
-              description: Before the first skip; null for the row of another action or kind.
-              enum: [MISSING, TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED,
-                     CANCEL_PENDING, CANCELLED, DELIVER_PENDING, DELIVERED, null]
+            xid: {type: string}
+            branch_id: {$ref: "#/components/schemas/BranchId"}
+            action: {$ref: "#/components/schemas/Action"}
+            kind: {$ref: "#/components/schemas/Kind"}
+            operation: {enum: [try, confirm, cancel, deliver]}
+    SkipResult:
+      type: object
+      additionalProperties: false
+      required: [closed, previous_status, now_us, cleaned_until_us]
+      properties:
+        closed:
+          type: boolean
+          description: Whether this skip or an earlier one has closed the row.
+        previous_status:
+          description: Before the first skip; null for the row of another action or kind.
+          oneOf:
+            - $ref: "#/components/schemas/FenceStatus"
+            - enum: [MISSING, null]
+        now_us: {$ref: "#/components/schemas/Microseconds"}
+        cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
+    Describe:
+      type: object
+      required: [operation, action, kind]
+      properties:
+        operation: {const: describe}
+        action: {$ref: "#/components/schemas/Action"}
+        kind: {$ref: "#/components/schemas/Kind"}
+    ActionDescription:
+      type: object
+      additionalProperties: false
+      required: [batch_operations, counter_operations, is_on_sqlite]
+      properties:
         batch_operations:
           type: array
-          description: Only for `shared_commits_of`; the operations whose handlers receive batches.
+          description: The operations that have batch handlers.
           items: {enum: [try, confirm, cancel, deliver]}
         counter_operations:
           type: array
-          description: Only for `shared_commits_of`; the operations that change a counter's row.
+          description: The operations that change a counter's row.
           items: {enum: [try, confirm, cancel, deliver]}
         is_on_sqlite:
           type: boolean
-          description: Only for `shared_commits_of`; whether the handlers write to SQLite.
+          description: Whether the handlers write to SQLite.
     Database:
       type: string
       pattern: "^[A-Za-z0-9_.-]{1,64}$"
@@ -941,7 +1084,7 @@ components:
         database: {$ref: "#/components/schemas/Database"}
     Databases:
       type: object
-      description: The answer to an Inspect that names none of several databases.
+      description: The answer of a fence to a request that names none of several databases.
       required: [databases]
       properties:
         databases:

@@ -32,7 +32,7 @@ CONSTANTS = {
     "trypact._database.dialects.sqlite": ["_BUSY_TIMEOUT_MS"],
     "trypact._client.interactive": ["ROLLBACK_TIMEOUT_S"],
     "trypact._client.rpc": ["CONNECT_TIMEOUT_S", "FINAL_STATUS_TIMEOUT_S"],
-    "trypact._participant.calls.inspection": [
+    "trypact._participant.calls.fence_service": [
         "_COLUMNS_TIMEOUT_S",
         "_HEALTH_TIMEOUT_S",
         "_IDENTITY_TIMEOUT_S",

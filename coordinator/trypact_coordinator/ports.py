@@ -7,7 +7,7 @@ provides three smaller ports on the same database: AuditStorage, ObjectStore and
 import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -784,41 +784,6 @@ class LateAnswer(msgspec.Struct, frozen=True, gc=False):
 AnswerCallback = Callable[[Call, Answer | LateAnswer], None]
 
 
-class Cleanup(msgspec.Struct, frozen=True, gc=False):
-    """Makes a query list the expired rows, or delete some of them."""
-
-    # For a fence without a retention of its own.
-    retention_ms: int
-    # Deleted unless they changed after `before`. A URL takes at most INSPECTED_BRANCHES_MAX.
-    rows: "tuple[FenceRow, ...]" = ()
-    before: int = 0
-
-
-class Skip(msgspec.Struct, frozen=True, gc=False):
-    """Makes a query close the row of its only branch, so that an operation can no longer run."""
-
-    action: str
-    kind: Kind
-    operation: Operation
-
-
-class FenceQuery(msgspec.Struct, frozen=True, gc=False):
-    """Selects rows of a participant's fence: those of `branches`, or else the changed ones."""
-
-    participant: str
-    # (xid, branch id) of at most INSPECTED_BRANCHES_MAX branches.
-    branches: tuple[tuple[str, str], ...] = ()
-    # An instant on the participant's clock.
-    changed_since: int = 0
-    # The `next_cursor` of the previous page.
-    cursor: str = ""
-    cleanup: Cleanup | None = None
-    # As in `Call`.
-    database: str = ""
-    fence_id: str = ""
-    skip: Skip | None = None
-
-
 class FenceRow(msgspec.Struct, frozen=True, gc=False):
     """The state of one branch at its participant."""
 
@@ -841,13 +806,91 @@ class FencePage(msgspec.Struct, frozen=True, gc=False):
     cleaned_until: int = 0
     # "" on the last page.
     next_cursor: str = ""
-    # For cleanup: the retention has ended for rows that last changed until then. 0 if the
-    # participant declines cleanup.
-    expired_until: int = 0
     # Replaces the other fields if the participant has several databases and the query names none.
     databases: tuple[str, ...] | None = None
-    # Set if the query has a skip.
-    skip: SkippedRow | None = None
+
+
+class ExpiredRow(msgspec.Struct, frozen=True, gc=False):
+    """A fence row whose retention has ended."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: Kind
+    status: FenceStatus
+
+
+class ExpiredPage(msgspec.Struct, frozen=True, gc=False):
+    """The rows that an ExpiredQuery has found. Its other fields are as in FencePage."""
+
+    rows: tuple[ExpiredRow, ...]
+    now: int
+    # The retention has ended for rows that last changed until then.
+    expired_until: int = 0
+    next_cursor: str = ""
+    databases: tuple[str, ...] | None = None
+
+
+class SkipAnswer(msgspec.Struct, frozen=True, gc=False):
+    """The result of a Skip. Its instants are as in FencePage."""
+
+    # None if the participant has several databases and the request names none.
+    row: SkippedRow | None
+    now: int = 0
+    cleaned_until: int = 0
+
+
+AnswerT = TypeVar("AnswerT")
+_AnswerT_co = TypeVar("_AnswerT_co", covariant=True)
+
+
+class _FenceName(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    # As in `Call`.
+    database: str = ""
+    fence_id: str = ""
+
+
+class FenceRequest(_FenceName, Generic[_AnswerT_co], frozen=True):
+    """A request that a fence answers without a handler. Each subclass is a method on the wire."""
+
+    participant: str
+
+
+class FenceQuery(FenceRequest[FencePage], frozen=True):
+    """Inspect: reads the rows of `branches`, or else a page of the changed rows."""
+
+    # (xid, branch id) of at most INSPECTED_BRANCHES_MAX branches.
+    branches: tuple[tuple[str, str], ...] = ()
+    # An instant on the participant's clock.
+    changed_since: int = 0
+    # The `next_cursor` of the previous page.
+    cursor: str = ""
+
+
+class ExpiredQuery(FenceRequest[ExpiredPage], frozen=True):
+    """ListExpired: reads a page of the expired rows."""
+
+    retention_ms: int
+    cursor: str = ""
+
+
+class Deletion(FenceRequest[None], frozen=True):
+    """DeleteExpired: deletes expired rows, unless they changed after `before`."""
+
+    retention_ms: int
+    # A URL takes at most INSPECTED_BRANCHES_MAX.
+    rows: tuple[ExpiredRow, ...]
+    before: int
+
+
+class Skip(FenceRequest[SkipAnswer], frozen=True):
+    """Skip: closes the row of a branch, so that an operation can no longer run."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: Kind
+    operation: Operation
 
 
 class Transport(Protocol):
@@ -877,13 +920,13 @@ class Transport(Protocol):
         """Check the network to an endpoint, but not its database; return the error or None."""
         ...
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows of a participant's fence, without calling a handler. Raises nothing.
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request to a participant's fence. Raises nothing.
 
-        The failure is NO_HANDLER if the participant does not support this. All rows of a page have
-        valid ids and an action of the query's participant, and were selected by the query.
+        The failure is NO_HANDLER if the participant does not serve its method. All rows of a page
+        have valid ids and an action of the query's participant, and were selected by the query.
         """
         ...
 

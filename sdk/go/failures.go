@@ -26,7 +26,7 @@ var transientNumbers = strings.Fields("1020 1040 1047 1053 1205 1213 1290 1317 1
 var transientStatuses = []uint64{4, 8, 14}
 
 // failureOf returns the answer to a failed call.
-func failureOf(err error, withDetails bool) string {
+func failureOf(err error) string {
 	code := "handler_failed"
 	switch {
 	case errors.Is(err, errNoHandler):
@@ -39,11 +39,8 @@ func failureOf(err error, withDetails bool) string {
 		code = "participant_error"
 	}
 	fields := fmt.Sprintf(`"error": %q, "exception": %q`, code, strings.Join(classes(err), ":"))
-	if withDetails {
-		details, _ := json.Marshal(detailsOf(err))
-		fields += `, "exception_details": ` + string(details)
-	}
-	return "{" + fields + "}"
+	details, _ := json.Marshal(detailsOf(err))
+	return fmt.Sprintf(`{%s, "exception_details": %s}`, fields, details)
 }
 
 // classes returns the types of an error and of those that it wraps, with a database's code. The

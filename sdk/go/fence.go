@@ -10,7 +10,7 @@ import (
 )
 
 // The oldest version of the routines with which all features of this library work.
-const routinesVersion = "4"
+const routinesVersion = "5"
 
 var (
 	errDatabase  = errors.New("the database is unavailable")
@@ -136,7 +136,7 @@ func (f *fence[Tx]) refuse(ctx context.Context, call incomingCall, refusal *Refu
 	return answer, err
 }
 
-// skip closes the row of a branch without its handler. The Inspect then reads its answer in another
+// skip closes the row of a branch without its handler. trypact_enter then reads the answer in another
 // transaction, so that it cannot report a skip whose commit has failed.
 func (f *fence[Tx]) skip(ctx context.Context, call incomingCall) error {
 	argument, err := call.argumentWith(longWait)
@@ -144,6 +144,9 @@ func (f *fence[Tx]) skip(ctx context.Context, call incomingCall) error {
 		return err
 	}
 	err = f.transact(ctx, call.Envelope, func(_ Tx, conn Conn) error {
+		if _, err := conn.call(ctx, "trypact_require", routinesVersion); err != nil {
+			return err
+		}
 		_, err := conn.call(ctx, "trypact_skip", argument)
 		return err
 	})

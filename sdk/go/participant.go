@@ -257,7 +257,7 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call incomingCall, answ
 		answer = fmt.Sprintf(`{"retry": %q}`, errLocked)
 	case err != nil:
 		p.logFailure(call.Envelope, err)
-		answer = failureOf(err, call.acceptsDetails)
+		answer = failureOf(err)
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(statusOf(answer))

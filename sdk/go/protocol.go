@@ -22,7 +22,7 @@ const (
 	OperationDeliver Operation = "deliver"
 )
 
-// OperationInspect reads or cleans the fence, or closes the row of a skipped branch.
+// OperationInspect stands for each request that reads or cleans the fence, or skips a branch.
 // It reaches a [Transactions], but no handler.
 const OperationInspect Operation = "inspect"
 

@@ -180,10 +180,8 @@ type incomingCall struct {
 	participant string
 	isTried     bool // of a Cancel
 	hasNoCancel bool // of the Try of a pivot, or of a step after it
-	isSkip      bool // of an Inspect
+	isSkip      bool
 	timeout     time.Duration
-	// Whether the answer may have exception_details.
-	acceptsDetails bool
 	// The fields that the routines may read, including those of later releases. Each value keeps
 	// its JSON, so that numbers stay exact.
 	fields map[string]json.RawMessage
@@ -201,7 +199,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Payload = call.take("payload")
 	metadata := call.take("metadata")
 	sharedResults := call.take("shared_results")
-	if call.argument, err = jsonOf(call.fields); err != nil || call.Payload == nil {
+	if call.argument, err = jsonOf(call.fields); err != nil {
 		return call, errNotACall
 	}
 	var head struct {
@@ -214,9 +212,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		Participant string   `json:"participant"`
 		Tried       bool     `json:"tried"`
 		NoCancel    bool     `json:"no_cancel"`
-		Details     bool     `json:"accepts_exception_details"`
 		TimeoutMs   int64    `json:"timeout_ms"`
-		Skip        any      `json:"skip"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
 		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
@@ -231,12 +227,17 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Initiator = head.Initiator
 	call.isTried = head.Tried
 	call.hasNoCancel = head.NoCancel
-	call.acceptsDetails = head.Details
 	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
 	call.participant, _, _ = strings.Cut(head.Action, ".")
-	if head.Operation == OperationInspect {
+	switch head.Operation {
+	case "", OperationTry, OperationConfirm, OperationCancel, OperationDeliver:
+		if call.Payload == nil {
+			return call, errNotACall
+		}
+	case "inspect", "list_expired", "delete_expired", "skip":
+		call.Operation = OperationInspect
 		call.participant = head.Participant
-		call.isSkip = head.Skip != nil
+		call.isSkip = head.Operation == "skip"
 	}
 	return call, nil
 }

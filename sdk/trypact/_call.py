@@ -133,8 +133,6 @@ class IncomingCall(NamedTuple):
     initiator: str = ""
     # Whether the result must be JSON, because the call has arrived over HTTP.
     needs_json: bool = False
-    # Whether a response over HTTP may have `exception_details`.
-    accepts_exception_details: bool = False
     # Whether the fence must fail after the handler, for a test of atomicity.
     rehearsal: bool = False
     # The result that the handler of a replay must return again; None for any result.

@@ -35,9 +35,8 @@ async def call(endpoint: str, method: str, key: str | None) -> None:
         if method == "CallStream":
             async for _ in stub.CallStream(requests(), metadata=metadata):
                 pass
-        elif method == "Inspect":
-            request = participant_pb2.InspectRequest(participant="bank")
-            await stub.Inspect(request, metadata=metadata)
         else:
-            request = getattr(participant_pb2, f"{method}Request")(call=body)
+            request = getattr(participant_pb2, f"{method}Request")()
+            if hasattr(request, "call"):
+                request.call.CopyFrom(body)
             await getattr(stub, method)(request, metadata=metadata)

@@ -454,9 +454,7 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
 async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> None:
     def clean(until_us: int) -> int:
         fence = SqlAlchemyFence(site.bank.engine, now=lambda: until_us + 3_600_000_000)
-        return clean_up(
-            fence.inspect, {"old": CLOSED}, participant="bank", began_at=began_at
-        ).selected
+        return clean_up(fence, {"old": CLOSED}, participant="bank", began_at=began_at).selected
 
     began_at = now_us()
     await site.transfer("old")

@@ -49,7 +49,7 @@ SEQUENCES = {
     "cancel before try": (_CANCEL, Step("try", "refused", UNCHANGED)),
     "refusal after a write": (Step("try", "refused", UNCHANGED, then="refuse"), _CANCEL),
     "exception, then retry": (Step("try", "error", UNCHANGED, then="raise"), _TRY, _CONFIRM),
-    "skipped confirm": (_TRY, Step("skip", "skip", HELD), Step("confirm", "refused", HELD)),
+    "skipped confirm": (_TRY, Step("skip", "closed", HELD), Step("confirm", "refused", HELD)),
 }
 
 
@@ -101,7 +101,8 @@ class StockAction:
         with response:
             if response.headers.get_content_type() == "application/json":
                 # Each language and driver has other classes of exceptions.
-                return {k: value for k, value in json.load(response).items() if k != "exception"}
+                fields = json.load(response).items()
+                return {key: value for key, value in fields if not key.startswith("exception")}
             return {"status": response.status, "text": response.read().decode()}
 
     def _query(self, statement: str) -> Any:

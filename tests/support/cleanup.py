@@ -2,15 +2,23 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from trypact._participant.calls import inspection as inspector
+from trypact._participant.calls import fence_service
 from trypact._protocol.limits import INSPECTED_ROWS_MAX
-from trypact.fence._inspection import InspectedPage, InspectQuery
+from trypact.fence import Fence
+from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Decision
-from trypact_coordinator.ports import Cleanup, DecisionStatus, FencePage, FenceQuery, StoredDecision
+from trypact_coordinator.ports import (
+    AnswerT,
+    DecisionStatus,
+    Deletion,
+    ExpiredQuery,
+    FenceRequest,
+    StoredDecision,
+)
 from trypact_coordinator.runtime.participants.fence_cleaner import clean_page
-from trypact_coordinator.transport import inspection
+from trypact_coordinator.transport import fence_wire
 
 OPEN = DecisionStatus(Decision.CONFIRM, settled=False, closed=False)
 SETTLED = DecisionStatus(Decision.CONFIRM, settled=True, closed=False)
@@ -25,7 +33,7 @@ class Cleaned(NamedTuple):
 
 
 def clean_up(
-    inspect: Callable[[InspectQuery], InspectedPage],
+    fence: Fence[Any],
     statuses: Mapping[str, DecisionStatus],
     retention_s: int = 3600,
     *,
@@ -36,13 +44,16 @@ def clean_up(
     """Clean all pages. The journal has only the transactions in `statuses`."""
     selected = 0
 
-    async def request(query: FenceQuery) -> FencePage:
+    async def request(sent: FenceRequest[AnswerT], timeout_ms: int = 0) -> AnswerT:
         nonlocal selected
-        selected += len(query.cleanup.rows if query.cleanup else ())
-        found = await asyncio.to_thread(inspect, inspector._query(inspection.request_of(query)))
-        page = inspection.page_of_message(query, inspector._response(found).SerializeToString())
-        assert isinstance(page, FencePage), page
-        return page
+        serve: Callable[..., Any] = fence_service._list_expired
+        if isinstance(sent, Deletion):
+            selected += len(sent.rows)
+            serve = fence_service._delete_expired
+        response = await asyncio.to_thread(serve, fence_wire.message_of(sent), fence)
+        answer = fence_wire.answer_of_message(sent, response.SerializeToString())
+        assert not isinstance(answer, Unknown), answer
+        return answer
 
     async def decisions(xids: Sequence[str]) -> Mapping[str, StoredDecision]:
         known = filter(statuses.__contains__, xids)
@@ -51,7 +62,7 @@ def clean_up(
     async def run() -> Cleaned:
         orphaned, cursor = set[str](), ""
         while True:
-            listing = FenceQuery(participant, cursor=cursor, cleanup=Cleanup(retention_s * 1000))
+            listing = ExpiredQuery(participant, retention_s * 1000, cursor)
             page = await request(listing)
             now = page.now - fence_ahead_us
             rows = await clean_page(request, decisions, listing, page, now, INSPECTED_ROWS_MAX)

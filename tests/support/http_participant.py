@@ -54,7 +54,7 @@ class Service:
     """Verifies signatures with the library of Standard Webhooks. An async context manager.
 
     Attributes:
-        calls: those with a valid signature, except Inspect, which the service lacks.
+        calls: those with a valid signature, except the requests to a fence.
         script: the next responses for an xid and an operation. Other calls get OK.
         gateway: if set, responds to all requests instead of the service.
     """
@@ -105,7 +105,7 @@ class Service:
             body = Webhook(self.secret).verify(await request.read(), headers)
         except WebhookVerificationError:
             return web.Response(status=401)
-        if body["operation"] == "inspect":
+        if "xid" not in body:
             return web.json_response({"error": "no_handler"}, status=500)
         assert request.transport is not None
         self.calls.append(Received(body, headers, request.transport.get_extra_info("peername")[1]))

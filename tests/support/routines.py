@@ -13,8 +13,12 @@ import pymysql
 from pymysql.constants import CLIENT
 from sqlalchemy import make_url
 from trypact.fence import _routines as routines
-from trypact_coordinator.ports import FencePage, FenceQuery
-from trypact_coordinator.transport import inspection
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.ports import (
+    AnswerT,
+    FenceRequest,
+)
+from trypact_coordinator.transport import fence_wire
 
 from tests.support.servers.programs import require
 
@@ -52,14 +56,11 @@ def body(operation: str, xid: str = "x", payload: str = "null", **fields: Any) -
 def skip_body(
     operation: str, xid: str = "x", action: str = "inventory.reserve", kind: str = "", **fields: Any
 ) -> str:
-    """Return the Inspect that skips the call of `body`."""
+    """Return the request that skips the call of `body`."""
     kind = kind or ("message" if operation == "deliver" else "tcc")
-    query = FenceQuery(action.partition(".")[0], ((xid, "b"),))
-    request = json.loads(inspection.body_of(query, 30_000))
-    # The payload must stay the last field.
-    del request["payload"]
-    skip = {"action": action, "kind": kind, "operation": operation}
-    return json.dumps({**request, "skip": skip, **fields, "payload": None})
+    call = {"xid": xid, "branch_id": "b", "action": action, "kind": kind, "operation": operation}
+    request = {"operation": "skip", "participant": action.partition(".")[0], "timeout_ms": 30_000}
+    return json.dumps({**request, "call": call, **fields})
 
 
 class Session:
@@ -121,18 +122,18 @@ class Session:
             return str(self.call(routine, call, *arguments))
 
     def skip(self, request: str) -> tuple[bool, str | None]:
-        """Answer an Inspect with a skip; return `closed` and `previous_status`."""
+        """Answer a skip; return `closed` and `previous_status`."""
         with self.transaction():
             self.call("skip", request)
-        result = json.loads(self.answer(request))["skip"]
+        result = json.loads(self.answer(request))
         return result["closed"], result["previous_status"]
 
-    def inspect(self, query: FenceQuery) -> FencePage:
-        """Answer the coordinator's request, and return the page as the coordinator reads it."""
-        answer = self.answer(inspection.body_of(query, 5000).decode())
-        page = inspection.page_of_body(query, answer.encode())
-        assert isinstance(page, FencePage), (page, answer[:500])
-        return page
+    def request(self, request: FenceRequest[AnswerT]) -> AnswerT:
+        """Answer a request to the fence, and return the answer as the coordinator reads it."""
+        text = self.answer(fence_wire.body_of(request, 5000).decode())
+        answer = fence_wire.answer_of_body(request, text.encode())
+        assert not isinstance(answer, Unknown), (answer, text[:500])
+        return answer
 
     def rows(self, xid: str = "x") -> list[tuple[Any, ...]]:
         """Return the committed fence rows of a transaction, without their xid and times."""

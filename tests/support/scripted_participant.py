@@ -84,10 +84,7 @@ class ScriptedParticipant:
         self._counts: Counter[tuple[str, str]] = Counter()
         # Whether Inspect returns an empty page, instead of UNIMPLEMENTED.
         self.serves_inspect = False
-        # The answer to each skip. With None, the skip is ignored, as release 0.4 does.
-        self.skip: pb.InspectResponse.Skip | None = pb.InspectResponse.Skip(
-            closed=True, previous_status=pb.FENCE_STATUS_TRIED
-        )
+        self.serves_skip = True
         self._called = asyncio.Condition()
         self._server = grpc.aio.server()
         methods: dict[str, grpc.RpcMethodHandler] = {
@@ -99,6 +96,7 @@ class ScriptedParticipant:
             for operation in OPERATIONS
         }
         methods["Inspect"] = grpc.unary_unary_rpc_method_handler(self._inspect)
+        methods["Skip"] = grpc.unary_unary_rpc_method_handler(self._skip)
         if call_stream:
             methods["CallStream"] = grpc.stream_stream_rpc_method_handler(
                 self._call_stream,
@@ -147,11 +145,15 @@ class ScriptedParticipant:
         await self._server.stop(None)
 
     async def _inspect(self, request: bytes, context: Any) -> bytes:
-        if pb.InspectRequest.FromString(request).HasField("skip"):
-            return pb.InspectResponse(now_us=1, skip=self.skip).SerializeToString()
         if not self.serves_inspect:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return pb.InspectResponse(now_us=1).SerializeToString()
+
+    async def _skip(self, request: bytes, context: Any) -> bytes:
+        if not self.serves_skip:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        response = pb.SkipResponse(closed=True, previous_status=pb.FENCE_STATUS_TRIED, now_us=1)
+        return response.SerializeToString()
 
     def _handler(self, operation: str) -> Callable[..., Awaitable[bytes]]:
         async def handle(request: Any, context: Any) -> bytes:

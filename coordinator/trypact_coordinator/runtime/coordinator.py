@@ -127,7 +127,7 @@ class Coordinator:
         self._sweeper = self._create_sweeper(settings)
         fences = Fences(transport, self.registry, clock, self.policy)
         self.fence_cleaner = FenceCleaner(
-            journal, fences.inspect, self.registry, clock, settings, self.membership.position
+            journal, fences.request, self.registry, clock, settings, self.membership.position
         )
         self.comparer = Comparer(journal, fences, clock, self.membership.position)
         self.repairer = Repairer(journal, self._driver, fences, clock, self.policy)

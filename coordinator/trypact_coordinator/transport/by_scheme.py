@@ -9,9 +9,9 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.ports import (
     URL_PREFIXES,
     AnswerCallback,
+    AnswerT,
     Endpoint,
-    FencePage,
-    FenceQuery,
+    FenceRequest,
     Transport,
 )
 from trypact_coordinator.transport.grpc import GrpcTransport
@@ -60,11 +60,11 @@ class TransportByScheme:
         """Check the network to an endpoint, but not its database; return the error or None."""
         return await self._of(endpoint.address).ping(endpoint, timeout_ms)
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows of a participant's fence, without calling a handler."""
-        return await self._of(endpoint.address).inspect(query, endpoint, timeout_ms)
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request to a participant's fence."""
+        return await self._of(endpoint.address).call_fence(request, endpoint, timeout_ms)
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""

@@ -23,8 +23,13 @@ from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery
-from trypact_coordinator.transport import inspection, wire
+from trypact_coordinator.ports import (
+    AnswerCallback,
+    AnswerT,
+    Endpoint,
+    FenceRequest,
+)
+from trypact_coordinator.transport import fence_wire, wire
 from trypact_coordinator.transport.call_stream import CallStream
 from trypact_coordinator.transport.permitted_endpoints import (
     DEFAULT_ENDPOINTS,
@@ -84,7 +89,7 @@ class GrpcTransport:
             return verifying if address.startswith(TLS_PREFIX) else None
 
         self._connector = Connector(log, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
-        # For deregistered instances, and for `ping` and `inspect`, whose callers report the errors.
+        # For deregistered instances, and for `ping` and `call_fence`, whose callers report errors.
         self._quiet_connector = Connector(None, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
         self._connections: dict[Endpoint, ParticipantConnection] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -134,16 +139,16 @@ class GrpcTransport:
             return None
         return Unknown(health.Status(response.value).name, Failure.PARTICIPANT_ERROR)
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows of a participant's fence, without calling a handler."""
-        request = inspection.request_of(query).SerializeToString()
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request to a participant's fence."""
+        message = fence_wire.message_of(request).SerializeToString()
         metadata = wire.metadata_for(endpoint)
         data = await self._call_once(
-            endpoint.address, inspection.PATH, request, metadata, timeout_ms, None
+            endpoint.address, fence_wire.path_of(request), message, metadata, timeout_ms, None
         )
-        return data if isinstance(data, Unknown) else inspection.page_of_message(query, data)
+        return data if isinstance(data, Unknown) else fence_wire.answer_of_message(request, data)
 
     async def _call_once(
         self,

@@ -30,9 +30,16 @@ from trypact_coordinator.core.events import Answer, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery, LateAnswer
+from trypact_coordinator.ports import (
+    AnswerCallback,
+    AnswerT,
+    Endpoint,
+    FenceQuery,
+    FenceRequest,
+    LateAnswer,
+)
 from trypact_coordinator.timers import TimerQueue
-from trypact_coordinator.transport import http_wire, inspection, wire
+from trypact_coordinator.transport import fence_wire, http_wire, wire
 from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
@@ -151,17 +158,22 @@ class HttpTransport:
             return answer
         return None
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows of a participant's fence, on a connection of its own."""
-        body = inspection.body_of(query, timeout_ms)
-        headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
-        return await self._request(query, endpoint, body, headers, timeout_ms)
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request to a participant's fence, on a connection of its own."""
+        body = fence_wire.body_of(request, timeout_ms)
+        headers = fence_wire.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
+        return await self._request(request, endpoint, body, headers, timeout_ms)
 
     async def _request(
-        self, query: FenceQuery, to: Endpoint, body: bytes, headers: dict[str, str], timeout_ms: int
-    ) -> FencePage | Unknown:
+        self,
+        request: FenceRequest[AnswerT],
+        to: Endpoint,
+        body: bytes,
+        headers: dict[str, str],
+        timeout_ms: int,
+    ) -> AnswerT | Unknown:
         if self._closed:
             return _CLOSED
         host = self._host(to)
@@ -171,7 +183,7 @@ class HttpTransport:
                 response = await host.exchange(connector, body, headers)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
-        return inspection.page_of_response(query, response, self._now_s())
+        return fence_wire.answer_of_response(request, response, self._now_s())
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""

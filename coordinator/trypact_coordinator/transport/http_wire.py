@@ -112,8 +112,6 @@ class _Body(msgspec.Struct, gc=False):
     not_after: str | None
     decision: str | None
     initiator: str
-    # Release 0.4 rejects an answer with `exception_details`.
-    accepts_exception_details: bool
     tried: bool | msgspec.UnsetType
     no_cancel: bool | msgspec.UnsetType
     database: str | msgspec.UnsetType
@@ -172,7 +170,6 @@ def body_of(call: Call) -> bytes:
             _instant(call.not_after) if call.not_after else None,
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
-            True,
             call.tried or msgspec.UNSET,
             call.no_cancel or msgspec.UNSET,
             call.database or msgspec.UNSET,

@@ -7,14 +7,22 @@ a late answer.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
 
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery, LateAnswer
+from trypact_coordinator.ports import (
+    AnswerCallback,
+    AnswerT,
+    Endpoint,
+    FenceRequest,
+    LateAnswer,
+)
 
 EndpointHandler = Callable[[Call], Awaitable[Answer]]
-Inspector = Callable[[FenceQuery], Awaitable[FencePage | Unknown]]
+# Returns the answer that belongs to the type of the request, or Unknown.
+FenceHandler = Callable[[Any], Awaitable[Any]]
 
 
 class LoopbackTransport:
@@ -23,16 +31,16 @@ class LoopbackTransport:
     Args:
         endpoints: the function of each address; may change at any time. The answer is Unknown if
             the endpoint does not exist or its function raises.
-        inspectors: reads the fence of each address that supports it.
+        fence_handlers: answers the requests to the fence of each address that has one.
     """
 
     def __init__(
         self,
         endpoints: Mapping[str, EndpointHandler],
-        inspectors: Mapping[str, Inspector] | None = None,
+        fence_handlers: Mapping[str, FenceHandler] | None = None,
     ) -> None:
         self._endpoints = endpoints
-        self._inspectors = {} if inspectors is None else inspectors
+        self._fence_handlers = {} if fence_handlers is None else fence_handlers
         # In the order of their start, so that simulations are deterministic.
         self._pending: dict[_PendingCall, None] = {}
         # References to the coroutines, which may continue after their timeout.
@@ -66,17 +74,18 @@ class LoopbackTransport:
         """Return an error unless the endpoint exists."""
         return None if endpoint.address in self._endpoints else _nothing_serves(endpoint.address)
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows of an endpoint's fence."""
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request to an endpoint's fence."""
         if endpoint.address not in self._endpoints:
             return _nothing_serves(endpoint.address)
-        if endpoint.address not in self._inspectors:
-            return Unknown("the participant does not serve Inspect", Failure.NO_HANDLER)
+        if endpoint.address not in self._fence_handlers:
+            return Unknown("the participant has no fence", Failure.NO_HANDLER)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                return await self._inspectors[endpoint.address](query)
+                answer: AnswerT | Unknown = await self._fence_handlers[endpoint.address](request)
+                return answer
         except TimeoutError:
             return Unknown(f"no answer within {timeout_ms} ms", Failure.TIMED_OUT)
 

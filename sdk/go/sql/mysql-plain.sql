@@ -14,8 +14,8 @@
 --
 --   ROLLBACK; BEGIN; CALL trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", which reads or cleans the fence. If such a
--- request has the field "skip", first call trypact_skip(body) in a transaction of its own.
+-- trypact_enter also answers the operations without a handler: "inspect", "list_expired",
+-- "delete_expired" and "skip". For a skip, first call trypact_skip(body), and commit.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Procedures whose names begin with an underscore are internal.
 --
@@ -65,8 +65,8 @@ BEGIN
   END IF;
   CALL _trypact_fields(body, head);
   CALL _trypact_read_call(head, xid, branch_id, action, kind, operation, pending, not_after);
-  CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), operation = 'inspect', answer);
-  IF answer IS NULL AND operation <> 'inspect' THEN
+  CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), pending IS NULL, answer);
+  IF answer IS NULL AND pending IS NOT NULL THEN
     CALL _trypact_limit_lock_wait(head);
     CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
     IF operation IN ('confirm', 'cancel') THEN
@@ -78,8 +78,8 @@ BEGIN
   END IF;
   IF answer IS NOT NULL OR was_tried THEN
     BEGIN END;
-  ELSEIF operation = 'inspect' THEN
-    CALL _trypact_inspect(body, answer);
+  ELSEIF pending IS NULL THEN
+    CALL _trypact_answer_request(body, answer);
   ELSEIF NOT inserted THEN
     CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
     IF answer IS NULL THEN
@@ -214,7 +214,7 @@ END;
 --   already_completed  roll back
 --   cancelled          roll back
 --
--- A skipped branch gets already_completed, because libraries take a new result for a success.
+-- A skipped branch gets already_completed, because the operator corrects its data.
 DROP PROCEDURE IF EXISTS trypact_finish;
 CREATE PROCEDURE trypact_finish(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
@@ -222,7 +222,7 @@ CREATE PROCEDURE trypact_finish(
 ) SQL SECURITY INVOKER
 BEGIN
   DECLARE status TEXT CHARSET utf8mb4;
-  CALL _trypact_complete(xid, branch_id, operation, answer, TRUE, status);
+  CALL _trypact_complete(xid, branch_id, operation, answer, status);
   CALL _trypact_return(CASE
     WHEN status IS NULL THEN 'completed'
     WHEN status = 'DECLINED' THEN 'cancel_follows'
@@ -236,21 +236,7 @@ BEGIN
   END);
 END;
 
--- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
--- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
--- It remains only because a released routine is never removed.
-DROP PROCEDURE IF EXISTS trypact_complete;
-CREATE PROCEDURE trypact_complete(
-  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
-  answer LONGTEXT CHARSET utf8mb4
-) SQL SECURITY INVOKER
-BEGIN
-  DECLARE status TEXT CHARSET utf8mb4;
-  CALL _trypact_complete(xid, branch_id, operation, answer, FALSE, status);
-  CALL _trypact_return(status);
-END;
-
--- Closes the row of an Inspect with the field "skip", after waiting for a running handler. Returns
+-- Closes the row that the operation "skip" names, after waiting for a running handler. Returns
 -- NULL. trypact_enter reads the answer in the next transaction, so that it is never the answer of a
 -- skip that was rolled back.
 DROP PROCEDURE IF EXISTS trypact_skip;
@@ -282,7 +268,7 @@ END;
 DROP PROCEDURE IF EXISTS trypact_require;
 CREATE PROCEDURE trypact_require(version TEXT CHARSET utf8mb4) SQL SECURITY INVOKER
 BEGIN
-  IF CAST(version AS UNSIGNED) > 4 THEN
+  IF CAST(version AS UNSIGNED) > 5 THEN
     SIGNAL SQLSTATE '42000'
       SET MYSQL_ERRNO = 1305, MESSAGE_TEXT = 'trypact: the routines are outdated';
   END IF;
@@ -291,11 +277,12 @@ END;
 
 -- ---------------------------------------------------------------- the rules
 
--- Sets what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.
+-- Completes a pending operation. Sets NULL, or DECLINED if it has left a refused Try to its
+-- Cancel. If the operation is not pending, the result is the row's status, or UNKNOWN without one.
 DROP PROCEDURE IF EXISTS _trypact_complete;
 CREATE PROCEDURE _trypact_complete(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
-  answer LONGTEXT CHARSET utf8mb4, may_cancel BOOLEAN, OUT status TEXT CHARSET utf8mb4
+  answer LONGTEXT CHARSET utf8mb4, OUT status TEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
   DECLARE pending, kind, spaced, head, tail, reason, stored_reason LONGTEXT CHARSET utf8mb4;
@@ -331,7 +318,7 @@ BEGIN
     ELSEIF operation = 'try' THEN
       SET reason = JSON_UNQUOTE(reason);
       CALL _trypact_shorten(reason);
-      IF may_cancel AND stored_reason <> 'no cancel' THEN
+      IF stored_reason <> 'no cancel' THEN
         CALL _trypact_update(xid, branch_id, pending, NULL,
           CONCAT(IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed: ', 'refused: '), reason));
         SET status = 'DECLINED';
@@ -500,14 +487,14 @@ END;
 -- first use and not by this script, so that the copies of a template get different ones.
 DROP PROCEDURE IF EXISTS _trypact_check_fence;
 CREATE PROCEDURE _trypact_check_fence(
-  expected TEXT CHARSET utf8mb4, is_inspect BOOLEAN, OUT answer MEDIUMTEXT CHARSET utf8mb4
+  expected TEXT CHARSET utf8mb4, has_no_handler BOOLEAN, OUT answer MEDIUMTEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
   DECLARE id TEXT CHARSET utf8mb4;
   DECLARE checked BLOB DEFAULT CONCAT(expected, ' ', CONVERT(DATABASE() USING utf8mb4));
   -- A call reads the id once in a session. A plain read would begin the handler's snapshot too
   -- early, and a lock in each call would make all of them queue behind cleanup.
-  IF expected <> '' AND (is_inspect OR NOT (@trypact_checked_fence <=> checked)) THEN
+  IF expected <> '' AND (has_no_handler OR NOT (@trypact_checked_fence <=> checked)) THEN
     IF expected = '?' THEN
       SELECT MAX(reason) INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '';
     ELSE
@@ -690,37 +677,85 @@ BEGIN
     @trypact_lock_wait = NULL;
 END;
 
--- ---------------------------------------------------------------- inspection
+-- ---------------------------------------------------------------- requests without a handler
 
--- Lists the rows of the request's branches, or else the changed rows in the next range of keys.
--- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
--- A request of cleanup selects only expired rows, or deletes rows.
+DROP PROCEDURE IF EXISTS _trypact_answer_request;
+CREATE PROCEDURE _trypact_answer_request(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  -- A node of Galera can wait for the commits of other nodes only when a transaction begins.
+  -- MySQL skips the comment.
+  IF 2 = 0 /*M! + (SELECT COUNT(*) FROM information_schema.session_variables
+    WHERE variable_name = 'WSREP_ON' AND variable_value = 'ON'
+      OR variable_name = 'WSREP_SYNC_WAIT' AND variable_value RLIKE '[02468]$') */
+  THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: this node of Galera can return outdated rows; set wsrep_sync_wait = 1';
+  END IF;
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE FALSE;
+  CASE JSON_VALUE(body, '$.operation')
+    WHEN 'inspect' THEN CALL _trypact_inspect(body, answer);
+    WHEN 'list_expired' THEN CALL _trypact_list_expired(body, answer);
+    WHEN 'delete_expired' THEN CALL _trypact_delete_expired(body, answer);
+    WHEN 'skip' THEN CALL _trypact_answer_skip(body, answer);
+    ELSE SET answer = '{"error": "no_handler"}';
+  END CASE;
+END;
+
+-- Lists the rows of the request's branches, or else a page of the changed rows.
 DROP PROCEDURE IF EXISTS _trypact_inspect;
 CREATE PROCEDURE _trypact_inspect(
   body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
   DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
-  DECLARE since_us BIGINT DEFAULT JSON_VALUE(body, '$.changed_since_us');
+  DECLARE page MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE cleaned_us BIGINT;
+  CALL _trypact_read_page(
+    body, JSON_EXTRACT(body, '$.branches'), JSON_VALUE(body, '$.changed_since_us'), NULL, page);
+  CALL _trypact_cleaned_until(cleaned_us);
+  SET answer = CONCAT('{', page, ', "now_us": ', now_us, ', "cleaned_until_us": ', cleaned_us, '}');
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_list_expired;
+CREATE PROCEDURE _trypact_list_expired(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE page MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE expired_us BIGINT;
+  CALL _trypact_expired_until(body, now_us, expired_us);
+  CALL _trypact_read_page(body, '[]', 0, expired_us, page);
+  SET answer = CONCAT('{', page, ', "now_us": ', now_us, ', "expired_until_us": ', expired_us, '}');
+END;
+
+-- Sets the fields "rows" and "next_cursor", for the branches or else for the changed rows in the
+-- next range of keys. With `expired_us`, it reads only expired rows, and omits their instants. A
+-- cursor is the last xid that was read, with a branch id if that xid may have further rows.
+DROP PROCEDURE IF EXISTS _trypact_read_page;
+CREATE PROCEDURE _trypact_read_page(
+  body LONGTEXT CHARSET utf8mb4, branches LONGTEXT CHARSET utf8mb4, since_us BIGINT,
+  expired_us BIGINT, OUT page MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
   DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
   DECLARE given TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.cursor');
   DECLARE after_xid TEXT CHARSET utf8mb4 DEFAULT SUBSTRING_INDEX(given, ' ', 1);
   DECLARE after_branch_id TEXT CHARSET utf8mb4
     DEFAULT NULLIF(SUBSTRING(given, CHAR_LENGTH(after_xid) + 2), '');
-  DECLARE last_xid, next_cursor, row_key, row_json, skip_result TEXT CHARSET utf8mb4;
+  DECLARE last_xid, next_cursor, row_key, row_json TEXT CHARSET utf8mb4;
   DECLARE listed MEDIUMTEXT CHARSET utf8mb4;
-  DECLARE listed_count, cleaned_until_us BIGINT DEFAULT 0;
-  -- NULL except for cleanup. A signed call can be replayed for five minutes.
-  DECLARE retention_ms BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.retention_ms');
-  DECLARE expired_us BIGINT DEFAULT GREATEST(now_us - 1000 * GREATEST(retention_ms, 300000), 0);
-  DECLARE before_us BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.before_us');
+  DECLARE listed_count BIGINT DEFAULT 0;
   -- Not an aggregate, whose length a setting would limit silently.
   DECLARE selected CURSOR FOR
     SELECT CONCAT(p.xid, ' ', p.branch_id), JSON_OBJECT('xid', p.xid, 'branch_id', p.branch_id,
       'action', p.action, 'kind', p.kind, 'status', p.status, 'changed_at_us', p.updated_at)
     FROM (
       SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.updated_at
-        FROM JSON_TABLE(body, '$.branches[*]' COLUMNS (
+        FROM JSON_TABLE(branches, '$[*]' COLUMNS (
           xid VARCHAR(128) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.xid' ERROR ON ERROR,
           branch_id VARCHAR(64) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.branch_id'
             ERROR ON ERROR)) k
@@ -734,24 +769,8 @@ BEGIN
           AND (expired_us IS NULL OR GREATEST(f.updated_at, f.not_after) <= expired_us)
         ORDER BY f.xid, f.branch_id LIMIT 1000)
     ) p ORDER BY p.xid, p.branch_id;
-  IF CONCAT(participant, since_us, given, JSON_LENGTH(body, '$.branches')) IS NULL THEN
-    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the request lacks a field of inspect; pass the body unchanged';
-  END IF;
-  -- A node of Galera can wait for the commits of other nodes only when a transaction begins.
-  -- MySQL skips the comment.
-  IF 2 = 0 /*M! + (SELECT COUNT(*) FROM information_schema.session_variables
-    WHERE variable_name = 'WSREP_ON' AND variable_value = 'ON'
-      OR variable_name = 'WSREP_SYNC_WAIT' AND variable_value RLIKE '[02468]$') */
-  THEN
-    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: this node of Galera can return outdated rows; set wsrep_sync_wait = 1';
-  END IF;
-  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
-  UPDATE trypact_fence SET xid = xid WHERE FALSE;
-  IF JSON_LENGTH(body, '$.cleanup.rows') > 0 THEN
-    CALL _trypact_clean(participant, body, LEAST(before_us, expired_us));
-  ELSEIF JSON_LENGTH(body, '$.branches') = 0 THEN
+  CALL _trypact_require_fields(CONCAT(participant, since_us, given, JSON_LENGTH(branches)));
+  IF JSON_LENGTH(branches) = 0 THEN
     SELECT COALESCE(MAX(k.xid), after_xid), IF(COUNT(*) = 10000, MAX(k.xid), NULL)
       INTO last_xid, next_cursor
       FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) k;
@@ -761,36 +780,66 @@ BEGIN
     DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
     LOOP
       FETCH selected INTO row_key, row_json;
+      IF expired_us IS NOT NULL THEN
+        SET row_json = JSON_REMOVE(row_json, '$.changed_at_us');
+      END IF;
       SET listed = CONCAT_WS(',', listed, row_json), listed_count = listed_count + 1;
       SET next_cursor = IF(listed_count = 1000, row_key, next_cursor);
     END LOOP;
   END;
   CLOSE selected;
-  IF JSON_CONTAINS_PATH(body, 'one', '$.skip.operation') THEN
-    CALL _trypact_inspect_skip(body, skip_result);
-  END IF;
-  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
-  SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_until_us FROM trypact_fence WHERE xid = '';
-  SET answer = CONCAT('{"rows": [', COALESCE(listed, ''), '], "now_us": ', now_us,
-    ', "cleaned_until_us": ', cleaned_until_us,
-    ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')),
-    COALESCE(CONCAT(', "expired_until_us": ', expired_us), ''),
-    COALESCE(CONCAT(', "skip": ', skip_result), ''), '}');
+  SET page = CONCAT('"rows": [', COALESCE(listed, ''),
+    '], "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')));
 END;
 
--- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
--- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
-DROP PROCEDURE IF EXISTS _trypact_clean;
-CREATE PROCEDURE _trypact_clean(
-  participant TEXT CHARSET utf8mb4, body LONGTEXT CHARSET utf8mb4, before_us BIGINT
+-- A row is kept for at least the five minutes in which a signed call can be replayed.
+DROP PROCEDURE IF EXISTS _trypact_expired_until;
+CREATE PROCEDURE _trypact_expired_until(
+  body LONGTEXT CHARSET utf8mb4, now_us BIGINT, OUT expired_us BIGINT
 ) SQL SECURITY INVOKER
 BEGIN
+  DECLARE retention_ms BIGINT DEFAULT JSON_VALUE(body, '$.retention_ms');
+  CALL _trypact_require_fields(retention_ms);
+  SET expired_us = GREATEST(now_us - 1000 * GREATEST(retention_ms, 300000), 0);
+END;
+
+-- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+DROP PROCEDURE IF EXISTS _trypact_cleaned_until;
+CREATE PROCEDURE _trypact_cleaned_until(OUT cleaned_us BIGINT) SQL SECURITY INVOKER
+BEGIN
+  SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_us FROM trypact_fence WHERE xid = '';
+END;
+
+-- Takes the concatenation of some fields, which is NULL if one of them is missing.
+DROP PROCEDURE IF EXISTS _trypact_require_fields;
+CREATE PROCEDURE _trypact_require_fields(joined TEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  IF joined IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the request lacks a field of its operation; pass the body unchanged';
+  END IF;
+END;
+
+-- Deletes the rows that the coordinator has selected, unless they have changed. Stores the cutoff,
+-- so that they do not count as lost.
+DROP PROCEDURE IF EXISTS _trypact_delete_expired;
+CREATE PROCEDURE _trypact_delete_expired(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
+  DECLARE before_us BIGINT DEFAULT JSON_VALUE(body, '$.before_us');
+  DECLARE expired_us BIGINT;
   DECLARE key_xid, key_branch_id, old_kind, old_status TEXT CHARSET utf8mb4;
   DECLARE deleted BIGINT DEFAULT 0;
   DECLARE selected CURSOR FOR SELECT r.xid, r.branch_id, r.kind, r.status
-    FROM JSON_TABLE(body, '$.cleanup.rows[*]' COLUMNS (
-      xid TEXT CHARSET utf8mb4 PATH '$[0]', branch_id TEXT CHARSET utf8mb4 PATH '$[1]',
-      kind TEXT CHARSET utf8mb4 PATH '$[2]', status TEXT CHARSET utf8mb4 PATH '$[3]')) r;
+    FROM JSON_TABLE(body, '$.rows[*]' COLUMNS (
+      xid TEXT CHARSET utf8mb4 PATH '$.xid', branch_id TEXT CHARSET utf8mb4 PATH '$.branch_id',
+      kind TEXT CHARSET utf8mb4 PATH '$.kind', status TEXT CHARSET utf8mb4 PATH '$.status')) r;
+  CALL _trypact_require_fields(CONCAT(participant, before_us, JSON_LENGTH(body, '$.rows')));
+  CALL _trypact_expired_until(body, now_us, expired_us);
+  SET before_us = LEAST(before_us, expired_us);
   OPEN selected;
   BEGIN
     DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
@@ -813,6 +862,7 @@ BEGIN
       VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
       ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, before_us);
   END IF;
+  SET answer = '{"ok": null}';
 END;
 
 -- ---------------------------------------------------------------- skips
@@ -826,21 +876,21 @@ CREATE PROCEDURE _trypact_read_skip(
 ) SQL SECURITY INVOKER
 BEGIN
   DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
-  SET xid = JSON_VALUE(body, '$.branches[0].xid'),
-    branch_id = JSON_VALUE(body, '$.branches[0].branch_id'),
-    action = JSON_VALUE(body, '$.skip.action'), kind = JSON_VALUE(body, '$.skip.kind'),
-    operation = JSON_VALUE(body, '$.skip.operation');
-  IF (JSON_LENGTH(body, '$.branches') = 1 AND xid <> '' AND branch_id IS NOT NULL
+  SET xid = JSON_VALUE(body, '$.call.xid'),
+    branch_id = JSON_VALUE(body, '$.call.branch_id'),
+    action = JSON_VALUE(body, '$.call.action'), kind = JSON_VALUE(body, '$.call.kind'),
+    operation = JSON_VALUE(body, '$.call.operation');
+  IF (xid <> '' AND branch_id <> ''
     AND SUBSTRING_INDEX(action, '.', 1) = participant COLLATE utf8mb4_bin
     AND (kind IN ('tcc', 'saga') AND operation IN ('try', 'confirm', 'cancel')
       OR kind IN ('message', 'notice') AND operation = 'deliver')) IS NOT TRUE
   THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: a skip needs one branch, an action of its participant, a kind and an operation';
+      'trypact: a skip needs a branch, an action of its participant, a kind and an operation';
   END IF;
 END;
 
--- Sets the field "skip" of the answer, or NULL if the row does not exclude the operation yet.
+-- Sets the result of a skip, or NULL if the row does not exclude the operation yet.
 -- `status`, `reason` and `used_as` describe the row, and are NULL if it is missing.
 DROP PROCEDURE IF EXISTS _trypact_skip_result;
 CREATE PROCEDURE _trypact_skip_result(
@@ -865,18 +915,25 @@ BEGIN
   END IF;
 END;
 
--- Sets that field from the committed row, without a lock.
-DROP PROCEDURE IF EXISTS _trypact_inspect_skip;
-CREATE PROCEDURE _trypact_inspect_skip(
-  body LONGTEXT CHARSET utf8mb4, OUT result TEXT CHARSET utf8mb4
+-- Reads the answer from the committed row, without a lock. If the row is still open, the route has
+-- not called or not committed trypact_skip.
+DROP PROCEDURE IF EXISTS _trypact_answer_skip;
+CREATE PROCEDURE _trypact_answer_skip(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE cleaned_us BIGINT;
+  DECLARE result TEXT CHARSET utf8mb4;
   DECLARE xid, branch_id, action, kind, operation, status, reason, used_as TEXT CHARSET utf8mb4;
   CALL _trypact_read_skip(body, xid, branch_id, action, kind, operation);
   SELECT MAX(f.status), MAX(f.reason), MAX(CONCAT(f.kind, ' ', f.action))
     INTO status, reason, used_as
     FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id;
   CALL _trypact_skip_result(action, kind, operation, status, reason, used_as, result);
+  CALL _trypact_cleaned_until(cleaned_us);
+  SET answer = COALESCE(JSON_SET(result, '$.now_us', now_us, '$.cleaned_until_us', cleaned_us),
+    '{"error": "no_handler"}');
 END;
 
 -- ---------------------------------------------------------------- calls, answers and results
@@ -905,7 +962,9 @@ BEGIN
   SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
     action = JSON_VALUE(head, '$.action'), operation = JSON_VALUE(head, '$.operation');
   SET kind = COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc'));
-  IF NOT (operation <=> 'inspect') THEN
+  -- `pending` stays NULL for an operation without a handler.
+  IF (operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe')) IS NOT TRUE
+  THEN
     IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
       SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
         'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
@@ -1035,3 +1094,8 @@ BEGIN
       'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
   END IF;
 END;
+
+-- Only an earlier version of this script had these routines.
+DROP PROCEDURE IF EXISTS trypact_complete;
+DROP PROCEDURE IF EXISTS _trypact_clean;
+DROP PROCEDURE IF EXISTS _trypact_inspect_skip;

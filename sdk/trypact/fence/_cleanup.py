@@ -7,8 +7,10 @@ Each deletion also stores its cutoff, which Inspect returns. Otherwise the coord
 distinguish a deleted row from a row that a restored backup lacks, and would repeat its operations.
 """
 
+from collections.abc import Sequence
+
 from trypact._protocol.signatures import TOLERANCE_S
-from trypact.fence._inspection import REMOVABLE, Cleanup, InspectedPage, InspectedRow, InspectQuery
+from trypact.fence._inspection import REMOVABLE, ExpiredListing, ExpiredRow
 from trypact.fence._store import HandleT, RowStore
 
 # A signed call can be replayed for this long.
@@ -20,26 +22,35 @@ PAGE_ROWS = 500
 PAGE_READS_MAX = 25
 
 
-def answer_cleanup(
-    rows: RowStore[HandleT], query: InspectQuery, cleanup: Cleanup, now_us: int
-) -> InspectedPage:
-    """Delete the rows that the coordinator has selected; without any, list the expired rows."""
-    prefix = f"{query.participant}."
-    until_us = max(0, now_us - 1000 * max(cleanup.retention_ms, 1000 * RETENTION_MIN_S))
-    if cleanup.rows:
-        own = [row for row in cleanup.rows if row.action.startswith(prefix)]
-        for rule in REMOVABLE:
-            if matching := list(filter(rule.matches, own)):
-                rows.delete_rows(matching, min(cleanup.before_us, until_us), rule)
-        return InspectedPage((), now_us, 0, "", until_us)
+def expired_until(now_us: int, retention_ms: int) -> int:
+    """Return the latest instant that an expired row can have."""
+    return max(0, now_us - 1000 * max(retention_ms, 1000 * RETENTION_MIN_S))
+
+
+def list_expired(
+    store: RowStore[HandleT], participant: str, retention_ms: int, cursor: str, now_us: int
+) -> ExpiredListing:
+    """Return the page of a participant's expired rows at a cursor."""
+    until_us = expired_until(now_us, retention_ms)
     # By key, because the scan of a Redis Cluster can repeat rows.
-    listed: dict[tuple[str, str], InspectedRow] = {}
-    cursor = query.cursor
+    listed: dict[tuple[str, str], ExpiredRow] = {}
     for _ in range(PAGE_READS_MAX):
-        expired, cursor = rows.expired_rows(cursor, until_us, READ_ROWS_MAX)
-        for xid, branch_id, kind, status, action in expired:
-            if action.startswith(prefix):
-                listed[xid, branch_id] = InspectedRow(xid, branch_id, action, kind, status, 0)
+        expired, cursor = store.expired_rows(cursor, until_us, READ_ROWS_MAX)
+        listed.update(((row.xid, row.branch_id), row) for row in _own(participant, expired))
         if not cursor or len(listed) >= PAGE_ROWS:
             break
-    return InspectedPage(list(listed.values()), now_us, 0, cursor, until_us)
+    return ExpiredListing(list(listed.values()), now_us, until_us, cursor)
+
+
+def delete_expired(
+    store: RowStore[HandleT], participant: str, rows: Sequence[ExpiredRow], before_us: int
+) -> None:
+    """Delete the given rows of a participant that are removable, and not later than an instant."""
+    own = _own(participant, rows)
+    for rule in REMOVABLE:
+        if matching := list(filter(rule.matches, own)):
+            store.delete_rows(matching, before_us, rule)
+
+
+def _own(participant: str, rows: Sequence[ExpiredRow]) -> list[ExpiredRow]:
+    return [row for row in rows if row.action.startswith(f"{participant}.")]

@@ -34,8 +34,14 @@ from trypact.errors import (
     Refuse,
 )
 from trypact.fence import _rules as rules
-from trypact.fence._cleanup import answer_cleanup
-from trypact.fence._inspection import InspectedPage, InspectQuery, selected_rows
+from trypact.fence._cleanup import delete_expired, expired_until, list_expired
+from trypact.fence._inspection import (
+    ExpiredListing,
+    ExpiredRow,
+    InspectedPage,
+    InspectQuery,
+    selected_rows,
+)
 from trypact.fence._rules import (
     RUN_INDIVIDUALLY,
     CallResult,
@@ -353,12 +359,23 @@ class Fence(Generic[HandleT]):
     # ------------------------------------------------------------ for the coordinator
 
     def inspect(self, query: InspectQuery, /) -> InspectedPage:
-        """Read rows for the coordinator, or clean them up. Raises FenceUnavailable."""
+        """Read rows for the coordinator. Raises FenceUnavailable."""
         now = self.now()
-        if query.cleanup:
-            return self._retry(partial(answer_cleanup, self.store, query, query.cleanup, now))
         rows, cleaned_until, cursor = self._retry(partial(self.store.find_rows, query))
         return InspectedPage(selected_rows(query, rows), now, cleaned_until, cursor)
+
+    def list_expired(self, participant: str, retention_ms: int, cursor: str, /) -> ExpiredListing:
+        """Read a page of a participant's expired rows. Raises FenceUnavailable."""
+        return self._retry(
+            partial(list_expired, self.store, participant, retention_ms, cursor, self.now())
+        )
+
+    def delete_expired(
+        self, participant: str, retention_ms: int, rows: Sequence[ExpiredRow], before_us: int, /
+    ) -> None:
+        """Delete expired rows, unless they changed after `before_us`. Raises FenceUnavailable."""
+        before_us = min(before_us, expired_until(self.now(), retention_ms))
+        self._retry(partial(delete_expired, self.store, participant, rows, before_us))
 
     def skip(self, call: IncomingCall, /) -> SkipResult:
         """Close the row of a call without running its handler. Raises FenceUnavailable.

@@ -1,4 +1,4 @@
-"""The queries and results of Inspect, with which the coordinator reads rows and cleans them up."""
+"""The queries and results with which the coordinator reads rows and cleans them up."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -36,13 +36,15 @@ class ExpiredPage(NamedTuple):
     last_xid: str
 
 
-class Cleanup(NamedTuple):
-    """Makes Inspect list the expired rows, or delete some of them."""
+class ExpiredListing(NamedTuple):
+    """A page of a participant's expired rows. Instants are on the fence's clock."""
 
-    retention_ms: int
-    # Deleted if they are still expired, and have not changed after `before_us`.
-    rows: Sequence[ExpiredRow] = ()
-    before_us: int = 0
+    rows: Sequence[ExpiredRow]
+    now_us: int
+    # `now_us` minus the retention.
+    expired_until_us: int
+    # "" on the last page.
+    next_cursor: str
 
 
 class InspectQuery(NamedTuple):
@@ -55,7 +57,6 @@ class InspectQuery(NamedTuple):
     changed_since_us: int = 0
     # The `next_cursor` of the previous page.
     cursor: str = ""
-    cleanup: Cleanup | None = None
 
 
 class InspectedRow(NamedTuple):
@@ -79,8 +80,6 @@ class InspectedPage(NamedTuple):
     cleaned_until_us: int
     # "" on the last page.
     next_cursor: str
-    # For cleanup: `now_us` minus the retention. With 0, the coordinator ignores the rows.
-    expired_until_us: int = 0
 
 
 class FoundRows(NamedTuple):

@@ -27,7 +27,7 @@ from trypact_coordinator.runtime.cluster.history_check import JournalPosition
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.failpoints import Failpoints
-from trypact_coordinator.transport.loopback import EndpointHandler, Inspector, LoopbackTransport
+from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler, LoopbackTransport
 
 from trypact.testing._virtual_loop import VirtualLoop
 
@@ -106,7 +106,7 @@ class CrashableCoordinator:
         trace: called with each line of the trace.
         on_sent: called after each call to a participant was sent.
         origin_us: start value of its local clock.
-        inspectors: read the participants' fences, by endpoint.
+        fence_handlers: read the participants' fences, by endpoint.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class CrashableCoordinator:
         trace: Callable[[str], None],
         on_sent: "Callable[[CrashableCoordinator], None]" = lambda process: None,
         origin_us: int = 0,
-        inspectors: Mapping[str, Inspector] | None = None,
+        fence_handlers: Mapping[str, FenceHandler] | None = None,
     ) -> None:
         self.name = name
         self.on_sent = on_sent
@@ -132,7 +132,7 @@ class CrashableCoordinator:
         self.failpoints = Failpoints(die=lambda: self.crash("at its failpoint"))
         self.coordinator = Coordinator(
             journal,
-            _CrashableTransport(self, endpoints, inspectors),
+            _CrashableTransport(self, endpoints, fence_handlers),
             "term",
             JournalClock(lambda: (loop.now_us + origin_us) * 1000),
             policy,
@@ -194,9 +194,9 @@ class _CrashableTransport(LoopbackTransport):
         self,
         process: CrashableCoordinator,
         endpoints: Mapping[str, EndpointHandler],
-        inspectors: Mapping[str, Inspector] | None,
+        fence_handlers: Mapping[str, FenceHandler] | None,
     ) -> None:
-        super().__init__(endpoints, inspectors)
+        super().__init__(endpoints, fence_handlers)
         self._process = process
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:

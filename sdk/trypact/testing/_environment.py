@@ -30,14 +30,22 @@ from trypact_coordinator.core.sentences import entry_event
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.ports import DueTransaction, FencePage, FenceQuery, Write, WriteStatus
+from trypact_coordinator.ports import (
+    AnswerT,
+    DueTransaction,
+    FencePage,
+    FenceQuery,
+    FenceRequest,
+    Write,
+    WriteStatus,
+)
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 from trypact_coordinator.server import errors as wire_errors
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
-from trypact_coordinator.transport.loopback import EndpointHandler, Inspector
+from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler
 from trypact_coordinator.transport.wire import write_call
 
 from trypact import _clock as clock
@@ -159,7 +167,7 @@ class Environment(Client):
         # The listed participants and those that have joined, by name.
         self._hosts: dict[str, ParticipantHost] = {}
         self._handlers: dict[str, EndpointHandler] = {}
-        self._inspectors: dict[str, Inspector] = {}
+        self._fence_handlers: dict[str, FenceHandler] = {}
         # The registered actions, by participant.
         self._registered: dict[str, object] = {}
         # By xid and branch id: whether the fence had a row before the branch's first call.
@@ -245,7 +253,7 @@ class Environment(Client):
             POLICY,
             SETTINGS,
             lambda line: None,  # the history has its own trace
-            inspectors=self._inspectors,
+            fence_handlers=self._fence_handlers,
         )
         self._coordinators.append(process)
         self.note(f"{process.name} started")
@@ -272,7 +280,7 @@ class Environment(Client):
         )
         self._cleanup.push_async_callback(host.close)
         self._handlers[name] = self._serve
-        self._inspectors[name] = self._inspect
+        self._fence_handlers[name] = self._call_fence
 
     def _joining(self) -> dict[str, LocalInstance]:
         """Return the latest redirected server of each participant that is not listed."""
@@ -511,17 +519,19 @@ class Environment(Client):
             return False
         key = (call.xid, call.branch_id)
         if key not in self._is_reused:
-            page = await endpoint.inspect(FenceQuery(name, (key,), database=call.database))
+            page = await endpoint.call_fence(FenceQuery(name, (key,), database=call.database))
             # A failed query is not repeated, because it could then find the row of this call.
             self._is_reused[key] = isinstance(page, FencePage) and bool(page.rows)
             if self._is_reused[key]:
                 self._clients.on_reused_xid(call.xid)
         return self._is_reused[key]
 
-    async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
+    async def _call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
         """Read a participant's fence, without faults. The page has instants of real time."""
-        read = partial(self._hosts[query.participant].run, lambda endpoint: endpoint.inspect(query))
-        return await self._bridge.run_in_real_time(f"Inspect of {query.participant}", read)
+        read = partial(
+            self._hosts[request.participant].run, lambda endpoint: endpoint.call_fence(request)
+        )
+        return await self._bridge.run_in_real_time(f"the fence of {request.participant}", read)
 
     # ------------------------------------------------------------ inspection
 

@@ -8,11 +8,14 @@ from collections.abc import Sequence
 from concurrent.futures import Executor
 
 from trypact_coordinator.core.events import Answer, Unknown
-from trypact_coordinator.ports import FencePage, FenceQuery
-from trypact_coordinator.transport import inspection, wire
+from trypact_coordinator.ports import (
+    AnswerT,
+    FenceRequest,
+)
+from trypact_coordinator.transport import fence_wire, wire
 
 from trypact._enums import Operation
-from trypact._participant.calls.inspection import FenceInspector
+from trypact._participant.calls.fence_service import FenceService
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import ContextFactory, Scheduler
 from trypact._participant.grpc.server import ParticipantServicer
@@ -47,7 +50,7 @@ class InProcessParticipant:
         loop = asyncio.get_running_loop()
         self._schedulers = [Scheduler(runner, loop, threads, context) for _ in range(instances)]
         self._servicers = itertools.cycle(map(ParticipantServicer, self._schedulers))
-        self._inspector = FenceInspector(runner, threads, context)
+        self._fence_service = FenceService(runner, threads, context)
         self._calls = 0
         self._idle = asyncio.Event()
         self._idle.set()
@@ -88,10 +91,10 @@ class InProcessParticipant:
         servicer.handle_call(body, operation, decision, on_reply)
         return reply
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        """Read rows of the fence."""
-        response = await self._inspector.answer(inspection.request_of(query))
-        return inspection.page_of_message(query, response.SerializeToString())
+    async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
+        """Answer a request to the fence."""
+        response = await self._fence_service.answer(fence_wire.message_of(request))
+        return fence_wire.answer_of_message(request, response.SerializeToString())
 
     async def close(self, grace: float = SHUTDOWN_GRACE_S) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
@@ -101,7 +104,7 @@ class InProcessParticipant:
         if self._idle.is_set() or self._runner.is_async:
             for scheduler in self._schedulers:
                 await scheduler.close()
-            await self._inspector.close()
+            await self._fence_service.close()
         else:
             logger.warning(
                 "a handler of %s does not return; its thread is abandoned",

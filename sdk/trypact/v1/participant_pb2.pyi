@@ -504,52 +504,6 @@ class InspectRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class Skip(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        ACTION_FIELD_NUMBER: _builtins.int
-        KIND_FIELD_NUMBER: _builtins.int
-        OPERATION_FIELD_NUMBER: _builtins.int
-        action: _builtins.str
-        """For example "inventory.reserve"."""
-        kind: _transaction_pb2.BranchKind.ValueType
-        operation: _transaction_pb2.Operation.ValueType
-        """The operation that must not take effect afterwards."""
-        def __init__(
-            self,
-            *,
-            action: _builtins.str = ...,
-            kind: _transaction_pb2.BranchKind.ValueType = ...,
-            operation: _transaction_pb2.Operation.ValueType = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "kind", b"kind", "operation", b"operation"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
-    class Action(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        NAME_FIELD_NUMBER: _builtins.int
-        KIND_FIELD_NUMBER: _builtins.int
-        name: _builtins.str
-        """For example "inventory.reserve"."""
-        kind: _transaction_pb2.BranchKind.ValueType
-        def __init__(
-            self,
-            *,
-            name: _builtins.str = ...,
-            kind: _transaction_pb2.BranchKind.ValueType = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
     class Key(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -569,47 +523,12 @@ class InspectRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class Cleanup(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        RETENTION_MS_FIELD_NUMBER: _builtins.int
-        ROWS_FIELD_NUMBER: _builtins.int
-        BEFORE_US_FIELD_NUMBER: _builtins.int
-        retention_ms: _builtins.int
-        """A row is expired if its last change and the `not_after_us` of its Try are older than this,
-        and than five minutes.
-        """
-        before_us: _builtins.int
-        """A row is deleted only if it is expired, has not changed its status, and neither of its
-        instants is later than this. The same commit advances `cleaned_until_us`.
-        """
-        @_builtins.property
-        def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
-            """At most 2,000 rows to delete; none to list rows."""
-
-        def __init__(
-            self,
-            *,
-            retention_ms: _builtins.int = ...,
-            rows: _abc.Iterable[Global___InspectResponse.Row] | None = ...,
-            before_us: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["before_us", b"before_us", "retention_ms", b"retention_ms", "rows", b"rows"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     BRANCHES_FIELD_NUMBER: _builtins.int
     CHANGED_SINCE_US_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     FENCE_ID_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
-    CLEANUP_FIELD_NUMBER: _builtins.int
-    SHARED_COMMITS_OF_FIELD_NUMBER: _builtins.int
-    SKIP_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -626,22 +545,6 @@ class InspectRequest(_message.Message):
     def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectRequest.Key]:
         """At most 200."""
 
-    @_builtins.property
-    def cleanup(self) -> Global___InspectRequest.Cleanup:
-        """Selects a page of the expired rows, whose `changed_at_us` may be 0, or deletes some of them."""
-
-    @_builtins.property
-    def shared_commits_of(self) -> Global___InspectRequest.Action:
-        """Set only by `trypact conformance`: requests `batch_operations` and the fields after it for
-        this action, instead of rows. A participant to which none of them applies ignores it.
-        """
-
-    @_builtins.property
-    def skip(self) -> Global___InspectRequest.Skip:
-        """Closes the row of the only branch in `branches`, without running a handler. It is a field of
-        Inspect, so that a participant that ignores it only reads the row.
-        """
-
     def __init__(
         self,
         *,
@@ -651,13 +554,10 @@ class InspectRequest(_message.Message):
         cursor: _builtins.str = ...,
         fence_id: _builtins.str = ...,
         database: _builtins.str = ...,
-        cleanup: Global___InspectRequest.Cleanup | None = ...,
-        shared_commits_of: Global___InspectRequest.Action | None = ...,
-        skip: Global___InspectRequest.Skip | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup", "shared_commits_of", b"shared_commits_of", "skip", b"skip"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cleanup", b"cleanup", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "shared_commits_of", b"shared_commits_of", "skip", b"skip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -668,48 +568,6 @@ class InspectResponse(_message.Message):
     """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class Skip(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        CLOSED_FIELD_NUMBER: _builtins.int
-        PREVIOUS_STATUS_FIELD_NUMBER: _builtins.int
-        closed: _builtins.bool
-        """This skip or an earlier one has closed the row, which refuses all further calls with the code
-        BRANCH_SKIPPED. False if the row is unchanged, because it already excludes the operation.
-        """
-        previous_status: Global___FenceStatus.ValueType
-        """The status before the first skip. Unspecified for the row of another action or kind."""
-        def __init__(
-            self,
-            *,
-            closed: _builtins.bool = ...,
-            previous_status: Global___FenceStatus.ValueType = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "previous_status", b"previous_status"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
-    class Databases(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        NAMES_FIELD_NUMBER: _builtins.int
-        @_builtins.property
-        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-        def __init__(
-            self,
-            *,
-            names: _abc.Iterable[_builtins.str] | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class Row(_message.Message):
@@ -750,11 +608,6 @@ class InspectResponse(_message.Message):
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
-    EXPIRED_UNTIL_US_FIELD_NUMBER: _builtins.int
-    BATCH_OPERATIONS_FIELD_NUMBER: _builtins.int
-    COUNTER_OPERATIONS_FIELD_NUMBER: _builtins.int
-    IS_ON_SQLITE_FIELD_NUMBER: _builtins.int
-    SKIP_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -764,12 +617,6 @@ class InspectResponse(_message.Message):
     """
     next_cursor: _builtins.str
     """At most 256 bytes. Empty on the last page, and for a request with branches."""
-    expired_until_us: _builtins.int
-    """For a request with `cleanup`: `now_us` minus the retention. If it is 0, the participant
-    declines cleanup or ignores that field, and the coordinator ignores the rows.
-    """
-    is_on_sqlite: _builtins.bool
-    """Whether the handlers of that action write to SQLite, which runs one writer at a time."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
         """At most 2,000, in any order. A page of changed rows may be empty although another page follows,
@@ -781,22 +628,10 @@ class InspectResponse(_message.Message):
         """Set instead of the other fields if the fence could not be read."""
 
     @_builtins.property
-    def databases(self) -> Global___InspectResponse.Databases:
+    def databases(self) -> Global___FenceDatabases:
         """Set instead of the other fields if the participant has several databases, and the request names
         none.
         """
-
-    @_builtins.property
-    def batch_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
-        """The operations of the action in `shared_commits_of` whose handlers receive batches."""
-
-    @_builtins.property
-    def counter_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
-        """If that action is a counter of the SDK: the operations that change its row."""
-
-    @_builtins.property
-    def skip(self) -> Global___InspectResponse.Skip:
-        """The committed result of `InspectRequest.skip`. Unset if the participant ignores that field."""
 
     def __init__(
         self,
@@ -806,17 +641,371 @@ class InspectResponse(_message.Message):
         cleaned_until_us: _builtins.int = ...,
         next_cursor: _builtins.str = ...,
         error: _transaction_pb2.Answer.Error | None = ...,
-        databases: Global___InspectResponse.Databases | None = ...,
-        expired_until_us: _builtins.int = ...,
-        batch_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
-        counter_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
-        is_on_sqlite: _builtins.bool = ...,
-        skip: Global___InspectResponse.Skip | None = ...,
+        databases: Global___FenceDatabases | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error", "skip", b"skip"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_operations", b"batch_operations", "cleaned_until_us", b"cleaned_until_us", "counter_operations", b"counter_operations", "databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "is_on_sqlite", b"is_on_sqlite", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows", "skip", b"skip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InspectResponse: _TypeAlias = InspectResponse  # noqa: Y015
+
+@_typing.final
+class FenceDatabases(_message.Message):
+    """All databases of a participant that has several."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FenceDatabases: _TypeAlias = FenceDatabases  # noqa: Y015
+
+@_typing.final
+class ExpiredRow(_message.Message):
+    """A row whose last change and the `not_after_us` of whose Try are older than the retention, and
+    than five minutes.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    XID_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    xid: _builtins.str
+    branch_id: _builtins.str
+    action: _builtins.str
+    kind: _transaction_pb2.BranchKind.ValueType
+    status: Global___FenceStatus.ValueType
+    def __init__(
+        self,
+        *,
+        xid: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
+        action: _builtins.str = ...,
+        kind: _transaction_pb2.BranchKind.ValueType = ...,
+        status: Global___FenceStatus.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "kind", b"kind", "status", b"status", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpiredRow: _TypeAlias = ExpiredRow  # noqa: Y015
+
+@_typing.final
+class ListExpiredRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """As in InspectRequest."""
+    fence_id: _builtins.str
+    """As in BranchCall."""
+    database: _builtins.str
+    """The database of the fence, if the participant has several."""
+    retention_ms: _builtins.int
+    cursor: _builtins.str
+    """The `next_cursor` of the previous page, which another instance may have returned."""
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        fence_id: _builtins.str = ...,
+        database: _builtins.str = ...,
+        retention_ms: _builtins.int = ...,
+        cursor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "retention_ms", b"retention_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListExpiredRequest: _TypeAlias = ListExpiredRequest  # noqa: Y015
+
+@_typing.final
+class ListExpiredResponse(_message.Message):
+    """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROWS_FIELD_NUMBER: _builtins.int
+    NOW_US_FIELD_NUMBER: _builtins.int
+    EXPIRED_UNTIL_US_FIELD_NUMBER: _builtins.int
+    NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    DATABASES_FIELD_NUMBER: _builtins.int
+    now_us: _builtins.int
+    """The time before the rows were read."""
+    expired_until_us: _builtins.int
+    """`now_us` minus the retention."""
+    next_cursor: _builtins.str
+    """At most 256 bytes. Empty on the last page."""
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpiredRow]:
+        """At most 2,000, in any order. A page may be empty although another page follows."""
+
+    @_builtins.property
+    def error(self) -> _transaction_pb2.Answer.Error:
+        """Set instead of the other fields if the fence could not be read."""
+
+    @_builtins.property
+    def databases(self) -> Global___FenceDatabases:
+        """As in InspectResponse."""
+
+    def __init__(
+        self,
+        *,
+        rows: _abc.Iterable[Global___ExpiredRow] | None = ...,
+        now_us: _builtins.int = ...,
+        expired_until_us: _builtins.int = ...,
+        next_cursor: _builtins.str = ...,
+        error: _transaction_pb2.Answer.Error | None = ...,
+        databases: Global___FenceDatabases | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error", "expired_until_us", b"expired_until_us", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListExpiredResponse: _TypeAlias = ListExpiredResponse  # noqa: Y015
+
+@_typing.final
+class DeleteExpiredRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    BEFORE_US_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """As in InspectRequest."""
+    fence_id: _builtins.str
+    """As in BranchCall."""
+    database: _builtins.str
+    """The database of the fence, if the participant has several."""
+    retention_ms: _builtins.int
+    before_us: _builtins.int
+    """A row is deleted only if it is expired, has not changed its status, and neither of its instants
+    is later than this. The same commit advances `InspectResponse.cleaned_until_us`.
+    """
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpiredRow]:
+        """At most 2,000."""
+
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        fence_id: _builtins.str = ...,
+        database: _builtins.str = ...,
+        retention_ms: _builtins.int = ...,
+        rows: _abc.Iterable[Global___ExpiredRow] | None = ...,
+        before_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_us", b"before_us", "database", b"database", "fence_id", b"fence_id", "participant", b"participant", "retention_ms", b"retention_ms", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteExpiredRequest: _TypeAlias = DeleteExpiredRequest  # noqa: Y015
+
+@_typing.final
+class DeleteExpiredResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _transaction_pb2.Answer.Error:
+        """Set if the deletion has failed."""
+
+    def __init__(
+        self,
+        *,
+        error: _transaction_pb2.Answer.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteExpiredResponse: _TypeAlias = DeleteExpiredResponse  # noqa: Y015
+
+@_typing.final
+class SkipRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    XID_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """As in InspectRequest."""
+    fence_id: _builtins.str
+    """As in BranchCall."""
+    database: _builtins.str
+    """The database of the fence, if the participant has several."""
+    xid: _builtins.str
+    branch_id: _builtins.str
+    action: _builtins.str
+    """An action of this participant, for example "inventory.reserve". It needs no handler."""
+    kind: _transaction_pb2.BranchKind.ValueType
+    operation: _transaction_pb2.Operation.ValueType
+    """The operation that must not take effect afterwards."""
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        fence_id: _builtins.str = ...,
+        database: _builtins.str = ...,
+        xid: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
+        action: _builtins.str = ...,
+        kind: _transaction_pb2.BranchKind.ValueType = ...,
+        operation: _transaction_pb2.Operation.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "kind", b"kind", "operation", b"operation", "participant", b"participant", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipRequest: _TypeAlias = SkipRequest  # noqa: Y015
+
+@_typing.final
+class SkipResponse(_message.Message):
+    """The committed result of a skip."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLOSED_FIELD_NUMBER: _builtins.int
+    PREVIOUS_STATUS_FIELD_NUMBER: _builtins.int
+    NOW_US_FIELD_NUMBER: _builtins.int
+    CLEANED_UNTIL_US_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    DATABASES_FIELD_NUMBER: _builtins.int
+    closed: _builtins.bool
+    """This skip or an earlier one has closed the row, which refuses all further calls with the code
+    BRANCH_SKIPPED. False if the row is unchanged, because it already excludes the operation.
+    """
+    previous_status: Global___FenceStatus.ValueType
+    """The status before the first skip. Unspecified for the row of another action or kind."""
+    now_us: _builtins.int
+    """As in InspectResponse."""
+    cleaned_until_us: _builtins.int
+    """As in InspectResponse. It shows whether cleanup may have deleted a missing row."""
+    @_builtins.property
+    def error(self) -> _transaction_pb2.Answer.Error:
+        """Set instead of the other fields if the skip has failed."""
+
+    @_builtins.property
+    def databases(self) -> Global___FenceDatabases:
+        """As in InspectResponse. No row was closed."""
+
+    def __init__(
+        self,
+        *,
+        closed: _builtins.bool = ...,
+        previous_status: Global___FenceStatus.ValueType = ...,
+        now_us: _builtins.int = ...,
+        cleaned_until_us: _builtins.int = ...,
+        error: _transaction_pb2.Answer.Error | None = ...,
+        databases: Global___FenceDatabases | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "closed", b"closed", "databases", b"databases", "error", b"error", "now_us", b"now_us", "previous_status", b"previous_status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipResponse: _TypeAlias = SkipResponse  # noqa: Y015
+
+@_typing.final
+class DescribeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
+    """For example "inventory.reserve"."""
+    kind: _transaction_pb2.BranchKind.ValueType
+    def __init__(
+        self,
+        *,
+        action: _builtins.str = ...,
+        kind: _transaction_pb2.BranchKind.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeRequest: _TypeAlias = DescribeRequest  # noqa: Y015
+
+@_typing.final
+class DescribeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BATCH_OPERATIONS_FIELD_NUMBER: _builtins.int
+    COUNTER_OPERATIONS_FIELD_NUMBER: _builtins.int
+    IS_ON_SQLITE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    is_on_sqlite: _builtins.bool
+    """Whether the handlers write to SQLite, which runs one writer at a time."""
+    @_builtins.property
+    def batch_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
+        """The operations that have batch handlers."""
+
+    @_builtins.property
+    def counter_operations(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.Operation.ValueType]:
+        """If the action is a counter of the SDK: the operations that change its row."""
+
+    @_builtins.property
+    def error(self) -> _transaction_pb2.Answer.Error:
+        """Set instead of the other fields if the process serves another participant."""
+
+    def __init__(
+        self,
+        *,
+        batch_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
+        counter_operations: _abc.Iterable[_transaction_pb2.Operation.ValueType] | None = ...,
+        is_on_sqlite: _builtins.bool = ...,
+        error: _transaction_pb2.Answer.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_operations", b"batch_operations", "counter_operations", b"counter_operations", "error", b"error", "is_on_sqlite", b"is_on_sqlite"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015

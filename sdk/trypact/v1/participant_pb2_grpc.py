@@ -68,6 +68,26 @@ class ParticipantServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_participant__pb2.InspectRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_participant__pb2.InspectResponse.FromString,
                 _registered_method=True)
+        self.ListExpired = channel.unary_unary(
+                '/trypact.v1.ParticipantService/ListExpired',
+                request_serializer=trypact_dot_v1_dot_participant__pb2.ListExpiredRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_participant__pb2.ListExpiredResponse.FromString,
+                _registered_method=True)
+        self.DeleteExpired = channel.unary_unary(
+                '/trypact.v1.ParticipantService/DeleteExpired',
+                request_serializer=trypact_dot_v1_dot_participant__pb2.DeleteExpiredRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_participant__pb2.DeleteExpiredResponse.FromString,
+                _registered_method=True)
+        self.Skip = channel.unary_unary(
+                '/trypact.v1.ParticipantService/Skip',
+                request_serializer=trypact_dot_v1_dot_participant__pb2.SkipRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_participant__pb2.SkipResponse.FromString,
+                _registered_method=True)
+        self.Describe = channel.unary_unary(
+                '/trypact.v1.ParticipantService/Describe',
+                request_serializer=trypact_dot_v1_dot_participant__pb2.DescribeRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_participant__pb2.DescribeResponse.FromString,
+                _registered_method=True)
 
 
 class ParticipantServiceServicer(object):
@@ -113,8 +133,38 @@ class ParticipantServiceServicer(object):
     def Inspect(self, request, context):
         """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
         handler and locks no row. The rows are committed, current, and read from the primary. This
-        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-        `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
+        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListExpired(self, request, context):
+        """Reads a page of the expired rows, from which the coordinator selects those to delete. This
+        method is optional: if it is UNIMPLEMENTED, the coordinator does not clean the fence.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteExpired(self, request, context):
+        """Deletes rows that ListExpired has returned, unless they have changed since.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Skip(self, request, context):
+        """Closes the row of a branch for an operator. It waits for a running handler, and runs none. This
+        method is optional: if it is UNIMPLEMENTED, a branch can be skipped in the journal only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Describe(self, request, context):
+        """Returns the facts about an action that `trypact conformance` cannot observe. A coordinator
+        never calls this method, and it is optional.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -152,6 +202,26 @@ def add_ParticipantServiceServicer_to_server(servicer, server):
                     servicer.Inspect,
                     request_deserializer=trypact_dot_v1_dot_participant__pb2.InspectRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_participant__pb2.InspectResponse.SerializeToString,
+            ),
+            'ListExpired': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListExpired,
+                    request_deserializer=trypact_dot_v1_dot_participant__pb2.ListExpiredRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_participant__pb2.ListExpiredResponse.SerializeToString,
+            ),
+            'DeleteExpired': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteExpired,
+                    request_deserializer=trypact_dot_v1_dot_participant__pb2.DeleteExpiredRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_participant__pb2.DeleteExpiredResponse.SerializeToString,
+            ),
+            'Skip': grpc.unary_unary_rpc_method_handler(
+                    servicer.Skip,
+                    request_deserializer=trypact_dot_v1_dot_participant__pb2.SkipRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_participant__pb2.SkipResponse.SerializeToString,
+            ),
+            'Describe': grpc.unary_unary_rpc_method_handler(
+                    servicer.Describe,
+                    request_deserializer=trypact_dot_v1_dot_participant__pb2.DescribeRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_participant__pb2.DescribeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -320,6 +390,114 @@ class ParticipantService(object):
             '/trypact.v1.ParticipantService/Inspect',
             trypact_dot_v1_dot_participant__pb2.InspectRequest.SerializeToString,
             trypact_dot_v1_dot_participant__pb2.InspectResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListExpired(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.ParticipantService/ListExpired',
+            trypact_dot_v1_dot_participant__pb2.ListExpiredRequest.SerializeToString,
+            trypact_dot_v1_dot_participant__pb2.ListExpiredResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteExpired(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.ParticipantService/DeleteExpired',
+            trypact_dot_v1_dot_participant__pb2.DeleteExpiredRequest.SerializeToString,
+            trypact_dot_v1_dot_participant__pb2.DeleteExpiredResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Skip(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.ParticipantService/Skip',
+            trypact_dot_v1_dot_participant__pb2.SkipRequest.SerializeToString,
+            trypact_dot_v1_dot_participant__pb2.SkipResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Describe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.ParticipantService/Describe',
+            trypact_dot_v1_dot_participant__pb2.DescribeRequest.SerializeToString,
+            trypact_dot_v1_dot_participant__pb2.DescribeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,8 +49,21 @@ class ParticipantServiceStub:
     Inspect: _grpc.UnaryUnaryMultiCallable[_participant_pb2.InspectRequest, _participant_pb2.InspectResponse]
     """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
     handler and locks no row. The rows are committed, current, and read from the primary. This
-    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-    `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
+    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+    """
+    ListExpired: _grpc.UnaryUnaryMultiCallable[_participant_pb2.ListExpiredRequest, _participant_pb2.ListExpiredResponse]
+    """Reads a page of the expired rows, from which the coordinator selects those to delete. This
+    method is optional: if it is UNIMPLEMENTED, the coordinator does not clean the fence.
+    """
+    DeleteExpired: _grpc.UnaryUnaryMultiCallable[_participant_pb2.DeleteExpiredRequest, _participant_pb2.DeleteExpiredResponse]
+    """Deletes rows that ListExpired has returned, unless they have changed since."""
+    Skip: _grpc.UnaryUnaryMultiCallable[_participant_pb2.SkipRequest, _participant_pb2.SkipResponse]
+    """Closes the row of a branch for an operator. It waits for a running handler, and runs none. This
+    method is optional: if it is UNIMPLEMENTED, a branch can be skipped in the journal only.
+    """
+    Describe: _grpc.UnaryUnaryMultiCallable[_participant_pb2.DescribeRequest, _participant_pb2.DescribeResponse]
+    """Returns the facts about an action that `trypact conformance` cannot observe. A coordinator
+    never calls this method, and it is optional.
     """
 
 @_typing.type_check_only
@@ -74,8 +87,21 @@ class ParticipantServiceAsyncStub(ParticipantServiceStub):
     Inspect: _aio.UnaryUnaryMultiCallable[_participant_pb2.InspectRequest, _participant_pb2.InspectResponse]  # type: ignore[assignment]
     """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
     handler and locks no row. The rows are committed, current, and read from the primary. This
-    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-    `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
+    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+    """
+    ListExpired: _aio.UnaryUnaryMultiCallable[_participant_pb2.ListExpiredRequest, _participant_pb2.ListExpiredResponse]  # type: ignore[assignment]
+    """Reads a page of the expired rows, from which the coordinator selects those to delete. This
+    method is optional: if it is UNIMPLEMENTED, the coordinator does not clean the fence.
+    """
+    DeleteExpired: _aio.UnaryUnaryMultiCallable[_participant_pb2.DeleteExpiredRequest, _participant_pb2.DeleteExpiredResponse]  # type: ignore[assignment]
+    """Deletes rows that ListExpired has returned, unless they have changed since."""
+    Skip: _aio.UnaryUnaryMultiCallable[_participant_pb2.SkipRequest, _participant_pb2.SkipResponse]  # type: ignore[assignment]
+    """Closes the row of a branch for an operator. It waits for a running handler, and runs none. This
+    method is optional: if it is UNIMPLEMENTED, a branch can be skipped in the journal only.
+    """
+    Describe: _aio.UnaryUnaryMultiCallable[_participant_pb2.DescribeRequest, _participant_pb2.DescribeResponse]  # type: ignore[assignment]
+    """Returns the facts about an action that `trypact conformance` cannot observe. A coordinator
+    never calls this method, and it is optional.
     """
 
 class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -132,8 +158,45 @@ class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_participant_pb2.InspectResponse, _abc.Awaitable[_participant_pb2.InspectResponse]]:
         """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
         handler and locks no row. The rows are committed, current, and read from the primary. This
-        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked. With
-        `cleanup`, it lists or deletes expired rows instead, and with `skip` it closes one row.
+        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+        """
+
+    @_abc_1.abstractmethod
+    def ListExpired(
+        self,
+        request: _participant_pb2.ListExpiredRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_participant_pb2.ListExpiredResponse, _abc.Awaitable[_participant_pb2.ListExpiredResponse]]:
+        """Reads a page of the expired rows, from which the coordinator selects those to delete. This
+        method is optional: if it is UNIMPLEMENTED, the coordinator does not clean the fence.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteExpired(
+        self,
+        request: _participant_pb2.DeleteExpiredRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_participant_pb2.DeleteExpiredResponse, _abc.Awaitable[_participant_pb2.DeleteExpiredResponse]]:
+        """Deletes rows that ListExpired has returned, unless they have changed since."""
+
+    @_abc_1.abstractmethod
+    def Skip(
+        self,
+        request: _participant_pb2.SkipRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_participant_pb2.SkipResponse, _abc.Awaitable[_participant_pb2.SkipResponse]]:
+        """Closes the row of a branch for an operator. It waits for a running handler, and runs none. This
+        method is optional: if it is UNIMPLEMENTED, a branch can be skipped in the journal only.
+        """
+
+    @_abc_1.abstractmethod
+    def Describe(
+        self,
+        request: _participant_pb2.DescribeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_participant_pb2.DescribeResponse, _abc.Awaitable[_participant_pb2.DescribeResponse]]:
+        """Returns the facts about an action that `trypact conformance` cannot observe. A coordinator
+        never calls this method, and it is optional.
         """
 
 def add_ParticipantServiceServicer_to_server(servicer: ParticipantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

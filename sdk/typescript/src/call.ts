@@ -52,7 +52,8 @@ export type ArrivedCall<P = unknown> = Omit<Call<P>, "tryResult" | "afterTransac
 
 /**
  * The call for which a transaction is opened, or the key that was passed to `complete`. A request
- * for the whole fence, whose operation is "inspect", has a `participant` instead of a branch.
+ * that reads or cleans the fence, or skips a branch, has the operation "inspect", and a
+ * `participant` instead of a branch.
  */
 export interface Occasion {
   operation: Operation | "inspect";
@@ -66,13 +67,16 @@ export interface Occasion {
 
 export type LockWait = "long" | "short";
 
-/** The fields that the library reads. Those of an Inspect, and any newer ones, only pass through. */
+/** The operations that the routines answer without a handler. */
+const FOR_FENCE = ["inspect", "list_expired", "delete_expired", "skip"] as const;
+
+/** The fields that the library reads. All others only pass through to the routines. */
 interface WireFields {
   xid: string;
   branch_id: string;
   action: string;
   kind: Kind;
-  operation: Operation | "inspect";
+  operation: Operation | (typeof FOR_FENCE)[number];
   attempt: number;
   timeout_ms: number;
   decision: Call<unknown>["decision"];
@@ -81,8 +85,6 @@ interface WireFields {
   participant?: string;
   tried?: boolean;
   no_cancel?: boolean;
-  accepts_exception_details?: boolean;
-  skip?: object;
 }
 
 interface WireCall extends WireFields {
@@ -91,30 +93,27 @@ interface WireCall extends WireFields {
   payload: unknown;
 }
 
-/** The decoded body of a call or an Inspect. */
+/** The decoded body of a call, or of a request to the fence. */
 export class CallRequest {
   readonly call: ArrivedCall;
   readonly participant: string;
-  readonly isInspection: boolean;
-  /** Whether this is an Inspect that closes the row of a branch. */
+  readonly isForFence: boolean;
   readonly isSkip: boolean;
   /** Whether this is a Cancel whose Try has answered OK. */
   readonly wasTried: boolean;
   /** Whether this is the Try of a pivot, or of a step after it. */
   readonly hasNoCancel: boolean;
-  readonly acceptsExceptionDetails: boolean;
   readonly #fields: WireFields;
 
   /** Throws if the body is not a JSON object. */
   constructor(body: string, traceparent: string | undefined) {
     const { shared_results = [], metadata, payload, ...fields } = parse(body) as WireCall;
     this.#fields = fields;
-    this.isInspection = fields.operation === "inspect";
-    this.isSkip = this.isInspection && Boolean(fields.skip);
-    this.participant = this.isInspection ? `${fields.participant}` : participantOf(fields.action);
+    this.isForFence = FOR_FENCE.some((name) => name === fields.operation);
+    this.isSkip = fields.operation === "skip";
+    this.participant = this.isForFence ? `${fields.participant}` : participantOf(fields.action);
     this.wasTried = fields.tried === true;
     this.hasNoCancel = fields.no_cancel === true;
-    this.acceptsExceptionDetails = fields.accepts_exception_details === true;
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
     this.call = {
       xid: fields.xid,
@@ -138,7 +137,7 @@ export class CallRequest {
 
   get occasion(): Occasion {
     const { database } = this.call;
-    if (!this.isInspection) return forApplication(this.call);
+    if (!this.isForFence) return forApplication(this.call);
     return { operation: "inspect", participant: this.participant, database };
   }
 

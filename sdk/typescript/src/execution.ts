@@ -77,12 +77,15 @@ export class Execution<C> {
   }
 
   /**
-   * Closes the row of a branch without its handler. The Inspect then reads its answer in another
+   * Closes the row of a branch without its handler. trypact_enter then reads the answer in another
    * transaction, so that it cannot report a skip whose commit has failed.
    */
   async #skip(): Promise<void> {
     const { fence, request } = this;
-    const skip = (session: Session<C>) => session.call("trypact_skip", request.forRoutines("long"));
+    const skip = async (session: Session<C>) => {
+      await session.call("trypact_require", ROUTINES_VERSION);
+      return session.call("trypact_skip", request.forRoutines("long"));
+    };
     try {
       await fence.transact(request.occasion, skip, this.closed);
     } catch (error) {
@@ -108,7 +111,7 @@ export class Execution<C> {
     const callbacks = new Callbacks(this.log);
     const work = async (session: Session<C>) => {
       // So that a ping reports outdated routines.
-      if (request.isInspection) await session.call("trypact_require", ROUTINES_VERSION);
+      if (request.isForFence) await session.call("trypact_require", ROUTINES_VERSION);
       const answer = await session.call("trypact_enter", request.forRoutines(run.wait));
       if (answer !== null) return answer;
       const result = await this.#runHandler(session, callbacks, run);

@@ -41,9 +41,9 @@ type Name = string | null | undefined;
 type Reply = [status: number, headers: Record<string, string>, body: string];
 type Chunks = AsyncIterable<Uint8Array> | Uint8Array[];
 
-/** An Inspect needs no handler, because trypact_enter answers it. */
-const INSPECTION: Route<unknown> = {
-  handle: () => Promise.reject(new Error("trypact_enter has not answered an inspection")),
+/** A request to the fence needs no handler, because trypact_enter answers it. */
+const FENCE_ROUTE: Route<unknown> = {
+  handle: () => Promise.reject(new Error("trypact_enter has not answered a request to the fence")),
 };
 
 /** Serves the calls of the coordinator. C is the type of a connection or an ORM's transaction. */
@@ -203,8 +203,8 @@ export class Participant<C> {
 
   async #answer(request: CallRequest, closed: AbortSignal): Promise<Reply> {
     const { call } = request;
-    const isInspection = request.isInspection && this.#actions.serves(request.participant);
-    const route = isInspection ? INSPECTION : this.#actions.routeOf(call);
+    const isForFence = request.isForFence && this.#actions.serves(request.participant);
+    const route = isForFence ? FENCE_ROUTE : this.#actions.routeOf(call);
     try {
       if (!route) throw new Error("no handler serves this action, kind and operation");
       if (this.#chooseDatabase && !call.database) {
@@ -215,21 +215,20 @@ export class Participant<C> {
     } catch (error) {
       if (error instanceof RetryLater) return retryAfter(error.delayMs, error.message);
       if (error instanceof Locked) {
-        const place = request.isInspection ? `an inspection of ${request.participant}` : call.xid;
+        const place = request.isForFence ? `the fence of ${request.participant}` : call.xid;
         if (error.cause) this.#log(`trypact: a lock wait has failed in ${place}`, error.cause);
         return retryAfter(1000 * error.delaySeconds(call.attempt), error.message);
       }
       this.#log(`trypact: ${failureMessage(request)}`, error);
       const failure = route ? failureOf(error) : { error: "no_handler" };
-      const hasDetails = request.acceptsExceptionDetails && "exception" in failure;
-      const details = hasDetails ? detailsOf(error) : undefined;
+      const details = "exception" in failure ? detailsOf(error) : undefined;
       return replyWith(JSON.stringify({ ...failure, exception_details: details }));
     }
   }
 
   /** Answers a request that names no database yet, and opens no transaction. */
   async #choose(route: Route<C>, request: CallRequest): Promise<object> {
-    if (request.isInspection) return { databases: this.#databases.names() };
+    if (request.isForFence) return { databases: this.#databases.names() };
     try {
       const name = (await this.#chooseDatabase!(await parsed(route, request.call))) ?? "";
       if (this.#databases.has(name)) return { database: name };
@@ -255,8 +254,8 @@ async function read(chunks: Chunks): Promise<Buffer> {
   return Buffer.concat(parts);
 }
 
-function failureMessage({ call, isInspection, participant }: CallRequest): string {
-  if (isInspection) return `an inspection of ${participant} has failed`;
+function failureMessage({ call, isForFence, participant }: CallRequest): string {
+  if (isForFence) return `${call.operation} has failed in the fence of ${participant}`;
   const route = `${call.action} ${call.kind} ${call.operation}`;
   return `${route} has failed in ${call.xid}, branch ${call.branchId}`;
 }

@@ -120,6 +120,6 @@ export class Bank {
   /** Returns the status and the body of the response, without spaces and the exception. */
   async call(...call: Parameters<Bank["body"]>) {
     const response = await this.fetch(signed(this.body(...call)));
-    return `${response.status} ${(await response.text()).replace(/ |,"exception":"[^"]*"/g, "")}`;
+    return `${response.status} ${(await response.text()).replace(/ |,"exception":.*(?=}$)/g, "")}`;
   }
 }

@@ -23,7 +23,9 @@ const log = () => {};
 async function send(to: Participant<any>, fields: object, payload: unknown = null): Promise<any> {
   const call = { xid: "x", branch_id: "b", action: "bank.pay", kind: "saga", operation: "try" };
   const body = JSON.stringify({ ...("participant" in fields ? {} : call), ...fields, payload });
-  return (await to.fetch(new Request("http://bank/", signed(body)))).json();
+  const answer: any = await (await to.fetch(new Request("http://bank/", signed(body)))).json();
+  delete answer.exception_details; // they depend on the machine
+  return answer;
 }
 
 test("participant chooses a database without using it", async () => {

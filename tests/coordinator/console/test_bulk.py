@@ -173,19 +173,19 @@ async def test_bulk_commands_are_not_offered_to_a_viewer(
     assert "lacks the scope operator" in await browser.open("/bulk?command=pause", 403)
 
 
-async def test_skip_needs_journal_only_until_the_participant_is_upgraded(
+async def test_skip_needs_journal_only_until_the_participant_serves_it(
     harness: Harness, browser: Browser
 ) -> None:
     await make_stuck(harness, "money", "closed", "a", "b", "c")
-    server, upgraded = harness.server.address, harness.participant.skip
-    harness.participant.skip = None
+    server = harness.server.address
+    harness.participant.serves_skip = False
     single = ("tx", "skip-branch", "a", "money", "--reason", "r")
     bulk = ("tx", "bulk", "skip-branch", "b", "--reason", "r", "--yes")
 
     for xid, command in (("a", single), ("b", bulk)):
         rejected = await run(*command, server=server)
         assert (rejected.code > 0, await skipped(harness, xid)) == (True, [])
-        assert "too old to close a fence row" in rejected.err
+        assert "does not serve Skip" in rejected.err
         assert "--journal-only" in rejected.err
         done = await run(*command, "--journal-only", server=server)
         assert (done.code, "JOURNAL_ONLY" in done.out) == (0, True)
@@ -193,7 +193,7 @@ async def test_skip_needs_journal_only_until_the_participant_is_upgraded(
     page = await result_of(browser, await send(browser, preview, journal_only="1"))
     assert "Confirm of money was skipped in the journal only" in page
 
-    harness.participant.skip = upgraded
+    harness.participant.serves_skip = True
     assert "Confirm of money had not taken effect" in (await run(*single, server=server)).out
     assert "NOT_APPLIED" in (await run("audit", "list", "-o", "json", server=server)).out
 

@@ -29,12 +29,12 @@ async def test_skip_branch_settles_a_stuck_transaction(browser: Browser, stuck: 
 async def test_skip_form_offers_the_journal_only_when_the_participant_is_too_old(
     harness: Harness, browser: Browser, stuck: str
 ) -> None:
-    harness.participant.skip = None
+    harness.participant.serves_skip = False
 
     rejected = await browser.submit(SKIP, reason="r")
     done = await browser.submit(SKIP, reason="r", journal_only="1")
 
-    assert "too old to close a fence row" in rejected.text
+    assert "does not serve Skip" in rejected.text
     assert 'name="journal_only"' in rejected.text
     assert "skipped in the journal only" in await browser.open(done.headers["location"])
 

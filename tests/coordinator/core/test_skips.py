@@ -27,9 +27,9 @@ from trypact_coordinator.core.transaction import (
     Operation,
     SkipResult,
 )
-from trypact_coordinator.ports import FencePage, FenceQuery, Skip
+from trypact_coordinator.ports import FencePage, Skip
 from trypact_coordinator.runtime.reconciliation.fences import Found, Reading
-from trypact_coordinator.transport.inspection import body_of, page_of_body
+from trypact_coordinator.transport.fence_wire import answer_of_body
 
 from tests.coordinator.server.scenario import MONEY, POINTS, STOCK, Scenario
 
@@ -177,15 +177,13 @@ def test_full_timeline_keeps_the_result_of_a_skip() -> None:
         ({"closed": False, "previous_status": None}, SkippedRow(False, None)),
         ({"closed": True, "previous_status": None}, Failure.INVALID_ANSWER),
         ({"closed": False, "previous_status": "DONE"}, Failure.INVALID_ANSWER),
-        (None, Failure.NO_HANDLER),
+        ({}, Failure.INVALID_ANSWER),
     ],
 )
-def test_skip_over_http_needs_a_valid_answer(answer: object, expected: object) -> None:
-    query = FenceQuery("a", (("x", "b"),), skip=Skip("a.do", Kind.TCC, Operation.CONFIRM))
-    body = {"rows": [], "now_us": 1, "cleaned_until_us": 0, "next_cursor": "", "skip": answer}
+def test_skip_over_http_needs_a_valid_answer(answer: dict[str, object], expected: object) -> None:
+    request = Skip("a", "x", "b", "a.do", Kind.TCC, Operation.CONFIRM)
+    body = {"now_us": 1, "cleaned_until_us": 0, **answer}
 
-    sent, page = json.loads(body_of(query, 1)), page_of_body(query, json.dumps(body).encode())
+    found = answer_of_body(request, json.dumps(body).encode())
 
-    assert sent["operation"] == "inspect"
-    assert sent["skip"] == {"action": "a.do", "kind": "tcc", "operation": "confirm"}
-    assert (page.failure if isinstance(page, Unknown) else page.skip) == expected
+    assert (found.failure if isinstance(found, Unknown) else found.row) == expected

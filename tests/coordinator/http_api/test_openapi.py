@@ -17,12 +17,20 @@ from trypact_coordinator.core.transaction import (
     BranchState,
     Decision,
     Failure,
+    FenceStatus,
     Kind,
     Operation,
     State,
 )
-from trypact_coordinator.ports import FencePage, FenceQuery
-from trypact_coordinator.transport import http_wire, inspection
+from trypact_coordinator.ports import (
+    Deletion,
+    ExpiredQuery,
+    ExpiredRow,
+    FenceQuery,
+    FenceRequest,
+    Skip,
+)
+from trypact_coordinator.transport import fence_wire, http_wire
 
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN
@@ -52,13 +60,6 @@ def validate(document: Any, name: str, value: object) -> None:
         "slow_commit",
         "slow_commit_ms",
         "shared_results",
-        "cleanup",
-        "skip",
-        "expired_until_us",
-        "shared_commits_of",
-        "batch_operations",
-        "counter_operations",
-        "is_on_sqlite",
         "tried",
         "no_cancel",
         "fence_id",
@@ -114,15 +115,31 @@ def test_examples_of_the_reference_have_the_described_fields(document: Any) -> N
     call, transaction = re.findall(r'^(\{"xid".*?)\n```', page, re.MULTILINE | re.DOTALL)
     validate(document, "Call", json.loads(call))
     validate(document, "Transaction", json.loads(transaction))
-    request, answer, skip = re.findall(
-        r'^(\{"(?:operation|rows)".*?)\n```', page, re.MULTILINE | re.DOTALL
-    )
-    validate(document, "Inspect", json.loads(request))
-    validate(document, "FencePage", json.loads(answer))
-    jsonschema.validate(json.loads(skip), {**document, "$ref": "#/components/schemas/Inspect"})
-    query = FenceQuery("limits", (("t-1", "use"),))
-    assert json.loads(inspection.body_of(query, 5000)) == json.loads(request)
-    assert isinstance(inspection.page_of_body(query, answer.encode()), FencePage)
+
+
+def test_requests_to_the_fence_match_the_reference_and_the_schemas(document: Any) -> None:
+    page = (ROOT / "docs/reference/http.md").read_text()
+    section = page.partition("### Requests to the fence")[2].partition("\n## ")[0]
+    examples = iter(re.findall(r"(?s)```json\n(.*?)```", section))
+    row = ExpiredRow("t-1", "use", "limits.use", Kind.TCC, FenceStatus.CONFIRMED)
+    methods: list[tuple[str, str, FenceRequest[Any] | None]] = [
+        ("Inspect", "FencePage", FenceQuery("limits", (("t-1", "use"),))),
+        ("ListExpired", "ExpiredPage", ExpiredQuery("limits", 86_400_000)),
+        ("DeleteExpired", "Deleted", Deletion("limits", 86_400_000, (row,), 1_767_312_000_000_000)),
+        (
+            "Skip",
+            "SkipResult",
+            Skip("limits", "t-1", "use", row.action, row.kind, Operation.CONFIRM),
+        ),
+        ("Describe", "ActionDescription", None),
+    ]
+    for request_schema, answer_schema, request in methods:
+        sent, answer = json.loads(next(examples)), next(examples)
+        validate(document, request_schema, sent)
+        validate(document, answer_schema, json.loads(answer))
+        if request:
+            assert json.loads(fence_wire.body_of(request, 5000)) == sent
+            assert not isinstance(fence_wire.answer_of_body(request, answer.encode()), Unknown)
 
 
 def test_schemas_have_all_states(document: Any) -> None:

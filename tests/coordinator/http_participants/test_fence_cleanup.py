@@ -23,7 +23,14 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.fence._rules import FenceRow
-from trypact_coordinator.ports import HTTP_INSTANCE, Cleanup, CleanupProgress, FencePage, FenceQuery
+from trypact_coordinator.ports import (
+    HTTP_INSTANCE,
+    CleanupProgress,
+    Deletion,
+    ExpiredPage,
+    ExpiredQuery,
+    FenceRequest,
+)
 from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.participants.fence_cleaner import FenceCleaner
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -233,9 +240,9 @@ async def test_coordinator_cleans_the_fence_of_a_python_participant(
 async def test_coordinators_clean_equal_parts_of_the_fences(tmp_path: Path) -> None:
     inspected: list[str] = []
 
-    async def inspect(query: FenceQuery, timeout_ms: int) -> FencePage:
+    async def inspect(query: FenceRequest[Any], timeout_ms: int) -> Any:
         inspected.append(query.participant)
-        return FencePage((), now_us())
+        return ExpiredPage((), now_us())
 
     async with deployed(tmp_path) as deployment, Service(SECRET) as service:
         coordinator = deployment.server.coordinator
@@ -269,15 +276,16 @@ def test_routines_check_each_row_again_when_they_delete_it(
     kept |= fence.insert([fence.row("reserved", "b", "tcc", "TRIED")])
     fence.insert([fence.row(xid, "b", "tcc", "CANCELLED") for xid in ("x", 'z"\\')])
     with contextlib.closing(Session(url)) as session:
-        *rows, last = session.inspect(FenceQuery("limits", cleanup=Cleanup(0))).rows
+        *rows, last = session.request(ExpiredQuery("limits", 0)).rows
         for xid, values in changes.items():
             fence.run(TABLE.update().where(TABLE.c.xid == xid).values(values))
 
-        first = session.inspect(FenceQuery("limits", cleanup=Cleanup(0, tuple(rows), now_us())))
-        session.inspect(FenceQuery("limits", cleanup=Cleanup(0, (last,), now_us() - DAY_US)))
+        began = now_us()
+        session.request(Deletion("limits", 0, tuple(rows), now_us()))
+        session.request(Deletion("limits", 0, (last,), now_us() - DAY_US))
 
     assert fence.changed_at().keys() == kept | {MARKER}
-    assert fence.changed_at()[MARKER] == first.now - 300_000_000
+    assert began <= fence.changed_at()[MARKER] + 300_000_000 <= now_us()
 
 
 @pytest.mark.parametrize("transport", ["http", "grpc"])

@@ -7,7 +7,7 @@ from functools import partial
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
-from trypact_coordinator.ports import AnswerCallback, Endpoint, FenceQuery, LateAnswer
+from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
 
 SECOND = 1_000_000
 
@@ -63,7 +63,7 @@ class HandTransport:
     async def ping(self, endpoint: Endpoint, timeout_ms: int) -> None:
         return None
 
-    async def inspect(self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int) -> Unknown:
+    async def call_fence(self, request: object, endpoint: Endpoint, timeout_ms: int) -> Unknown:
         return Unknown("the participant does not serve Inspect", Failure.NO_HANDLER)
 
     async def close(self) -> None:

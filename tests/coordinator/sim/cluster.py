@@ -187,9 +187,17 @@ class ClusterProcess(Process):
         )
         self._unreachable = run.unreachable.pop(host, ())
         self._damping = run.damping[host]
-        inspectors = {site: each.inspect for site, each in run.networks.items()}
+        fence_handlers = {site: each.call_fence for site, each in run.networks.items()}
         super().__init__(
-            name, run.loop, journal, networks, run.rng, run.note, run.sent, run.settings, inspectors
+            name,
+            run.loop,
+            journal,
+            networks,
+            run.rng,
+            run.note,
+            run.sent,
+            run.settings,
+            fence_handlers,
         )
 
     async def start(self) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from trypact.testing._crashable_coordinator import CrashableJournal
 from trypact_coordinator.core.errors import JournalUnavailable
@@ -13,8 +14,7 @@ from trypact_coordinator.journal.row import check_batch
 from trypact_coordinator.ports import (
     AppendResult,
     DueTransaction,
-    FencePage,
-    FenceQuery,
+    FenceRequest,
     Write,
     WriteStatus,
 )
@@ -135,14 +135,14 @@ class Network:
             self._spawn(self._complete(call))
         return answer
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        """Read rows of the site's fence. Calls can arrive before the answer does."""
+    async def call_fence(self, request: FenceRequest[Any]) -> object:
+        """Send a request to the site's fence. Calls can arrive before the answer does."""
         await self.faults.pause()
         if not self.site.up or self.faults.happens(0.2):
-            return Unknown("no answer to Inspect")
-        page = self.site.inspect(query)
+            return Unknown("no answer of the fence")
+        answer = self.site.call_fence(request)
         await self.faults.pause()
-        return page
+        return answer
 
     def _later(self, call: Call) -> None:
         async def arrive_late() -> None:

@@ -4,6 +4,8 @@ Each call is atomic. The fence is a dict, to which the SDK's own rules are appli
 these rules reaches the oracle, which checks every effect.
 """
 
+from typing import Any
+
 import trypact
 from trypact import _call as sdk
 from trypact.fence import _rules as rules
@@ -11,7 +13,15 @@ from trypact.fence._rules import Claim, Key, Outcome, Row, Status
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, SkippedRow
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, Operation
-from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Skip
+from trypact_coordinator.ports import (
+    ExpiredPage,
+    FencePage,
+    FenceQuery,
+    FenceRequest,
+    FenceRow,
+    Skip,
+    SkipAnswer,
+)
 
 from tests.coordinator.sim.oracle import Oracle
 
@@ -96,15 +106,22 @@ class Site:
         update = rules.completed_row(row, request.operation, answer)
         return self._commit(key, Outcome(answer, update))
 
-    def inspect(self, query: FenceQuery) -> FencePage:
+    def call_fence(self, request: FenceRequest[Any]) -> FencePage | SkipAnswer | ExpiredPage:
+        """Answer a request to the fence, whose rows never expire."""
+        if isinstance(request, FenceQuery):
+            return self._inspect(request)
+        if isinstance(request, Skip):
+            return SkipAnswer(skip_row(self.fence, request), self.oracle.store.now_us())
+        return ExpiredPage((), self.oracle.store.now_us())
+
+    def _inspect(self, query: FenceQuery) -> FencePage:
         """Return the rows of the query's branches, or else all rows."""
-        skip = query.skip and skip_row(self.fence, query.branches[0], query.skip)
         rows = tuple(
             FenceRow(*key, row.action, Kind[row.kind.upper()], FenceStatus[row.status], 0)
             for key, row in self.fence.items()
             if key in query.branches or not query.branches
         )
-        return FencePage(rows, self.oracle.store.now_us(), skip=skip)
+        return FencePage(rows, self.oracle.store.now_us())
 
     def _commit(self, key: Key, outcome: Outcome) -> Answer:
         """Update the fence row, and return the answer as the coordinator receives it."""
@@ -189,9 +206,10 @@ class Site:
         return result
 
 
-def skip_row(fence: dict[Key, Row], key: Key, skip: Skip) -> SkippedRow:
+def skip_row(fence: dict[Key, Row], skip: Skip) -> SkippedRow:
     """Apply the SDK's rule for a skip to a fence."""
     kind, operation = trypact.Kind[skip.kind.name], trypact.Operation[skip.operation.name]
+    key = skip.xid, skip.branch_id
     call = sdk.IncomingCall(*key, skip.action, kind, operation)
     (closed, previous), fence[key] = rules.skip(Claim(call, fence.get(key)))
     return SkippedRow(closed, FenceStatus[previous] if previous else None)

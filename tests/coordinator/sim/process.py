@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from trypact.testing._crashable_coordinator import CrashableCoordinator
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.transport.loopback import EndpointHandler, Inspector
+from trypact_coordinator.transport.loopback import EndpointHandler, FenceHandler
 
 from tests.coordinator.sim.faults import FaultyJournal
 from tests.support.virtual_loop import StandaloneLoop
@@ -52,9 +52,9 @@ class Process(CrashableCoordinator):
         note: Callable[[str], None],
         sent: Callable[[CrashableCoordinator], None],
         settings: RuntimeSettings = SETTINGS,
-        inspectors: Mapping[str, Inspector] | None = None,
+        fence_handlers: Mapping[str, FenceHandler] | None = None,
     ) -> None:
         origin_us = rng.randint(0, 1 << 40)
         super().__init__(
-            name, loop, journal, networks, POLICY, settings, note, sent, origin_us, inspectors
+            name, loop, journal, networks, POLICY, settings, note, sent, origin_us, fence_handlers
         )

@@ -213,7 +213,7 @@ class Simulation:
             self.rng,
             self.note,
             self.sent,
-            inspectors={site: network.inspect for site, network in self.networks.items()},
+            fence_handlers={site: network.call_fence for site, network in self.networks.items()},
         )
         self.processes.append(process)
         await process.start()

@@ -48,7 +48,17 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance, Query
+from trypact_coordinator.ports import (
+    ExpiredPage,
+    ExpiredQuery,
+    FencePage,
+    FenceQuery,
+    FenceRow,
+    Instance,
+    Query,
+    Skip,
+    SkipAnswer,
+)
 from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired, Step
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
@@ -97,7 +107,7 @@ class Site:
             Policy(**policy),
             settings,
             lambda line: None,
-            inspectors=dict.fromkeys("ab", self._inspect),
+            fence_handlers=dict.fromkeys("ab", self._call_fence),
         )
         await self.process.start()
         self.coordinator = self.process.coordinator
@@ -109,27 +119,32 @@ class Site:
             self.rows[call.xid, call.branch_id] = F.REFUSED
         return answer
 
-    async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
+    async def _call_fence(self, query: FenceQuery | ExpiredQuery | Skip) -> object:
         name = query.participant
         if name in self.hung:
             await asyncio.Event().wait()
+        if isinstance(query, ExpiredQuery):
+            return ExpiredPage((), self.store.now_us())
+        if isinstance(query, Skip):
+            return self._close_row(query)
         if self.databases and query.database != self.databases[-1]:
             return FencePage((), T0, databases=None if query.database else self.databases)
-        skip = None
-        if query.skip:
-            (key,) = query.branches
-            self.skips.append(query.database)
-            self.answers[key[1]] = Refused("BRANCH_SKIPPED: the fence refused it")
-            skip = SkippedRow(True, self.rows.get(key, F.MISSING))
         kinds = dict.fromkeys(self.messages, Kind.MESSAGE)
         rows = tuple(
             FenceRow(*key, f"{name}.do", kinds.get(key[1], Kind.SAGA), status, T0)
             for key, status in self.rows.items()
             if key[1][0] == name and (key in query.branches or not query.branches)
         )
-        return self.errors.get(name) or FencePage(
-            rows, self.store.now_us(), self.cleaned_until, skip=skip
-        )
+        return self.errors.get(name) or FencePage(rows, self.store.now_us(), self.cleaned_until)
+
+    def _close_row(self, skip: Skip) -> SkipAnswer | Unknown:
+        if self.databases and not skip.database:
+            return SkipAnswer(None)
+        self.skips.append(skip.database)
+        self.answers[skip.branch_id] = Refused("BRANCH_SKIPPED: the fence refused it")
+        row = SkippedRow(True, self.rows.get((skip.xid, skip.branch_id), F.MISSING))
+        answer = SkipAnswer(row, self.store.now_us(), self.cleaned_until)
+        return self.errors.get(skip.participant) or answer
 
     async def skip(self, branch_id: str, cause: str = "") -> SkipResult | None:
         command = SkipCommand("ada", "test", branch_id, cause)

@@ -17,7 +17,7 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.fence import _cleanup as cleanup_module
-from trypact.fence._inspection import Cleanup, ExpiredRow, InspectedPage, InspectQuery
+from trypact.fence._inspection import ExpiredRow, InspectQuery
 from trypact_coordinator.ports import DecisionStatus
 
 from tests.sdk.fence.old_rows import HOUR_US, done, on, pending, refuse
@@ -35,7 +35,7 @@ MESSAGE: dict[str, Any] = {"kind": Kind.MESSAGE, "branch_id": "m"}
 
 def clean_up(shop: Shop, **statuses: DecisionStatus) -> Cleaned:
     before = len(shop.store.keys())
-    result = cleanup.clean_up(shop.fence.inspect, statuses)
+    result = cleanup.clean_up(shop.fence, statuses)
     assert result.selected == before - len(shop.store.keys())
     return result
 
@@ -188,10 +188,10 @@ def test_cleanup_leaves_the_rows_of_another_participant_in_its_table(shop: Shop)
     shop.clock_us += HOUR_US
     row = ExpiredRow("cancelled", "b", "tcc", "CANCELLED", "inventory.reserve")
 
-    assert cleanup.clean_up(shop.fence.inspect, {}, participant="inv") == Cleaned(0)
-    shop.fence.inspect(InspectQuery("inv", cleanup=Cleanup(0, [row], shop.clock_us)))
+    assert cleanup.clean_up(shop.fence, {}, participant="inv") == Cleaned(0)
+    shop.fence.delete_expired("inv", 0, [row], shop.clock_us)
     assert len(shop.store.keys()) == 2
-    shop.fence.inspect(InspectQuery("inventory", cleanup=Cleanup(0, [row], shop.clock_us)))
+    shop.fence.delete_expired("inventory", 0, [row], shop.clock_us)
     assert shop.store.keys() == {("reserved", "b")}
 
 
@@ -227,16 +227,20 @@ def test_cleanup_continues_after_pages_of_young_rows_and_open_transactions(
 
 
 @pytest.mark.parametrize("shop", [("sqlite", "individually")], indirect=True)
-def test_cleanup_reports_no_reservation_that_is_confirmed_during_the_run(shop: Shop) -> None:
+def test_cleanup_reports_no_reservation_that_is_confirmed_during_the_run(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shop.run("try")
     shop.clock_us += HOUR_US
+    list_expired = shop.fence.list_expired
 
-    def confirm_after(query: InspectQuery) -> InspectedPage:
-        page: InspectedPage = shop.fence.inspect(query)
+    def confirm_after(*arguments: Any) -> object:
+        page = list_expired(*arguments)
         shop.run("confirm")
         return page
 
-    assert cleanup.clean_up(confirm_after, {"x": CLOSED}).orphaned == ()
+    monkeypatch.setattr(shop.fence, "list_expired", confirm_after)
+    assert cleanup.clean_up(shop.fence, {"x": CLOSED}).orphaned == ()
 
 
 @every_database
@@ -252,7 +256,7 @@ def test_concurrent_cleanups_remove_all_rows(shop: Shop, monkeypatch: pytest.Mon
 
     def clean_up() -> None:
         together.wait(SECONDS_MAX)
-        cleanup.clean_up(shop.fence.inspect, dict.fromkeys(xids, CLOSED))
+        cleanup.clean_up(shop.fence, dict.fromkeys(xids, CLOSED))
 
     with ThreadPoolExecutor(3) as threads:
         for each in [threads.submit(clean_up) for _ in range(3)]:
@@ -271,7 +275,7 @@ def test_cleanup_keeps_rows_for_five_minutes_and_by_the_slower_clock(
     shop.clock_us += age_s * 1_000_000 - 1
     for left in ({("x", "b")}, set()):
         ahead_us = fence_ahead_s * 1_000_000
-        cleanup.clean_up(shop.fence.inspect, {"x": CLOSED}, retention_s, fence_ahead_us=ahead_us)
+        cleanup.clean_up(shop.fence, {"x": CLOSED}, retention_s, fence_ahead_us=ahead_us)
         assert shop.store.keys() == left
         shop.clock_us += 1
 
@@ -282,14 +286,14 @@ def test_cleanup_reads_while_another_connection_writes(tmp_path: Path) -> None:
     fence.create_tables()
     with engine.connect() as writer:
         writer.execute(text("UPDATE trypact_fence SET status = 'TRIED'"))
-        assert cleanup.clean_up(fence.inspect, {}) == Cleaned(0)
+        assert cleanup.clean_up(fence, {}) == Cleaned(0)
     engine.dispose()
 
 
 def test_cleanup_raises_unavailable_when_database_is_unreachable() -> None:
     fence = SqlAlchemyFence(create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nothing"))
     with pytest.raises(FenceUnavailable):
-        cleanup.clean_up(fence.inspect, {})
+        cleanup.clean_up(fence, {})
 
 
 def test_cleanup_removes_rows_of_external_fence(tmp_path: Path) -> None:
@@ -303,6 +307,6 @@ def test_cleanup_removes_rows_of_external_fence(tmp_path: Path) -> None:
         )
     clock.us += HOUR_US
 
-    assert cleanup.clean_up(fence.inspect, {"x": CLOSED}) == Cleaned(1)
+    assert cleanup.clean_up(fence, {"x": CLOSED}) == Cleaned(1)
     assert not fence.inspect(InspectQuery("inventory")).rows
     engine.dispose()

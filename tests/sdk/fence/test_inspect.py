@@ -98,7 +98,7 @@ def check_named_rows(shop: Shop) -> None:
         InspectedRow("refused", "b", "inventory.reserve", "tcc", "REFUSED", start_us),
         InspectedRow("tried", "b", "inventory.reserve", "tcc", "TRIED", start_us),
     ]
-    assert page[1:] == (start_us + 5, 0, "", 0)
+    assert page[1:] == (start_us + 5, 0, "")
 
 
 def check_changed_rows(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,17 +126,17 @@ def check_changed_rows(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
 def check_cutoff(shop: Shop) -> None:
     changed_us = shop.clock_us
     shop.clock_us += 3 * HOUR_US
-    assert clean_up(shop.fence.inspect, {"confirmed": OPEN}, 3600).selected == 0
+    assert clean_up(shop.fence, {"confirmed": OPEN}, 3600).selected == 0
     assert named(shop, "confirmed").cleaned_until_us == 0
 
-    assert clean_up(shop.fence.inspect, {"confirmed": CLOSED}, 3600).selected == 1
+    assert clean_up(shop.fence, {"confirmed": CLOSED}, 3600).selected == 1
     expected = InspectedPage([], shop.clock_us, changed_us + 2 * HOUR_US, "")
     assert named(shop, "confirmed") == expected
     # A cleaner with a longer retention does not move the cutoff back.
-    assert clean_up(shop.fence.inspect, {"refused": CLOSED}, 7200).selected == 1
+    assert clean_up(shop.fence, {"refused": CLOSED}, 7200).selected == 1
     assert list(pages(shop, shop.clock_us)) == [expected]
     shop.clock_us += 1
-    assert clean_up(shop.fence.inspect, {"a": CLOSED}, 3600).selected == 3
+    assert clean_up(shop.fence, {"a": CLOSED}, 3600).selected == 3
     assert named(shop, "never").cleaned_until_us == expected.cleaned_until_us + 1
 
 

@@ -325,7 +325,7 @@ async def test_value_outlives_the_fence_row_and_ends_with_the_retention(
 
 async def clean_fence(orders: Orders) -> None:
     orders.store.clock.us += 2 * 3600 * 10**6
-    await asyncio.to_thread(clean_up, orders.fence.inspect, {"x": CLOSED}, participant="shop")
+    await asyncio.to_thread(clean_up, orders.fence, {"x": CLOSED}, participant="shop")
     assert not orders.store.keys()
 
 

@@ -317,7 +317,7 @@ def test_redis_cluster_inspection_misses_no_row_and_no_deletion(
     cluster.begin_migration(key, source)()
 
     clock.us += 600_000_000
-    wait_for_redis(lambda: clean_up(fence.inspect, {"x": UNDONE}, 300) == Cleaned(0))
+    wait_for_redis(lambda: clean_up(fence, {"x": UNDONE}, 300) == Cleaned(0))
     # The node of the first slot is restored from a backup before the cleanup.
     (first_marker,) = [k for k in client.scan_iter("inspected:*") if client.keyslot(k) == 0]
     client.delete(first_marker)
@@ -398,6 +398,6 @@ def test_cleanup_removes_rows_on_all_nodes_of_redis_cluster(
             call(fence, "cancel", xid, nothing, tag)
         clock.us += 300_000_000
 
-        assert clean_up(fence.inspect, dict.fromkeys(xids, UNDONE), 300) == Cleaned(40)
+        assert clean_up(fence, dict.fromkeys(xids, UNDONE), 300) == Cleaned(40)
         left = {key.split(b":")[2] for key in client.scan_iter("fence*", 1_000)}
         assert {name[:4] for name in left - {b"cleaned"}} == {b"open"}

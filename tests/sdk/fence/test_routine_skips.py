@@ -43,7 +43,7 @@ def session(connect: Connect) -> Session:
     return connect()
 
 
-def test_finish_rejects_a_skipped_branch_with_a_result_that_older_libraries_know(
+def test_finish_rejects_a_skipped_branch(
     session: Session,
 ) -> None:
     for pending, skipped in [*((each.value, each.value) for each in Operation), ("try", "cancel")]:
@@ -59,13 +59,13 @@ def test_finish_rejects_a_skipped_branch_with_a_result_that_older_libraries_know
 
 
 def test_enter_reports_only_a_committed_skip(session: Session) -> None:
-    """An older library calls only trypact_enter, and an application may hide a failed commit."""
+    """A route may call only trypact_enter, and an application may hide a failed commit."""
     session.answer(body("try"))
     for xid, status in [("x", "TRIED"), ("missing", None)]:
         session.call("skip", skip_body("confirm", xid))
         session.rollback()
 
-        assert "skip" not in json.loads(session.answer(skip_body("confirm", xid)))
+        assert json.loads(session.answer(skip_body("confirm", xid))) == {"error": "no_handler"}
         assert session.status(xid) == status
 
 
@@ -83,8 +83,7 @@ def test_invalid_skips_raise(session: Session) -> None:
     for request in [
         body("cancel"),
         skip_body("cancel", xid=""),
-        skip_body("cancel", branches=[]),
-        skip_body("cancel", branches=[{"xid": xid, "branch_id": "b"} for xid in "xy"]),
+        skip_body("cancel", call={}),
         skip_body("cancel", participant="Inventory"),
         skip_body("deliver", kind="tcc"),
         skip_body("inspect"),

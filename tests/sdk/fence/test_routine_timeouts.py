@@ -31,7 +31,7 @@ CALLS = {
     "long wait": (("enter", limited("long")), ("1min", "2250ms")),
     "longest wait": (("enter", limited("long", timeout_ms=20_000)), ("80s", "4s")),
     "short wait": (("enter", limited("short")), ("1min", "100ms")),
-    "completion": (("complete", "pending", "b", "try", OK), ("1min", "15s")),
+    "completion": (("finish", "pending", "b", "try", OK), ("1min", "15s")),
     "duplicate": (("enter", body("try", "tried")), ("5s", "15s")),
     "late try": (("enter", body("try", not_after=instant(1))), ("5s", "15s")),
     "cancel without try": (("enter", body("cancel")), ("5s", "15s")),
@@ -102,7 +102,7 @@ def test_routines_leave_the_settings_of_the_session_unchanged(
         session.answer(body("try", "refused"), lambda: ("refuse", "NO"))
         session.answer(body("try", "pending"), lambda: ("pending",))
         with session.transaction():
-            session.call("complete", "pending", "b", "try", OK)
+            session.call("finish", "pending", "b", "try", OK)
         with session.transaction():
             session.call("skip", skip_body("cancel", "skipped", lock_wait="long"))
 

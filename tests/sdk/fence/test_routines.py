@@ -31,7 +31,7 @@ from trypact.fence import SqlAlchemyFence, Status
 from trypact.fence import _routines as routines
 from trypact.fence._inspection import InspectQuery
 from trypact_coordinator.ports import FenceQuery
-from trypact_coordinator.transport import inspection
+from trypact_coordinator.transport import fence_wire
 
 from tests.sdk.fence.stock import server_of
 from tests.support.calls import run_call
@@ -275,15 +275,6 @@ def test_skip_answers_and_writes_as_the_python_fence(
             assert rows_of(session, other) == rows_of(session, one), case
 
 
-def test_complete_leaves_no_cancel_to_a_caller_that_undoes_the_try(session: Session) -> None:
-    session.answer(body("try"), lambda: ("pending",))
-
-    assert session.call("complete", "x", "b", "try", '{"refused": "no"}') is None
-    session.commit()
-
-    assert session.answer(body("cancel"), lambda: pytest.fail("the Try is undone twice")) == OK
-
-
 def test_script_creates_the_table_of_the_python_fence(server: Any, url: str) -> None:
     def describe(engine: Engine) -> str:
         parts = ("columns", "pk_constraint", "check_constraints", "indexes")
@@ -364,7 +355,9 @@ def test_results_keep_their_bytes(session: Session) -> None:
         direct, later, expected = f"d{number}", f"l{number}", f'{{"ok": {result}}}'
         assert session.answer(body("try", direct), lambda: ("ok", result)) == expected  # noqa: B023
         assert session.answer(body("try", later), lambda: ("pending",)) == PENDING
-        assert session.call("complete", later, "b", "try", f'\n{{ "ok":\t{result} }}\r\n') is None
+        assert (
+            session.call("finish", later, "b", "try", f'\n{{ "ok":\t{result} }}\r\n') == "completed"
+        )
         for xid in (direct, later):
             assert session.answer(body("try", xid)) == expected
             assert session.call("enter", body("confirm", xid)) is None
@@ -401,7 +394,7 @@ def test_invalid_calls_raise(session: Session) -> None:
     assert session.execute("SELECT xid FROM trypact_fence") == []
 
 
-def test_complete_accepts_the_optional_fields_in_any_order(session: Session) -> None:
+def test_finish_accepts_the_optional_fields_in_any_order(session: Session) -> None:
     expiring = '{"ok": {"a": 1}, "expires_at": "2030-01-01T00:00:00.123456Z"}'
     for xid, answer, expected in [
         ("1", expiring, expiring),
@@ -411,15 +404,15 @@ def test_complete_accepts_the_optional_fields_in_any_order(session: Session) -> 
         ("5", '{"refused": "null", "failed": false}', '{"refused": "null"}'),
     ]:
         session.answer(body("try", xid), lambda: ("pending",))
-        assert session.call("complete", xid, "b", "try", answer) is None
+        assert session.call("finish", xid, "b", "try", answer) in ("completed", "cancel_follows")
         assert session.answer(body("try", xid)) == expected
 
 
-def test_complete_raises_for_an_invalid_answer(session: Session) -> None:
+def test_finish_raises_for_an_invalid_answer(session: Session) -> None:
     session.answer(body("try"), lambda: ("pending",))
     for answer in (None, "", "{}", "1", PENDING, '{"refused": null}', '{"ok": 1, "refused": "x"}'):
         with pytest.raises(DatabaseError), session.transaction():
-            session.call("complete", "x", "b", "try", answer)
+            session.call("finish", "x", "b", "try", answer)
 
     assert session.status() == "TRY_PENDING"
 
@@ -563,7 +556,7 @@ def test_routines_raise_when_they_cannot_write(session: Session) -> None:
     for routine, *arguments in [
         *(("enter", body(operation)) for operation in Operation),
         ("refuse", body("try"), "no"),
-        ("complete", "x", "b", "try", OK),
+        ("finish", "x", "b", "try", OK),
         ("skip", skip_body("confirm")),
     ]:
         # A standby has only such transactions.
@@ -604,7 +597,7 @@ def test_client_installs_the_script_twice_with_the_rights_of_one_database(
 
     session = connect(service.render_as_string(False))
     assert session.answer(body("try")) == '{"ok": 7}'
-    assert len(session.inspect(FenceQuery("inventory", (("x", "b"),))).rows) == 1
+    assert len(session.request(FenceQuery("inventory", (("x", "b"),))).rows) == 1
 
 
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
@@ -666,7 +659,9 @@ def check_rows_and_times(session: Session, text: str) -> None:
         assert json.loads(refused) == {"refused": text}
     assert session.answer(body("try", not_after=instant(before_us))) == TOO_LATE
     session.answer(body("try"), lambda: ("pending",))
-    assert session.call("complete", "x", "b", "try", json.dumps({"refused": text})) is None
+    assert (
+        session.call("finish", "x", "b", "try", json.dumps({"refused": text})) == "cancel_follows"
+    )
     assert json.loads(session.answer(body("try"))) == {"refused": text}
 
     assert session.rows("a\\'\"")[0][4] == encode_result(result.encode(), FUTURE_US)
@@ -674,7 +669,7 @@ def check_rows_and_times(session: Session, text: str) -> None:
         FenceQuery("inventory", (("a\\'\"", "b"),)),
         FenceQuery("inventory", cursor="0 b"),
     ):
-        tried = [row.xid for row in session.inspect(query).rows if row.status.name == "TRIED"]
+        tried = [row.xid for row in session.request(query).rows if row.status.name == "TRIED"]
         assert tried == ["a\\'\""]
     assert session.skip(skip_body("confirm", "a\\'\"")) == (True, "TRIED")
     assert "BRANCH_SKIPPED" in session.answer(body("confirm", "a\\'\""))
@@ -711,7 +706,7 @@ def test_mysql_routines_do_not_depend_on_settings(
         for operation in ("confirm", "try", "try", "confirm"):
             session.answer(body(operation, "y"))
         assert session.skip(skip_body("confirm", "y")) == (False, "CONFIRMED")
-        assert session.call("complete", "y", "b", "try", OK) == "CONFIRMED"
+        assert session.call("finish", "y", "b", "try", OK) == "already_completed"
         session.commit()
 
         other.answer(body("try", "z"), lambda: ("ok", '"😀"'))
@@ -731,7 +726,9 @@ def test_postgresql_routines_do_not_depend_on_settings(postgres_server: Postgres
         assert session.answer(body("try", "y"), lambda: ("refuse", "ü" * 999)).endswith('ü..."}')
 
         session.execute("CREATE TEMPORARY TABLE trypact_fence (); SET search_path = public")
-        assert session.execute('SELECT "My fence".trypact_enter(%s)', body("cancel")) == [(OK,)]
+        assert session.execute('SELECT "My fence".trypact_enter(%s)', body("cancel", "y")) == [
+            (OK,)
+        ]
         finish = """SELECT "My fence".trypact_finish('y', 'b', 'try', '{"ok": 1}')"""
         assert session.execute(finish) == [("already_completed",)]
     postgres_server.drop_database(url)
@@ -849,16 +846,16 @@ def test_cancel_waits_for_its_try_and_sees_its_rows(connect: Connect) -> None:
     assert (cancel.result(), seen) == (OK, ["7", ("try",)])
 
 
-def test_complete_waits_for_the_handler_that_goes_pending(connect: Connect) -> None:
+def test_finish_waits_for_the_handler_that_goes_pending(connect: Connect) -> None:
     first, second = connect(), connect()
     assert first.call("enter", body("try")) is None
     with ThreadPoolExecutor(1) as threads:
-        complete = threads.submit(second.call, "complete", "x", "b", "try", OK)
+        complete = threads.submit(second.call, "finish", "x", "b", "try", OK)
         wait_until_blocked(connect(autocommit=True), complete)
         first.call("pending", body("try"))
         first.commit()
 
-    assert complete.result() is None
+    assert complete.result() == "completed"
 
 
 def test_try_is_too_late_when_its_time_passes_during_a_lock_wait(connect: Connect) -> None:
@@ -881,7 +878,7 @@ def test_calls_without_a_row_do_not_block_other_branches(connect: Connect, level
         "SET lock_timeout = 5000" if other.is_postgresql else "SET innodb_lock_wait_timeout = 5"
     )
     assert "NOT_TRIED" in holder.call("enter", body("confirm", "b"))
-    assert holder.call("complete", "d", "b", "try", OK) == "UNKNOWN"
+    assert holder.call("finish", "d", "b", "try", OK) == "too_early"
     assert holder.call("enter", body("try", "f", not_after=instant(1))) == TOO_LATE
     assert holder.call("enter", body("try", "h")) is None
     holder.call("ok", body("try", "h"), None)
@@ -904,26 +901,28 @@ def test_inspect_reads_committed_rows_and_the_cutoff_without_locks(
     query, before_us = FenceQuery("inventory", tuple((xid, "b") for xid in xids)), now_us()
 
     def statuses(query: FenceQuery) -> dict[str, str]:
-        return {row.xid: row.status.name for row in session.inspect(query).rows}
+        return {row.xid: row.status.name for row in session.request(query).rows}
 
     assert running.call("enter", body("confirm", "tried")) is None
     assert statuses(query) == {"tried": "TRIED", "old": "CONFIRMED"}
-    assert session.inspect(query).cleaned_until == 0
+    assert session.request(query).cleaned_until == 0
     running.call("ok", body("confirm", "tried"), None)
     # The open transaction of an inspection keeps no call waiting.
-    session.call("enter", inspection.body_of(FenceQuery("inventory"), 0).decode())
+    session.call("enter", fence_wire.body_of(FenceQuery("inventory"), 0).decode())
     running.commit()
     running.answer(body("cancel", "other"))
     session.commit()
-    assert clean_up(fence.inspect, {"old": CLOSED}, 300).selected == 1
+    assert clean_up(fence, {"old": CLOSED}, 300).selected == 1
 
     assert statuses(query) == {"tried": "CONFIRMED"}
     changed = statuses(FenceQuery("inventory", changed_since=before_us))
     assert changed == {"tried": "CONFIRMED", "other": "CANCELLED"}
-    page = session.inspect(query)
+    page = session.request(query)
     assert before_us <= page.cleaned_until + 300_000_000 <= page.now <= now_us()
-    with pytest.raises(DatabaseError, match="lacks a field of inspect"):
-        session.answer('{"operation": "inspect"}')
+    for operation in ("inspect", "list_expired", "delete_expired"):
+        with pytest.raises(DatabaseError, match="lacks a field of its operation"):
+            session.answer(json.dumps({"operation": operation}))
+    assert json.loads(session.answer('{"operation": "describe"}')) == {"error": "no_handler"}
 
 
 def test_inspect_lists_each_changed_row_once_with_cursors_of_either_fence(
@@ -942,7 +941,7 @@ def test_inspect_lists_each_changed_row_once_with_cursors_of_either_fence(
     cursor = ""
 
     while cursor or not pages:
-        page = session.inspect(FenceQuery("inventory", changed_since=2, cursor=cursor))
+        page = session.request(FenceQuery("inventory", changed_since=2, cursor=cursor))
         same = fence.inspect(InspectQuery("inventory", (), 2, cursor))
         pages.append(sorted((row.xid, row.branch_id, row.changed_at) for row in page.rows))
         assert pages[-1] == sorted((*row[:2], row.changed_at_us) for row in same.rows)
@@ -963,7 +962,7 @@ def test_inspect_fails_on_a_server_that_rejects_writes(url: str, session: Sessio
         closing(Session(url, **options)) as standby,
         pytest.raises(DatabaseError, match=r"(?i)read.only"),
     ):
-        standby.inspect(FenceQuery("inventory"))
+        standby.request(FenceQuery("inventory"))
     with pytest.raises(FenceUnavailable, match=r"(?i)read.only"):
         SqlAlchemyFence(engine).inspect(InspectQuery("inventory"))
     engine.dispose()
@@ -976,7 +975,7 @@ def test_routines_reject_false_as_the_result_of_a_try(session: Session) -> None:
 
     session.answer(body("try"), lambda: ("pending",))
     with pytest.raises(DatabaseError, match="does not refuse"), session.transaction():
-        session.call("complete", "x", "b", "try", '{"ok": false}')
+        session.call("finish", "x", "b", "try", '{"ok": false}')
     assert session.status() == "TRY_PENDING"
 
 
@@ -993,4 +992,4 @@ def test_routines_reject_false_as_the_result_of_other_operations(
 
     session.answer(body(operation), lambda: ("pending",))
     with pytest.raises(DatabaseError, match="false is no success"), session.transaction():
-        session.call("complete", "x", "b", operation, '{"ok": false}')
+        session.call("finish", "x", "b", operation, '{"ok": false}')

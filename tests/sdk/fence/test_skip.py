@@ -178,10 +178,10 @@ def test_skipped_row_rejects_completions_and_lasts_for_a_new_retention(shop: Sho
     assert {refused_by(shop.run(each)) for each in ("confirm", "cancel")} == {"BRANCH_SKIPPED"}
     assert shop.run("try") == Ok(b"result of run 1")
     assert (shop.status, shop.stock) == ("CONFIRMED", (8, 2, 0))
-    assert clean_up(shop.fence.inspect, {"x": CLOSED}).selected == 0
+    assert clean_up(shop.fence, {"x": CLOSED}).selected == 0
     shop.clock_us += 2 * HOUR_US
-    assert clean_up(shop.fence.inspect, {"x": OPEN}).selected == 0
-    clean_up(shop.fence.inspect, {"x": CLOSED})
+    assert clean_up(shop.fence, {"x": OPEN}).selected == 0
+    clean_up(shop.fence, {"x": CLOSED})
     assert not shop.store.keys()
 
 

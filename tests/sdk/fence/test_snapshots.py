@@ -117,7 +117,7 @@ def complete_before(book: Callable[[Any], object], store: Any, *key: str) -> Non
 
 
 def through_routines(session: Session, account: Account) -> Iterator[str]:
-    for way in ("trypact_enter", "trypact_complete"):
+    for way in ("trypact_enter", "trypact_finish"):
         for operations in BRANCHES:
             xid = f"{way}, {operations[-1]}"
             for operation in operations:
@@ -125,10 +125,10 @@ def through_routines(session: Session, account: Account) -> Iterator[str]:
                 call = body(operation, xid)
                 with session.transaction():
                     assert session.call("enter", call) is None
-                    if way == "trypact_complete":
+                    if way == "trypact_finish":
                         session.call("pending", call)
                         session.commit()
-                        assert session.call("complete", xid, "b", operation, OK) is None
+                        assert session.call("finish", xid, "b", operation, OK) == "completed"
                     elif operation in ("confirm", "cancel"):
                         assert session.call("try_result", call) == "1"
                     account.lock_and_sum(case, session)

@@ -78,7 +78,7 @@ def check_first_call_fails(shop: Service, remedies: dict[str, str]) -> None:
         shop.process.wait_for(second)
         assert re.search(remedy, shop.process.output.partition(first)[2]), route
         if route in WRONG_RUNNERS:
-            assert "skip" not in wrong.call("skip", first), route
+            assert "closed" not in wrong.call("skip", first), route
 
 
 def check_ended_transaction_fails(shop: Service, *routes: str) -> None:

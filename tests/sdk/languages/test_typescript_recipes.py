@@ -88,13 +88,12 @@ def test_recipe_answers_an_inspection(service: Service, name: str) -> None:
 def test_recipe_commits_a_cleanup(service: Service, name: str) -> None:
     action, xid = action_of(service, name), f"old-{name}"
     assert action.call("cancel", xid) == OK
-    row = [xid, "b", "tcc", "CANCELLED", action.name]
-    cleanup = {"retention_ms": 1, "before_us": 2, "rows": [row]}
-    query = {"branches": [], "changed_since_us": 0, "cursor": "", "cleanup": cleanup}
+    row = {"xid": xid, "branch_id": "b", "action": action.name, "kind": "tcc"}
+    query = {"retention_ms": 1, "before_us": 2, "rows": [{**row, "status": "CANCELLED"}]}
     with connect(service.database_url) as run:
         run(f"UPDATE trypact_fence SET updated_at = 1 WHERE xid = '{xid}'")
 
-        action.send("inspect", "", None, participant=name, **query)
+        action.send("delete_expired", "", None, participant=name, **query)
 
         assert not run(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
 
@@ -222,7 +221,7 @@ def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: st
     has_committed = name == "wrapped" and not is_postgres(service)
     assert action.row(sku) == (HELD if has_committed else UNCHANGED)
     if name == "no_commit":
-        assert "skip" not in action.call("skip", sku)
+        assert "closed" not in action.call("skip", sku)
 
 
 @pytest.mark.parametrize("orm", ["prisma", "drizzle", "typeorm", "kysely"])

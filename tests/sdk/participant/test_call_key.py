@@ -19,7 +19,7 @@ from tests.sdk.direct_calls import call
 from tests.support.world import World
 
 OPERATIONS = ("Try", "Confirm", "Cancel", "Deliver")
-METHODS = (*OPERATIONS, "CallStream", "Inspect")
+METHODS = tuple(participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].methods_by_name)
 OTHER = "other"
 
 

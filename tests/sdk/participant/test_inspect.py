@@ -1,4 +1,4 @@
-"""Inspect from the coordinator's transports: real participants, and answers that are invalid."""
+"""Requests to a fence from the coordinator's transports: real participants, and invalid answers."""
 
 import asyncio
 import json
@@ -23,25 +23,33 @@ from trypact.testing import Environment
 from trypact.v1.participant_pb2 import InspectResponse
 from trypact_coordinator.core.events import SkippedRow, Unknown
 from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind, Operation
-from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery, FenceRow, Skip
+from trypact_coordinator.ports import (
+    Endpoint,
+    FencePage,
+    FenceQuery,
+    FenceRequest,
+    FenceRow,
+    Skip,
+    SkipAnswer,
+)
 from trypact_coordinator.transport import wire
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.support.calls import run_call
 from tests.support.waiting import SECONDS_MAX
 
-Inspect = Callable[[FenceQuery, str], Awaitable[FencePage | Unknown]]
+Inspect = Callable[[FenceRequest[Any], str], Awaitable[object]]
 NAMED = FenceQuery("bank", (("x", "b"), ("missing", "b")))
 CHANGED = FenceQuery("bank", changed_since=5, cursor="here")
 # The participant has no handler for this action.
-SKIP = FenceQuery("bank", (("x", "b"),), skip=Skip("bank.pay", Kind.TCC, Operation.CONFIRM))
+SKIP = Skip("bank", "x", "b", "bank.pay", Kind.TCC, Operation.CONFIRM)
 ROW = {"xid": "x", "branch_id": "b", "action": "bank.pay", "kind": "tcc", "status": "TRIED"}
 
 
 @pytest.fixture
 async def inspect() -> AsyncIterator[Inspect]:
     transport = TransportByScheme(now_us)
-    yield lambda query, address: transport.inspect(query, Endpoint(address), 30_000)
+    yield lambda query, address: transport.call_fence(query, Endpoint(address), 30_000)
     await transport.close()
 
 
@@ -65,7 +73,7 @@ def bank(fence: Any, handler: Any = lambda call, connection: None) -> trypact.Pa
     return participant
 
 
-def failure_of(answer: FencePage | Unknown) -> Failure | None:
+def failure_of(answer: object) -> Failure | None:
     return answer.failure if isinstance(answer, Unknown) else None
 
 
@@ -109,11 +117,10 @@ async def test_participant_closes_only_the_row_of_a_valid_skip_in_its_database(
     invalid = [
         replace(valid, database="other"),
         replace(valid, fence_id="0" * 32),
-        replace(valid, branches=()),
-        replace(valid, branches=NAMED.branches),
-        replace(valid, branches=(("", ""),)),
-        replace(valid, skip=Skip("bank_2.pay", Kind.TCC, Operation.CONFIRM)),
-        replace(valid, skip=Skip("bank.pay", Kind.TCC, Operation.DELIVER)),
+        replace(valid, xid="", branch_id=""),
+        replace(valid, action="bank_2.pay"),
+        replace(valid, participant="bank_2", action="bank_2.pay"),
+        replace(valid, operation=Operation.DELIVER),
     ]
 
     async with participant.serve() as server:
@@ -122,12 +129,14 @@ async def test_participant_closes_only_the_row_of_a_valid_skip_in_its_database(
                 None,
                 Failure.NO_HANDLER,
             )
-        before: Any = await inspect(replace(valid, skip=None), server.endpoint)
-        after: Any = await inspect(valid, server.endpoint)
+        assert await inspect(SKIP, server.endpoint) == SkipAnswer(None)
+        before: Any = await inspect(replace(NAMED, database="own"), server.endpoint)
+        skipped: Any = await inspect(valid, server.endpoint)
+        after: Any = await inspect(replace(NAMED, database="own"), server.endpoint)
     other_engine.dispose()
 
     assert [row.status.name for row in (*before.rows, *after.rows)] == ["TRIED", "CONFIRMED"]
-    assert after.skip == SkippedRow(True, FenceStatus.TRIED)
+    assert skipped.row == SkippedRow(True, FenceStatus.TRIED)
 
 
 async def test_participant_answers_inspect_while_a_skip_waits(
@@ -152,7 +161,7 @@ async def test_participant_answers_inspect_while_a_skip_waits(
 
 async def test_environment_answers_inspect(engine: Engine) -> None:
     async with Environment([bank(SqlAlchemyFence(engine))]) as env:
-        reading = env._inspect(NAMED)
+        reading = env._call_fence(NAMED)
         page = await env._bridge.run_in_virtual_time(reading)
 
     assert isinstance(page, FencePage)
@@ -203,7 +212,7 @@ INVALID = [
 ]
 
 
-async def check_pages(answer: Callable[[FenceQuery, Any], Awaitable[FencePage | Unknown]]) -> None:
+async def check_pages(answer: Callable[[FenceQuery, Any], Awaitable[object]]) -> None:
     for query, page in VALID:
         found = await answer(query, page)
         assert isinstance(found, FencePage), found
@@ -223,7 +232,7 @@ async def test_grpc_transport_accepts_only_valid_pages(inspect: Inspect) -> None
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
         return replies.pop()
 
-    async def answer(query: FenceQuery, page: Any) -> FencePage | Unknown:
+    async def answer(query: FenceQuery, page: Any) -> object:
         replies.append(page if isinstance(page, bytes) else message_of(page))
         return await inspect(query, address)
 
@@ -247,7 +256,7 @@ async def test_http_transport_accepts_only_valid_pages(inspect: Inspect) -> None
 
     async def answer(
         query: FenceQuery, page: Any, status: int = 200, content_type: str = "application/json"
-    ) -> FencePage | Unknown:
+    ) -> object:
         body = page if isinstance(page, bytes) else json.dumps(page).encode()
         replies.append(web.Response(status=status, body=body, content_type=content_type))
         return await inspect(query, str(server.make_url("/")))

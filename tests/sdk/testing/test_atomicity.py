@@ -153,7 +153,7 @@ async def test_conformance_fails_if_a_rehearsal_is_rejected_before_its_handler()
 
     async def handle(request: web.Request) -> web.Response:
         call = await request.json()
-        if "rehearsal" in call or call["operation"] == "inspect":
+        if "rehearsal" in call or call["operation"] != "deliver":
             return web.Response(status=400)
         unfenced.append(call["xid"])
         return web.json_response({"ok": None})

@@ -46,7 +46,7 @@ async def mail_service(check: Check) -> AsyncIterator[str]:
             check({name.lower(): value for name, value in headers.items()}, await request.read())
         except (signatures.InvalidSignature, standardwebhooks.WebhookVerificationError):
             return web.Response(status=401)
-        if (await request.json())["operation"] == "inspect":
+        if (await request.json())["operation"] != "deliver":
             return web.json_response({"error": "no_handler"}, status=500)
         return web.json_response({"ok": None})
 

@@ -130,7 +130,7 @@ def test_routine_check_accepts_a_new_body_only_with_a_note_in_the_changelog(tree
         ("[handler_failed, ", "[handler_failed, new, ", True),
         ('/Databases"\n', f'/Databases"\n{" " * 18}- type: string\n', True),
         ('- $ref: "#/components/schemas/Databases"', "", False),
-        ('payload: {type: "null"}', 'payload: {oneOf: [{type: "null"}, {type: string}]}', False),
+        (" cursor: {type: string}", ' cursor: {oneOf: [{type: "null"}, {type: string}]}', False),
     ],
 )
 def test_openapi_comparison_depends_on_the_direction_of_the_data(

@@ -20,7 +20,7 @@ from trypact_coordinator.message_fields import skip_outcome, state_name
 journal_only_option = click.option(
     "--journal-only",
     is_flag=True,
-    help="Skip without calling the participant, if it is gone or too old. Its fence row stays "
+    help="Skip without calling the participant, if it is gone or has no fence. Its fence row stays "
     "open, so the operation may have taken effect, or may still do so.",
 )
 

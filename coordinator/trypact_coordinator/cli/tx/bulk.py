@@ -179,7 +179,7 @@ def _raise_if_incomplete(run: Run, server: str) -> None:
     if run.rejected:
         fix = "Repeat the command for a new preview."
         if run.plan.kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH:
-            fix += " If a participant is gone or too old, add --journal-only."
+            fix += " If a participant is gone or has no fence, add --journal-only."
         raise CommandError(
             f"{len(run.rejected)} of {total} transactions could not be changed",
             "see the errors above",

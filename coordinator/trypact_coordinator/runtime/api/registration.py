@@ -205,7 +205,7 @@ class Registration:
             # Another process may have the address by now, and must not receive the call key.
             return Unknown("lapsed, deregistered or revoked", Failure.NO_INSTANCE)
         query = FenceQuery(instance.participant, (PING_BRANCH,), database=name)
-        page = await self._transport.inspect(query, live[instance.endpoint], timeout_ms)
+        page = await self._transport.call_fence(query, live[instance.endpoint], timeout_ms)
         if isinstance(page, Unknown):
             return page
         for database in page.databases or ():

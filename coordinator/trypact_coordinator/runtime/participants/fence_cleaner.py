@@ -7,6 +7,7 @@ The progress is stored after each page, so that a restart neither repeats nor po
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Protocol
 
 import structlog
 from msgspec.structs import replace
@@ -16,13 +17,15 @@ from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Decision, Failure, FenceStatus, Kind, fence_of
 from trypact_coordinator.ports import (
-    Cleanup,
+    AnswerT,
     CleanupProgress,
     Clock,
     DecisionStatus,
-    FencePage,
-    FenceQuery,
-    FenceRow,
+    Deletion,
+    ExpiredPage,
+    ExpiredQuery,
+    ExpiredRow,
+    FenceRequest,
     Journal,
     StoredDecision,
 )
@@ -45,11 +48,18 @@ _FENCES_AT_ONCE = 4
 _ENDED = (FenceStatus.REFUSED, FenceStatus.CONFIRMED, FenceStatus.CANCELLED)
 _RESERVED = (FenceStatus.TRY_PENDING, FenceStatus.TRIED)
 
-Inspect = Callable[[FenceQuery], Awaitable[FencePage | Unknown]]
+
+class SendRequest(Protocol):
+    """Sends a request to an instance of its participant."""
+
+    async def __call__(
+        self, request: FenceRequest[AnswerT], timeout_ms: int, /
+    ) -> AnswerT | Unknown:
+        """Return the answer."""
 
 
 class _RequestFailed(Exception):
-    """The participant has not answered with a page of expired rows."""
+    """The participant has not listed or deleted its expired rows."""
 
 
 class FenceCleaner:
@@ -57,7 +67,7 @@ class FenceCleaner:
 
     Args:
         journal: has the transactions and the progress.
-        inspect: sends a query to an instance, with a timeout in milliseconds.
+        send: reaches the fences.
         registry: has the participants.
         clock: the journal's time.
         settings: the retention, and the length of a round.
@@ -67,14 +77,14 @@ class FenceCleaner:
     def __init__(
         self,
         journal: Journal,
-        inspect: Callable[[FenceQuery, int], Awaitable[FencePage | Unknown]],
+        send: SendRequest,
         registry: Registry,
         clock: Clock,
         settings: RuntimeSettings,
         position: Callable[[], tuple[int, int]],
     ) -> None:
         self._journal = journal
-        self._inspect = inspect
+        self._send = send
         self._registry = registry
         self._clock = clock
         self._settings = settings
@@ -124,15 +134,15 @@ class FenceCleaner:
 
     async def _advance(self, progress: CleanupProgress, *, has_url: bool) -> CleanupProgress:
         """Clean the next page. A database that fails is left out until the next run."""
-        name, cleanup = progress.participant, Cleanup(self._settings.fence_retention_ms)
-        listing = FenceQuery(name, cursor=progress.cursor, cleanup=cleanup)
-        listing, page, next_cursor = await scan(self._request, listing)
+        name = progress.participant
+        listing = ExpiredQuery(name, self._settings.fence_retention_ms, progress.cursor)
+        listing, page, next_cursor = await scan(self._list, listing)
         pause_us = self._retry_us
         try:
             page = _required(page)
             rows_max = INSPECTED_BRANCHES_MAX if has_url else INSPECTED_ROWS_MAX
             suspects = await clean_page(
-                self._request, self._journal.decisions, listing, page, self._clock.now(), rows_max
+                self._send, self._journal.decisions, listing, page, self._clock.now(), rows_max
             )
         except _RequestFailed as error:
             progress = self._warn(progress, fence_of(name, listing.database), str(error))
@@ -159,33 +169,32 @@ class FenceCleaner:
         log.warning("fence cleanup failed", participant=fence, error=why)
         return replace(progress, warned_at=now)
 
-    async def _request(self, query: FenceQuery) -> FencePage | Unknown:
-        page = await self._inspect(query, _TIMEOUT_MS)
-        # A service without Inspect has no fence of trypact.
-        has_no_fence = isinstance(page, Unknown) and page.failure is Failure.NO_HANDLER
-        return FencePage((), self._clock.now()) if has_no_fence else page
+    async def _list(self, query: ExpiredQuery) -> ExpiredPage | Unknown:
+        page = await self._send(query, _TIMEOUT_MS)
+        declines_cleanup = isinstance(page, Unknown) and page.failure is Failure.NO_HANDLER
+        return ExpiredPage((), self._clock.now()) if declines_cleanup else page
 
 
 async def clean_page(
-    inspect: Inspect,
+    send: SendRequest,
     decisions: Callable[[Sequence[str]], Awaitable[Mapping[str, StoredDecision]]],
-    listing: FenceQuery,
-    page: FencePage,
+    listing: ExpiredQuery,
+    page: ExpiredPage,
     now: int,
     rows_max: int,
-) -> set[FenceRow]:
+) -> set[ExpiredRow]:
     """Delete the removable rows of a page, `rows_max` at a time; return its orphaned reservations.
 
     A reservation is orphaned if its transaction is unknown or settled, because no Confirm or Cancel
     will arrive. This follows the restore of a backup, or the skip of a branch by an operator.
     """
-    if not (page.rows and listing.cleanup):
+    if not page.rows:
         return set()
     # A participant's clock that is ahead must not shorten the retention.
     before = page.expired_until - max(page.now - now, 0)
     transactions = await decisions(sorted({row.xid for row in page.rows}))
-    removable: list[FenceRow] = []
-    abandoned: list[FenceRow] = []
+    removable: list[ExpiredRow] = []
+    abandoned: list[ExpiredRow] = []
     for row in page.rows:
         stored = transactions.get(row.xid)
         if stored is None or listing.participant not in stored.participants:
@@ -195,11 +204,14 @@ async def clean_page(
             (removable if _is_removable(row, stored.status) else abandoned).append(row)
     if suspects := {row for row in abandoned if row.status in _RESERVED}:
         # A Confirm or Cancel may have arrived between reading the row and reading the status.
-        suspects.intersection_update(_required(await inspect(listing)).rows)
+        again = await send(listing, _TIMEOUT_MS)
+        suspects.intersection_update(_required(again).rows)
     for first in range(0, len(removable), rows_max):
         part = tuple(removable[first : first + rows_max])
-        deletion = replace(listing.cleanup, before=before, rows=part)
-        _required(await inspect(replace(listing, cursor="", cleanup=deletion)))
+        deletion = Deletion(
+            listing.participant, listing.retention_ms, part, before, database=listing.database
+        )
+        _required(await send(deletion, _TIMEOUT_MS))
     return suspects
 
 
@@ -213,13 +225,13 @@ def _report(progress: CleanupProgress, now: int) -> CleanupReport:
     return CleanupReport(xids, len(xids) + more, lag_ms)
 
 
-def _required(page: FencePage | Unknown) -> FencePage:
-    if isinstance(page, Unknown):
-        raise _RequestFailed(page.error)
-    return page
+def _required(answer: AnswerT | Unknown) -> AnswerT:
+    if isinstance(answer, Unknown):
+        raise _RequestFailed(answer.error)
+    return answer
 
 
-def _is_removable(row: FenceRow, settled: DecisionStatus) -> bool:
+def _is_removable(row: ExpiredRow, settled: DecisionStatus) -> bool:
     if row.status is FenceStatus.DELIVERED:
         return settled.closed
     if row.status is FenceStatus.TRIED:

@@ -1,4 +1,4 @@
-"""Makes each call and each Inspect name the fence that it must reach; see docs/decisions/0042."""
+"""Makes each call and each request name the fence that it must reach; see docs/decisions/0042."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -16,13 +16,16 @@ from trypact_coordinator.core.transaction import Failure, fence_of
 from trypact_coordinator.ports import (
     FENCE_ID,
     AnswerCallback,
+    AnswerT,
     Clock,
     Endpoint,
     FencePage,
     FenceQuery,
+    FenceRequest,
     KnownFence,
     LateAnswer,
     ObjectStore,
+    SkipAnswer,
     Transport,
 )
 from trypact_coordinator.runtime.participants.registry import Registry
@@ -101,18 +104,19 @@ class FenceIds:
         else:
             done(call, error)
 
-    async def inspect(
-        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
-    ) -> FencePage | Unknown:
-        """Read rows. Those of an earlier fence count as cleaned up, so that none is replayed."""
-        name, read = fence_of(query.participant, query.database), self._transport.inspect
-        page = await read(replace(query, fence_id=self.id_of(name)), endpoint, timeout_ms)
-        if isinstance(page, Unknown) and (found := page.fence_id):
-            error = await self._check(query.participant, query.database, endpoint, found)
-            page = error or await read(replace(query, fence_id=found), endpoint, timeout_ms)
-        if isinstance(page, FencePage) and name in self._known:
-            return replace(page, cleaned_until=max(page.cleaned_until, self._known[name].since))
-        return page
+    async def call_fence(
+        self, request: FenceRequest[AnswerT], endpoint: Endpoint, timeout_ms: int
+    ) -> AnswerT | Unknown:
+        """Send a request. The rows of an earlier fence count as cleaned up, so none is replayed."""
+        name, send = fence_of(request.participant, request.database), self._transport.call_fence
+        answer = await send(replace(request, fence_id=self.id_of(name)), endpoint, timeout_ms)
+        if isinstance(answer, Unknown) and (found := answer.fence_id):
+            if error := await self._check(request.participant, request.database, endpoint, found):
+                return error
+            answer = await send(replace(request, fence_id=found), endpoint, timeout_ms)
+        if isinstance(answer, FencePage | SkipAnswer) and name in self._known:
+            return replace(answer, cleaned_until=max(answer.cleaned_until, self._known[name].since))
+        return answer
 
     def learn(self) -> None:
         """Begin to read the unknown ids of the participants whose instances have changed."""
@@ -139,7 +143,7 @@ class FenceIds:
         if fence_of(participant, database) in self._known:
             return True
         query = FenceQuery(participant, (("identify", "identify"),), database=database)
-        page = await self.inspect(query, endpoint, _LEARN_TIMEOUT_MS)
+        page = await self.call_fence(query, endpoint, _LEARN_TIMEOUT_MS)
         if isinstance(page, Unknown):
             return bool(page.fence_id) or page.failure is Failure.NO_HANDLER
         names = () if database else page.databases or ()

@@ -148,7 +148,7 @@ class Comparer:
         These are the branches that the journal lacks, and those of older transactions.
         """
         query = FenceQuery(participant, (), since, cursor)
-        query, page, next_cursor = await scan(self._fences.inspect, query)
+        query, page, next_cursor = await scan(self._fences.request, query)
         if isinstance(page, Unknown):
             errors = {fence_of(participant, query.database): page}
             return Comparison(errors=errors, next_cursor=next_cursor)

@@ -24,12 +24,15 @@ from trypact_coordinator.core.transaction import (
     fence_of,
 )
 from trypact_coordinator.ports import (
+    AnswerT,
     Clock,
     FencePage,
     FenceQuery,
+    FenceRequest,
     FenceRow,
     LateAnswer,
     Skip,
+    SkipAnswer,
     Transport,
 )
 from trypact_coordinator.runtime.dispatch.dispatcher import Routes, without_endpoint
@@ -40,6 +43,7 @@ _INSTANCES_TRIED_MAX = 2
 # Each needs a connection of the participant.
 _DATABASES_AT_ONCE = 4
 _NO_INSTANCE = Unknown("no instance is live", Failure.NO_INSTANCE)
+_NO_SKIP = Unknown("it does not serve Skip, or has not committed it", Failure.NO_HANDLER)
 _NO_DATABASE = Unknown("it has chosen no database for the branch, and none of them has its row")
 
 
@@ -95,7 +99,9 @@ class Reading:
                 self._databases[key], self.statuses[key] = branch.database, FenceStatus.MISSING
 
 
-def _may_be_cleaned(tx: Transaction, branch: Branch, page: FencePage, now: int) -> bool:
+def _may_be_cleaned(
+    tx: Transaction, branch: Branch, page: FencePage | SkipAnswer, now: int
+) -> bool:
     """Whether cleanup may have deleted a branch's row before a page that has arrived at `now`."""
     cutoff = page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
     return page.cleaned_until > 0 and row_changed_after(tx, branch) <= cutoff
@@ -167,7 +173,7 @@ class Fences:
             if (fence := fence_of(query.participant, name)) in skipped:
                 is_complete = False
                 continue
-            page = await self.inspect(replace(query, database=name), timeout_ms)
+            page = await self.request(replace(query, database=name), timeout_ms)
             if isinstance(page, Unknown):
                 found.errors[fence], is_complete = page, False
             elif page.databases is None:
@@ -176,17 +182,19 @@ class Fences:
                 names += page.databases
         return found._replace(is_complete=is_complete)
 
-    async def inspect(self, query: FenceQuery, timeout_ms: int = 0) -> FencePage | Unknown:
-        """Send a query to an instance of its participant, and after an error to a second one."""
-        page: FencePage | Unknown = _NO_INSTANCE
+    async def request(
+        self, request: FenceRequest[AnswerT], timeout_ms: int = 0
+    ) -> AnswerT | Unknown:
+        """Send a request to an instance of its participant, and after an error to a second one."""
+        answer: AnswerT | Unknown = _NO_INSTANCE
         timeout_ms = timeout_ms or self._policy.call_timeout_ms
-        route, now = self._routes.route(query.participant), self._clock.now()
+        route, now = self._routes.route(request.participant), self._clock.now()
         endpoints = [route.next_endpoint(now) for _ in range(_INSTANCES_TRIED_MAX) if route]
         for endpoint in dict.fromkeys(filter(None, endpoints)):
-            page = await self._transport.inspect(query, endpoint, timeout_ms)
-            if isinstance(page, FencePage):
+            answer = await self._transport.call_fence(request, endpoint, timeout_ms)
+            if not isinstance(answer, Unknown):
                 break
-        return page
+        return answer
 
     async def skip(self, tx: Transaction, branch: Branch) -> SkippedRow | Unknown:
         """Close a branch's row without running its handler. A repetition has the same answer."""
@@ -198,16 +206,16 @@ class Fences:
 
     async def _skip(self, tx: Transaction, branch: Branch, database: str) -> SkippedRow | Unknown:
         spec = branch.spec
-        query = FenceQuery(spec.participant, ((tx.xid, spec.id),), database=database)
-        skip = Skip(spec.action, spec.kind, last_operation(branch.role, tx.decision))
-        page = await self.inspect(replace(query, skip=skip))
-        if isinstance(page, Unknown):
-            return page
-        if page.skip:
-            may_be_cleaned = _may_be_cleaned(tx, branch, page, self._clock.now())
-            return replace(page.skip, may_be_cleaned=may_be_cleaned)
+        operation = last_operation(branch.role, tx.decision)
+        skip = Skip(spec.participant, tx.xid, spec.id, spec.action, spec.kind, operation)
+        answer = await self.request(replace(skip, database=database))
+        if isinstance(answer, Unknown):
+            return _NO_SKIP if answer.failure is Failure.NO_HANDLER else answer
+        if answer.row:
+            may_be_cleaned = _may_be_cleaned(tx, branch, answer, self._clock.now())
+            return replace(answer.row, may_be_cleaned=may_be_cleaned)
         # The participant has several databases, and the journal lacks the name.
-        found = await self.find(query)
+        found = await self.find(FenceQuery(spec.participant, ((tx.xid, spec.id),)))
         for name, row in found.rows():
             if name and row.action == spec.action:
                 return await self._skip(tx, branch, name)

@@ -21,7 +21,7 @@ from trypact._enums import Decision, Kind, Operation, from_wire
 from trypact._loop_calls import LoopCalls
 from trypact._participant.calls.answers import error_answer, to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
-from trypact._participant.calls.inspection import FenceInspector
+from trypact._participant.calls.fence_service import FenceService
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Scheduler
 from trypact._participant.grpc.addresses import Addresses
@@ -47,10 +47,18 @@ from trypact.v1.participant_pb2 import (
     CancelResponse,
     ConfirmRequest,
     ConfirmResponse,
+    DeleteExpiredRequest,
+    DeleteExpiredResponse,
     DeliverRequest,
     DeliverResponse,
+    DescribeRequest,
+    DescribeResponse,
     InspectRequest,
     InspectResponse,
+    ListExpiredRequest,
+    ListExpiredResponse,
+    SkipRequest,
+    SkipResponse,
     TryRequest,
     TryResponse,
 )
@@ -84,8 +92,8 @@ class _HealthServicer:
     probes use it, and a restart cannot repair a database.
     """
 
-    def __init__(self, on_ping: Callable[[], None], inspector: FenceInspector) -> None:
-        self._inspector = inspector
+    def __init__(self, on_ping: Callable[[], None], fence_service: FenceService) -> None:
+        self._fence_service = fence_service
         self._on_ping = on_ping
         self._stopping = asyncio.Event()
 
@@ -115,7 +123,7 @@ class _HealthServicer:
         if status is health.Status.SERVICE_UNKNOWN:
             await context.abort(grpc.StatusCode.NOT_FOUND)
         checks_fence = request.value == SERVICE and status is health.Status.SERVING
-        if checks_fence and not await self._inspector.passes_ping():
+        if checks_fence and not await self._fence_service.passes_ping():
             status = health.Status.NOT_SERVING
         return health.Response(value=status)
 
@@ -160,8 +168,8 @@ class ParticipantServer:
         self._endpoint = ""
         self._certificate = _certificate(self._name)
         self._scheduler: Scheduler | None = None
-        self._inspector = FenceInspector(runner, context=context)
-        self._health = _HealthServicer(self._on_ping, self._inspector)
+        self._fence_service = FenceService(runner, context=context)
+        self._health = _HealthServicer(self._on_ping, self._fence_service)
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
         self._registration: Registration | None = None
@@ -199,7 +207,7 @@ class ParticipantServer:
         Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
         """
         is_redirected = self._coordinator is not None and current_redirection() is not None
-        await self._inspector.check_database()
+        await self._fence_service.check_database()
         if is_redirected and self._add_services is None:
             # An environment calls the handlers directly, and a real service may have the port.
             self._endpoint = ENDPOINT
@@ -213,13 +221,13 @@ class ParticipantServer:
 
     async def _serve(self, coordinator: str | None) -> None:
         if coordinator is not None:
-            await self._inspector.create_identity()
+            await self._fence_service.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
         self._scheduler = Scheduler(self._runner, loop, context=self._context)
         clock = CoordinatorClock()
         call_key = CallKey(is_registering=self._coordinator is not None)
-        self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._inspector)
+        self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._fence_service)
         participant_pb2_grpc.add_ParticipantServiceServicer_to_server(self._servicer, server)
         self._health.add_to(server)
         if self._add_services is not None:
@@ -311,7 +319,7 @@ class ParticipantServer:
             await self._server.stop(self._grace)
         if self._scheduler is not None:
             await self._scheduler.close(max(0.0, deadline - loop.time()))
-        await self._inspector.close()
+        await self._fence_service.close()
         self._closed.set()
 
 
@@ -376,9 +384,9 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         scheduler: Scheduler,
         clock: CoordinatorClock | None = None,
         call_key: CallKey | None = None,
-        inspector: FenceInspector | None = None,
+        fence_service: FenceService | None = None,
     ) -> None:
-        self._inspector = inspector
+        self._fence_service = fence_service
         self._scheduler = scheduler
         # Without a coordinator, the clocks count as equal.
         self._clock = clock or CoordinatorClock()
@@ -436,12 +444,46 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         finally:
             del self._streams[stream]
 
-    async def Inspect(self, request: InspectRequest, context: RpcContext) -> InspectResponse:  # noqa: N802
+    async def Inspect(  # noqa: N802
+        self, request: InspectRequest, context: RpcContext
+    ) -> InspectResponse:
         """Serve Inspect."""
+        service = await self._authenticated_service(context)
+        return await service.inspect(request)
+
+    async def ListExpired(  # noqa: N802
+        self, request: ListExpiredRequest, context: RpcContext
+    ) -> ListExpiredResponse:
+        """Serve ListExpired."""
+        service = await self._authenticated_service(context)
+        return await service.list_expired(request)
+
+    async def DeleteExpired(  # noqa: N802
+        self, request: DeleteExpiredRequest, context: RpcContext
+    ) -> DeleteExpiredResponse:
+        """Serve DeleteExpired."""
+        service = await self._authenticated_service(context)
+        return await service.delete_expired(request)
+
+    async def Skip(  # noqa: N802
+        self, request: SkipRequest, context: RpcContext
+    ) -> SkipResponse:
+        """Serve Skip."""
+        service = await self._authenticated_service(context)
+        return await service.skip(request, _timeout_ms(context))
+
+    async def Describe(  # noqa: N802
+        self, request: DescribeRequest, context: RpcContext
+    ) -> DescribeResponse:
+        """Serve Describe."""
+        service = await self._authenticated_service(context)
+        return service.describe(request)
+
+    async def _authenticated_service(self, context: RpcContext) -> FenceService:
         await self._call_key.authenticate(context)
-        if self._inspector is None:
-            return await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Inspect is not served")
-        return await self._inspector.answer(request, _timeout_ms(context))
+        if self._fence_service is None:
+            return await context.abort(grpc.StatusCode.UNIMPLEMENTED, "the fence is not served")
+        return self._fence_service
 
     async def _answer(
         self,

@@ -13,13 +13,30 @@ from typing import NamedTuple, TypeVar
 
 from trypact._call import IncomingCall
 from trypact._enums import Decision, Kind, Operation
-from trypact._participant.calls.inspection import message_of, row_of, status_name
+from trypact._participant.calls.fence_service import (
+    FenceRequest,
+    Reply,
+    Request,
+    status_name,
+    stored_fields,
+    wire_fields,
+)
 from trypact._protocol.limits import CALL_BYTES_MAX
 from trypact._protocol.signatures import InvalidSignature, verify
-from trypact.fence._inspection import InspectedRow
+from trypact.fence._inspection import ExpiredRow
 from trypact.payload._encoding import JSON_SYNTAX
 from trypact.v1 import transaction_pb2
-from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
+from trypact.v1.participant_pb2 import (
+    DeleteExpiredRequest,
+    DeleteExpiredResponse,
+    DescribeRequest,
+    DescribeResponse,
+    InspectRequest,
+    ListExpiredRequest,
+    ListExpiredResponse,
+    SkipRequest,
+    SkipResponse,
+)
 
 ValueT = TypeVar("ValueT")
 _Json = str | int | Sequence["_Json"] | Mapping[str, "_Json"] | None
@@ -45,10 +62,10 @@ class Response(NamedTuple):
     headers: Mapping[str, str] = {"content-type": _JSON}
 
 
-class Inspection(NamedTuple):
-    """A request with the operation "inspect"."""
+class TimedRequest(NamedTuple):
+    """A request that runs no handler."""
 
-    request: InspectRequest
+    request: Request
     # How long the coordinator waits; 0 for no limit.
     timeout_ms: int
 
@@ -80,7 +97,7 @@ def check_size(body_bytes: float) -> None:
 
 def call_of(
     headers: Mapping[str, str], body: bytes, keys: Iterable[bytes], now_s: float
-) -> IncomingCall | Inspection:
+) -> IncomingCall | TimedRequest:
     """Return the call in a request. Raises NotACall unless it is signed, recent and complete."""
     check_size(len(body))
     try:
@@ -89,8 +106,8 @@ def call_of(
         raise NotACall(401, f"invalid_signature: {error}") from None
     try:
         members = _members(body.decode())
-        if json.loads(members.get("operation", "null")) == "inspect":
-            return _inspection(members)
+        if request := _service_request(members):
+            return TimedRequest(request, max(0, _field(members, "timeout_ms", int, 0)))
         return _call(members, headers.get("traceparent", ""))
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise NotACall(400, f"the body is not a call: {error}") from None
@@ -129,35 +146,54 @@ def _field(
     return value
 
 
-def _inspection(members: Mapping[str, str]) -> Inspection:
-    request = InspectRequest(
-        participant=_field(members, "participant", str),
-        changed_since_us=_field(members, "changed_since_us", int, 0),
-        cursor=_field(members, "cursor", str, ""),
-        database=_field(members, "database", str, ""),
-        fence_id=_field(members, "fence_id", str, ""),
-    )
-    for key in _field(members, "branches", list, []):
-        match key:
-            case {"xid": str(xid), "branch_id": str(branch_id)}:
-                request.branches.add(xid=xid, branch_id=branch_id)
-            case _:
-                raise ValueError("a branch lacks xid or branch_id")
-    timeout_ms = max(0, _field(members, "timeout_ms", int, 0))
-    if cleanup := _field(members, "cleanup", dict, {}):
-        request.cleanup.retention_ms = cleanup["retention_ms"]
-        request.cleanup.before_us = cleanup["before_us"]
-        for xid, branch_id, kind, status, action in cleanup["rows"]:
-            row = InspectedRow(xid, branch_id, action, kind, status, 0)
-            request.cleanup.rows.append(message_of(row))
-    if action := _field(members, "shared_commits_of", dict, {}):
-        request.shared_commits_of.name = action["name"]
-        request.shared_commits_of.kind = Kind(action["kind"]).wire
-    if skip := _field(members, "skip", dict, {}):
-        request.skip.action = skip["action"]
-        request.skip.kind = Kind(skip["kind"]).wire
-        request.skip.operation = Operation(skip["operation"]).wire
-    return Inspection(request, timeout_ms)
+def _service_request(members: Mapping[str, str]) -> Request | None:
+    """Return the message for a request that runs no handler, and None for a call."""
+    request: FenceRequest
+    match json.loads(members.get("operation", "null")):
+        case "inspect":
+            request = InspectRequest(
+                branches=map(_branch_key, _field(members, "branches", list, [])),
+                changed_since_us=_field(members, "changed_since_us", int, 0),
+                cursor=_field(members, "cursor", str, ""),
+            )
+        case "list_expired":
+            request = ListExpiredRequest(
+                retention_ms=_field(members, "retention_ms", int),
+                cursor=_field(members, "cursor", str, ""),
+            )
+        case "delete_expired":
+            request = DeleteExpiredRequest(
+                retention_ms=_field(members, "retention_ms", int),
+                before_us=_field(members, "before_us", int),
+            )
+            for row in _field(members, "rows", list):
+                expired = ExpiredRow(*(row[name] for name in ExpiredRow._fields))
+                request.rows.add(**wire_fields(expired))
+        case "skip":
+            call = _field(members, "call", dict)
+            request = SkipRequest(
+                xid=call["xid"],
+                branch_id=call["branch_id"],
+                action=call["action"],
+                kind=Kind(call["kind"]).wire,
+                operation=Operation(call["operation"]).wire,
+            )
+        case "describe":
+            kind = Kind(_field(members, "kind", str))
+            return DescribeRequest(action=_field(members, "action", str), kind=kind.wire)
+        case _:
+            return None
+    request.participant = _field(members, "participant", str)
+    request.database = _field(members, "database", str, "")
+    request.fence_id = _field(members, "fence_id", str, "")
+    return request
+
+
+def _branch_key(item: object) -> InspectRequest.Key:
+    match item:
+        case {"xid": str(xid), "branch_id": str(branch_id)}:
+            return InspectRequest.Key(xid=xid, branch_id=branch_id)
+    raise ValueError("a branch lacks xid or branch_id")
 
 
 def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
@@ -185,7 +221,6 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         metadata=field("metadata", dict, {}),
         initiator=field("initiator", str, ""),
         needs_json=True,
-        accepts_exception_details=field("accepts_exception_details", bool, default=False),
         database=field("database", str, ""),
         fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
@@ -211,9 +246,7 @@ def _microseconds(instant: str) -> int:
     return max(1, (parsed - _EPOCH) // _MICROSECOND)
 
 
-def response_of(
-    answer: transaction_pb2.Answer, result: object = None, *, with_details: bool = False
-) -> Response:
+def response_of(answer: transaction_pb2.Answer, result: object = None) -> Response:
     """Return the response for an answer in JSON, which was converted from a call's `result`."""
     match answer.WhichOneof("kind"):
         case "ok":
@@ -241,34 +274,46 @@ def response_of(
         fields["fence_id"] = answer.error.fence_id
     elif isinstance(result, Exception) and code in ("handler_failed", "participant_error"):
         fields["exception"] = type(result).__name__
-    if with_details and answer.error.HasField("exception"):
+    if answer.error.HasField("exception"):
         names = ("file", "line", "function", "message", "host")
         fields["exception_details"] = {key: getattr(answer.error.exception, key) for key in names}
     return _response(500, fields)
 
 
-def response_of_inspection(request: InspectRequest, answer: InspectResponse) -> Response:
-    """Return the response for the answer to Inspect."""
-    if answer.HasField("error"):
-        return response_of(transaction_pb2.Answer(error=answer.error))
-    if answer.HasField("databases"):
-        return _response(200, {"databases": list(answer.databases.names)})
-    names = ["now_us", "cleaned_until_us", "next_cursor"]
-    if request.HasField("cleanup"):
-        names.append("expired_until_us")
-    fields: dict[str, _Json] = {"rows": [row_of(row)._asdict() for row in answer.rows]}
-    fields.update((name, getattr(answer, name)) for name in names)
-    if request.HasField("shared_commits_of"):
-        for name in ("batch_operations", "counter_operations"):
-            fields[name] = [each for each in Operation if each.number in getattr(answer, name)]
-        fields["is_on_sqlite"] = answer.is_on_sqlite
-    if answer.HasField("skip"):
-        previous = answer.skip.previous_status
-        fields["skip"] = {
-            "closed": answer.skip.closed,
-            "previous_status": status_name(previous) if previous else None,
+def response_of_reply(reply: Reply) -> Response:
+    """Return the response to a request that runs no handler."""
+    if reply.HasField("error"):
+        return response_of(transaction_pb2.Answer(error=reply.error))
+    return _response(200, _fields_of(reply))
+
+
+def _fields_of(reply: Reply) -> Mapping[str, _Json]:
+    if isinstance(reply, DeleteExpiredResponse):
+        return {"ok": None}
+    if isinstance(reply, DescribeResponse):
+        return {
+            "batch_operations": [o for o in Operation if o.number in reply.batch_operations],
+            "counter_operations": [o for o in Operation if o.number in reply.counter_operations],
+            "is_on_sqlite": reply.is_on_sqlite,
         }
-    return _response(200, fields)
+    if reply.HasField("databases"):
+        return {"databases": list(reply.databases.names)}
+    if isinstance(reply, SkipResponse):
+        previous = reply.previous_status
+        return {
+            "closed": reply.closed,
+            "previous_status": status_name(previous) if previous else None,
+            "now_us": reply.now_us,
+            "cleaned_until_us": reply.cleaned_until_us,
+        }
+    page: dict[str, _Json] = {
+        "rows": [stored_fields(row) for row in reply.rows],
+        "now_us": reply.now_us,
+        "next_cursor": reply.next_cursor,
+    }
+    if isinstance(reply, ListExpiredResponse):
+        return {**page, "expired_until_us": reply.expired_until_us}
+    return {**page, "cleaned_until_us": reply.cleaned_until_us}
 
 
 def _instant(instant_us: int) -> str:

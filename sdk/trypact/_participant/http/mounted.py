@@ -27,19 +27,19 @@ from trypact._clock import now_us
 from trypact._database.outage_log import OutageLog
 from trypact._participant.calls.answers import to_wire
 from trypact._participant.calls.coordinator_clock import CoordinatorClock
-from trypact._participant.calls.inspection import FenceInspector
+from trypact._participant.calls.fence_service import FenceService
 from trypact._participant.calls.runner import Runner
 from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Overloaded, Scheduler
 from trypact._participant.handlers.actions import HandlerNotFound
 from trypact._participant.http.json_calls import (
-    Inspection,
     NotACall,
     Response,
+    TimedRequest,
     call_of,
     check_head,
     check_size,
     response_of,
-    response_of_inspection,
+    response_of_reply,
 )
 from trypact._protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact._protocol.signatures import SECRET_VARIABLE, SIGNATURE, key_of
@@ -76,7 +76,7 @@ class MountedParticipant:
         self._rejection_log = OutageLog(logger)
         # Each with the task that closes it.
         self._schedulers: dict[AbstractEventLoop, tuple[Scheduler, asyncio.Task[None]]] = {}
-        self._inspectors: dict[AbstractEventLoop, FenceInspector] = {}
+        self._fence_services: dict[AbstractEventLoop, FenceService] = {}
         self._unanswered: set[Future[Response]] = set()
 
     def submit(
@@ -90,8 +90,8 @@ class MountedParticipant:
                 "the secret of `trypact participant add`",
             )
         call = call_of(headers, body, self._keys, now_us() / 1e6)
-        if isinstance(call, Inspection):
-            return Context().run(asyncio.run_coroutine_threadsafe, self._inspect(call), loop)
+        if isinstance(call, TimedRequest):
+            return Context().run(asyncio.run_coroutine_threadsafe, self._call_fence(call), loop)
         response: Future[Response] = Future()
         # A running future cannot be cancelled.
         response.set_running_or_notify_cancel()
@@ -138,21 +138,21 @@ class MountedParticipant:
         self._unanswered.add(response)
         self._schedulers[loop][0].submit(call, respond)
 
-    async def _inspect(self, inspection: Inspection) -> Response:
+    async def _call_fence(self, timed: TimedRequest) -> Response:
         loop = asyncio.get_running_loop()
         self._serve_on(loop)
         try:
             # Not all web servers report a disconnect, and repeated requests would queue up.
-            async with asyncio.timeout(inspection.timeout_ms / 1000 or None):
-                answer = await self._inspectors[loop].answer(*inspection)
+            async with asyncio.timeout(timed.timeout_ms / 1000 or None):
+                answer = await self._fence_services[loop].answer(*timed)
         except TimeoutError:
             return Response(500, b'{"error":"database_unavailable"}')
-        return response_of_inspection(inspection.request, answer)
+        return response_of_reply(answer)
 
     def _serve_on(self, loop: AbstractEventLoop) -> None:
         if loop not in self._schedulers:
             scheduler = Scheduler(self.runner, loop, context=self._context)
-            self._inspectors[loop] = FenceInspector(self.runner, context=self._context)
+            self._fence_services[loop] = FenceService(self.runner, context=self._context)
             self._schedulers[loop] = scheduler, loop.create_task(self._close_with_loop(scheduler))
 
     async def _close_with_loop(self, scheduler: Scheduler) -> None:
@@ -163,8 +163,8 @@ class MountedParticipant:
             await asyncio.sleep(math.inf)
         except asyncio.CancelledError:
             await scheduler.close()
-            await self._inspectors[loop].close()
-            del self._schedulers[loop], self._inspectors[loop]
+            await self._fence_services[loop].close()
+            del self._schedulers[loop], self._fence_services[loop]
             raise
 
     def _response(self, result: Answer | BaseException, call: IncomingCall) -> Response:
@@ -179,7 +179,7 @@ class MountedParticipant:
             except ParticipantError as error:
                 result = error
         answer = to_wire(result, call, self.runner.actions, self._clock, self._outage_log)
-        return response_of(answer, result, with_details=call.accepts_exception_details)
+        return response_of(answer, result)
 
 
 def _keys(secret: str | Sequence[str] | None) -> list[bytes]:

@@ -13,8 +13,8 @@
 --
 --   ROLLBACK; BEGIN; SELECT trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", which reads or cleans the fence. If such a
--- request has the field "skip", first call trypact_skip(body) in a transaction of its own.
+-- trypact_enter also answers the operations without a handler: "inspect", "list_expired",
+-- "delete_expired" and "skip". For a skip, first call trypact_skip(body), and commit.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
 -- Functions whose names begin with an underscore are internal.
@@ -58,8 +58,8 @@ DECLARE
 BEGIN
   IF answer IS NOT NULL THEN
     RETURN _trypact_without_handler(answer);
-  ELSIF c.operation = 'inspect' THEN
-    RETURN _trypact_inspect(body::jsonb);
+  ELSIF done IS NULL THEN
+    RETURN _trypact_answer_request(body::jsonb);
   END IF;
   ignored := _trypact_set_limits(fields);
   IF c.operation IN ('confirm', 'cancel') THEN
@@ -180,11 +180,11 @@ END $$;
 --   already_completed  roll back
 --   cancelled          roll back
 --
--- A skipped branch gets already_completed, because libraries take a new result for a success.
+-- A skipped branch gets already_completed, because the operator corrects its data.
 CREATE OR REPLACE FUNCTION trypact_finish(xid text, branch_id text, operation text, answer text)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  status text := _trypact_complete(xid, branch_id, operation, answer, true);
+  status text := _trypact_complete(xid, branch_id, operation, answer);
 BEGIN
   RETURN CASE
     WHEN status IS NULL THEN 'completed'
@@ -199,16 +199,7 @@ BEGIN
   END;
 END $$;
 
--- Does the same for callers that undo each refused Try themselves, as those of release 0.2 do.
--- Returns NULL if the operation was pending, and otherwise the status, or UNKNOWN without a row.
--- It remains only because a released routine is never removed.
-CREATE OR REPLACE FUNCTION trypact_complete(xid text, branch_id text, operation text, answer text)
-RETURNS text LANGUAGE plpgsql AS $$
-BEGIN
-  RETURN _trypact_complete(xid, branch_id, operation, answer, false);
-END $$;
-
--- Closes the row of an Inspect with the field "skip", after waiting for a running handler. Returns
+-- Closes the row that the operation "skip" names, after waiting for a running handler. Returns
 -- NULL. trypact_enter reads the answer in the next transaction, so that it is never the answer of a
 -- skip that was rolled back.
 CREATE OR REPLACE FUNCTION trypact_skip(body text) RETURNS text LANGUAGE plpgsql AS $$
@@ -225,7 +216,7 @@ BEGIN
   THEN
     SELECT * INTO STRICT stored FROM trypact_fence
       WHERE xid = c.xid AND branch_id = c.branch_id FOR UPDATE;
-    IF _trypact_skip_result(stored, request -> 'skip') IS NULL THEN
+    IF _trypact_skip_result(stored, request -> 'call') IS NULL THEN
       PERFORM _trypact_update(c.xid, c.branch_id, done, NULL, 'skipped: ' || stored.status);
     END IF;
   END IF;
@@ -235,7 +226,7 @@ END $$;
 -- Fails as a missing routine does, if a library needs a later version of this script.
 CREATE OR REPLACE FUNCTION trypact_require(version text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  IF version::integer > 4 THEN
+  IF version::integer > 5 THEN
     RAISE undefined_function USING MESSAGE = 'trypact: the routines are outdated';
   END IF;
   RETURN NULL;
@@ -243,10 +234,10 @@ END $$;
 
 -- ---------------------------------------------------------------- the rules
 
--- Returns what trypact_complete returns, or DECLINED if it has left a refused Try to its Cancel.
-CREATE OR REPLACE FUNCTION _trypact_complete(
-  xid text, branch_id text, operation text, answer text, may_cancel boolean
-) RETURNS text LANGUAGE plpgsql AS $$
+-- Completes a pending operation. Returns NULL, or DECLINED if it has left a refused Try to its
+-- Cancel. If the operation is not pending, the result is the row's status, or UNKNOWN without one.
+CREATE OR REPLACE FUNCTION _trypact_complete(xid text, branch_id text, operation text, answer text)
+RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   pending text := _trypact_pending_status(operation);
   -- The text around a result. The result is cut out instead of parsed, so that it keeps its bytes.
@@ -277,7 +268,7 @@ BEGIN
       (before || 'null' || after)::json ->> 'expires_at');
   ELSIF json_typeof(answer::json -> 'refused') IS DISTINCT FROM 'string' THEN
     RAISE 'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
-  ELSIF operation = 'try' AND may_cancel AND stored.reason <> 'no cancel' THEN
+  ELSIF operation = 'try' AND stored.reason <> 'no cancel' THEN
     PERFORM _trypact_update(xid, branch_id, pending, NULL,
       CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed: ' ELSE 'refused: ' END
         || _trypact_shorten(answer::json ->> 'refused'));
@@ -565,79 +556,119 @@ BEGIN
   RETURN result;
 END $$;
 
--- ---------------------------------------------------------------- inspection
+-- ---------------------------------------------------------------- requests without a handler
 
--- Returns the rows of the request's branches, or else the changed rows in the next range of keys.
--- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
--- A request of cleanup selects only expired rows, or deletes rows.
+CREATE OR REPLACE FUNCTION _trypact_answer_request(request jsonb) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE false;
+  RETURN CASE request ->> 'operation'
+    WHEN 'inspect' THEN _trypact_inspect(request)
+    WHEN 'list_expired' THEN _trypact_list_expired(request)
+    WHEN 'delete_expired' THEN _trypact_delete_expired(request)
+    WHEN 'skip' THEN _trypact_answer_skip(request)
+    ELSE '{"error": "no_handler"}'
+  END;
+END $$;
+
+-- Returns the rows of the request's branches, or else a page of the changed rows.
 CREATE OR REPLACE FUNCTION _trypact_inspect(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   now_us bigint := _trypact_now();
-  participant text := request ->> 'participant';
-  since_us bigint := request ->> 'changed_since_us';
-  after_xid text := split_part(request ->> 'cursor', ' ', 1);
+  page record := _trypact_read_page(request, _trypact_required(request, 'branches')::jsonb,
+    _trypact_required(request, 'changed_since_us')::bigint, NULL);
+BEGIN
+  RETURN json_build_object('rows', page.listed, 'now_us', now_us,
+    'cleaned_until_us', _trypact_cleaned_until(), 'next_cursor', page.next_cursor);
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_list_expired(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  now_us bigint := _trypact_now();
+  expired_us bigint := _trypact_expired_until(request, now_us);
+  page record := _trypact_read_page(request, '[]', 0, expired_us);
+BEGIN
+  RETURN json_build_object('rows', page.listed, 'now_us', now_us,
+    'expired_until_us', expired_us, 'next_cursor', page.next_cursor);
+END $$;
+
+-- Reads the rows of the branches, or else the changed rows in the next range of keys. With
+-- `expired_us`, it reads only expired rows, and omits their instants. A cursor is the last xid that
+-- was read, with a branch id if that xid may have further rows.
+CREATE OR REPLACE FUNCTION _trypact_read_page(
+  request jsonb, branches jsonb, since_us bigint, expired_us bigint,
+  OUT listed json, OUT next_cursor text
+) LANGUAGE plpgsql AS $$
+DECLARE
+  participant text := _trypact_required(request, 'participant');
+  after_xid text := split_part(_trypact_required(request, 'cursor'), ' ', 1);
   after_branch_id text := nullif(split_part(request ->> 'cursor', ' ', 2), '');
   last_xid text;
-  next_cursor text;
-  listed json;
-  skip_result text;
-  answer text;
-  -- NULL except for cleanup. A signed call can be replayed for five minutes.
-  expired_us bigint := CASE WHEN request -> 'cleanup' IS NOT NULL THEN
-    greatest(now_us - 1000 * greatest((request #>> '{cleanup,retention_ms}')::bigint, 300000), 0)
-  END;
 BEGIN
-  IF participant || since_us || after_xid || (request ->> 'branches') IS NULL THEN
-    RAISE 'trypact: the request lacks a field of inspect; pass the body unchanged';
-  END IF;
-  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
-  UPDATE trypact_fence SET xid = xid WHERE false;
-  IF request #> '{cleanup,rows}' <> '[]' THEN
-    PERFORM _trypact_clean(participant, request #> '{cleanup,rows}',
-      least(coalesce((request #>> '{cleanup,before_us}')::bigint, 0), expired_us));
-  ELSIF request -> 'branches' = '[]' THEN
+  IF branches = '[]' THEN
     SELECT coalesce(max(xid), after_xid), CASE count(*) WHEN 10000 THEN max(xid) END
       INTO last_xid, next_cursor
       FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) keys;
   END IF;
-  SELECT coalesce(json_agg(page), '[]'), CASE count(*)
+  SELECT coalesce(json_strip_nulls(json_agg(page)), '[]'), CASE count(*)
       WHEN 1000 THEN (array_agg(xid || ' ' || branch_id ORDER BY xid, branch_id))[1000]
-      ELSE next_cursor END
+      ELSE coalesce(next_cursor, '') END
     INTO listed, next_cursor
     FROM (
       SELECT xid, branch_id, action, kind, status, updated_at AS changed_at_us
-        FROM jsonb_to_recordset(request -> 'branches') AS k (xid text, branch_id text)
+        FROM jsonb_to_recordset(branches) AS k (xid text, branch_id text)
         JOIN trypact_fence USING (xid, branch_id)
         WHERE split_part(action, '.', 1) = participant
-      UNION (SELECT xid, branch_id, action, kind, status, updated_at FROM trypact_fence
+      UNION (SELECT xid, branch_id, action, kind, status,
+          CASE WHEN expired_us IS NULL THEN updated_at END
+        FROM trypact_fence
         WHERE xid BETWEEN after_xid AND last_xid
           AND (xid > after_xid OR branch_id > after_branch_id)
           AND updated_at >= since_us AND split_part(action, '.', 1) = participant
           AND (expired_us IS NULL OR greatest(updated_at, not_after) <= expired_us)
         ORDER BY xid, branch_id LIMIT 1000)
     ) page;
-  IF request ->> 'skip' IS NOT NULL THEN
-    PERFORM _trypact_skipped_call(request);
-    SELECT _trypact_skip_result(f, request -> 'skip') INTO skip_result FROM trypact_fence f
-      WHERE xid = request #>> '{branches,0,xid}'
-        AND branch_id = request #>> '{branches,0,branch_id}';
-  END IF;
-  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
-  answer := json_strip_nulls(json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
-    (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = ''),
-    'next_cursor', coalesce(next_cursor, ''), 'expired_until_us', expired_us));
-  -- Appended last, because its null must stay.
-  RETURN left(answer, -1) || coalesce(',"skip":' || skip_result, '') || '}';
 END $$;
 
--- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
--- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
-CREATE OR REPLACE FUNCTION _trypact_clean(participant text, selected jsonb, before_us bigint)
-RETURNS void LANGUAGE plpgsql AS $$
+-- A row is kept for at least the five minutes in which a signed call can be replayed.
+CREATE OR REPLACE FUNCTION _trypact_expired_until(request jsonb, now_us bigint) RETURNS bigint
+LANGUAGE plpgsql AS $$
+DECLARE
+  retention_ms bigint := _trypact_required(request, 'retention_ms');
+BEGIN
+  RETURN greatest(now_us - 1000 * greatest(retention_ms, 300000), 0);
+END $$;
+
+-- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+CREATE OR REPLACE FUNCTION _trypact_cleaned_until() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = '');
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_required(request jsonb, field text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  IF request ->> field IS NULL THEN
+    RAISE 'trypact: the request lacks a field of its operation; pass the body unchanged';
+  END IF;
+  RETURN request ->> field;
+END $$;
+
+-- Deletes the rows that the coordinator has selected, unless they have changed. Stores the cutoff,
+-- so that they do not count as lost.
+CREATE OR REPLACE FUNCTION _trypact_delete_expired(request jsonb) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  participant text := _trypact_required(request, 'participant');
+  selected jsonb := _trypact_required(request, 'rows');
+  before_us bigint := least(_trypact_required(request, 'before_us')::bigint,
+    _trypact_expired_until(request, _trypact_now()));
 BEGIN
   PERFORM _trypact_set_limits(NULL), _trypact_without_handler(NULL);
   DELETE FROM trypact_fence USING jsonb_array_elements(selected) AS r
-    WHERE (xid, branch_id, kind, status) = (r ->> 0, r ->> 1, r ->> 2, r ->> 3)
+    WHERE (xid, branch_id, kind, status)
+        = (r ->> 'xid', r ->> 'branch_id', r ->> 'kind', r ->> 'status')
       AND split_part(action, '.', 1) = participant AND greatest(updated_at, not_after) <= before_us
       AND (status IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
         OR kind = 'saga' AND status = 'TRIED');
@@ -647,29 +678,45 @@ BEGIN
       VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
       ON CONFLICT (xid, branch_id) DO UPDATE SET updated_at = greatest(f.updated_at, before_us);
   END IF;
+  RETURN '{"ok": null}';
 END $$;
 
 -- ---------------------------------------------------------------- skips
+
+-- Reads the answer from the committed row. If the row is still open, the route has not called or
+-- not committed trypact_skip.
+CREATE OR REPLACE FUNCTION _trypact_answer_skip(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  now_us bigint := _trypact_now();
+  skipped jsonb := _trypact_skipped_call(request);
+  answer jsonb;
+BEGIN
+  SELECT _trypact_skip_result(f, skipped) INTO answer FROM trypact_fence f
+    WHERE xid = skipped ->> 'xid' AND branch_id = skipped ->> 'branch_id';
+  RETURN coalesce(
+    answer || jsonb_build_object('now_us', now_us, 'cleaned_until_us', _trypact_cleaned_until()),
+    '{"error": "no_handler"}');
+END $$;
 
 -- Returns the fields of the call that a skip excludes. The request's signature is valid only for
 -- the actions of its participant.
 CREATE OR REPLACE FUNCTION _trypact_skipped_call(request jsonb) RETURNS jsonb
 LANGUAGE plpgsql AS $$
 DECLARE
-  kind text := request #>> '{skip,kind}';
-  operation text := request #>> '{skip,operation}';
+  kind text := request #>> '{call,kind}';
+  operation text := request #>> '{call,operation}';
 BEGIN
-  IF jsonb_array_length(request -> 'branches') = 1 AND request #>> '{branches,0,xid}' <> ''
-    AND split_part(request #>> '{skip,action}', '.', 1) = request ->> 'participant'
+  IF request #>> '{call,xid}' <> '' AND request #>> '{call,branch_id}' <> ''
+    AND split_part(request #>> '{call,action}', '.', 1) = request ->> 'participant'
     AND (kind IN ('tcc', 'saga') AND operation IN ('try', 'confirm', 'cancel')
       OR kind IN ('message', 'notice') AND operation = 'deliver')
   THEN
-    RETURN (request -> 'skip') || (request #> '{branches,0}');
+    RETURN request -> 'call';
   END IF;
-  RAISE 'trypact: a skip needs one branch, an action of its participant, a kind and an operation';
+  RAISE 'trypact: a skip needs a branch, an action of its participant, a kind and an operation';
 END $$;
 
--- Returns the field "skip" of the answer, or NULL if the row does not exclude the operation yet.
+-- Returns the result of a skip, or NULL if the row does not exclude the operation yet.
 CREATE OR REPLACE FUNCTION _trypact_skip_result(stored record, skip jsonb) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -720,7 +767,7 @@ BEGIN
   kind := coalesce(fields ->> 'kind', CASE operation WHEN 'deliver' THEN 'message' ELSE 'tcc' END);
   not_after := coalesce(_trypact_microseconds(fields ->> 'not_after'), 0);
   IF num_nulls(xid, branch_id, action, _trypact_success_status(operation)) > 0
-    AND operation IS DISTINCT FROM 'inspect'
+    AND (operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe')) IS NOT TRUE
   THEN
     RAISE 'trypact: the call lacks xid, branch_id, action or a valid operation; '
       'pass the body unchanged';
@@ -815,10 +862,24 @@ DECLARE
   routine text;
 BEGIN
   FOREACH routine IN ARRAY
-    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish',
-      'complete', 'skip']
+    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'skip']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);
+  END LOOP;
+END $$;
+
+-- Drops the routines that only an earlier version of this script had, and only in this schema.
+DO $$
+DECLARE
+  routine text;
+BEGIN
+  FOREACH routine IN ARRAY ARRAY['trypact_complete(text, text, text, text)',
+    '_trypact_complete(text, text, text, text, boolean)', '_trypact_clean(text, jsonb, bigint)']
+  LOOP
+    routine := format('%I.%s', current_schema(), routine);
+    IF to_regprocedure(routine) IS NOT NULL THEN
+      EXECUTE 'DROP FUNCTION ' || routine;
+    END IF;
   END LOOP;
 END $$;

@@ -20,7 +20,12 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.transaction import Failure, FenceStatus
-from trypact_coordinator.ports import FencePage, FenceQuery, Skip
+from trypact_coordinator.ports import (
+    FencePage,
+    FenceQuery,
+    Skip,
+    SkipAnswer,
+)
 
 from trypact import _clock as clock
 from trypact._enums import Kind, Operation
@@ -346,34 +351,40 @@ class CaseRun:
     ) -> FencePage | Unknown:
         keys = tuple((branch.xid, branch.branch_id) for branch in branches)
         query = partial(FenceQuery, self.subject.action.partition(".")[0], keys, since_us, cursor)
-        page = await self.target.inspect(query(database=self.database))
+        page = await self.target.call_fence(query(database=self.database))
         if isinstance(page, FencePage) and page.databases:
             # No call has chosen a database yet.
-            return await self.target.inspect(query(database=page.databases[0]))
+            return await self.target.call_fence(query(database=page.databases[0]))
         return page
 
     async def skip(self, operation: Operation, branch: Branch) -> SkippedRow:
         """Skip an operation, after a call has chosen the database. Raises NotApplicable."""
         action = self.subject.action
-        query = FenceQuery(
+        skip = Skip(
             action.partition(".")[0],
-            ((branch.xid, branch.branch_id),),
+            branch.xid,
+            branch.branch_id,
+            action,
+            core.Kind[self.subject.kind.name],
+            core.Operation[operation.name],
             database=self.database,
-            skip=Skip(action, core.Kind[self.subject.kind.name], core.Operation[operation.name]),
         )
         name = f"Skip of {operation.value.capitalize()} of branch {branch.branch_id}"
-        match await self.target.inspect(query):
-            case FencePage(skip=SkippedRow() as row):
+        match await self.target.call_fence(skip):
+            case SkipAnswer(row=SkippedRow() as row):
                 previous = "null" if row.previous_status is None else row.previous_status.name
                 self.trace.append(
                     f"{name} returned closed={row.closed}, previous_status={previous}"
                 )
                 return row
             case Unknown(failure=Failure.NO_HANDLER):
-                raise NotApplicable("the participant ignores `skip`, which is optional")
+                raise NotApplicable("the participant does not serve Skip, which is optional")
             case Unknown(error):
                 self.trace.append(f"{name} failed: {error}")
-        raise Failed("Inspect must answer the field `skip`, or ignore it.")
+        raise Failed(
+            "Skip must return a valid answer. A participant without it must answer UNIMPLEMENTED "
+            "over gRPC, and the error no_handler over HTTP."
+        )
 
     # ------------------------------------------------------------ checks
 

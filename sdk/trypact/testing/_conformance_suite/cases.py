@@ -486,11 +486,12 @@ async def inspect_branches(case: CaseRun) -> None:
 
     await expect()
     if error := case.findings.description.error:
-        case.trace.append(f"Inspect with `shared_commits_of` failed before the first case: {error}")
+        case.trace.append(f"Describe failed before the first case: {error}")
         raise Failed(
             "The suite could not read whether the action is a counter or has batch handlers, so "
             "this report may lack cases and demand needless waivers. Run it again when the "
-            "participant is ready. Inspect must answer that field, or ignore it."
+            "participant is ready. A participant without Describe must answer "
+            "UNIMPLEMENTED over gRPC, and the error no_handler over HTTP."
         )
     if case.subject.kind in _DELIVERIES:
         await case.expect_ok(DELIVER, branch, DELIVER_MUST)

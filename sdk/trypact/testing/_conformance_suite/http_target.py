@@ -11,8 +11,11 @@ from trypact_coordinator.core import transaction
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Failure
-from trypact_coordinator.ports import FencePage, FenceQuery
-from trypact_coordinator.transport import http_wire, inspection
+from trypact_coordinator.ports import (
+    AnswerT,
+    FenceRequest,
+)
+from trypact_coordinator.transport import fence_wire, http_wire
 from yarl import URL
 
 from trypact._clock import now_us
@@ -22,7 +25,6 @@ from trypact.testing._conformance_suite.target import (
     CALL_TIMEOUT_S,
     Description,
     Unreachable,
-    empty_query,
     missing_description,
 )
 from trypact.v1 import participant_pb2
@@ -94,21 +96,19 @@ class HttpTarget:
             return response
         return http_wire.reject_false(call, http_wire.answer_of(*response, now_us() / 1e6))
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        """Read rows of the fence. Never raises: errors become Unknown."""
-        data = inspection.body_of(query, round(CALL_TIMEOUT_S * 1000))
-        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
+    async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
+        """Send a request to the fence. Never raises: errors become Unknown."""
+        data = fence_wire.body_of(request, round(CALL_TIMEOUT_S * 1000))
+        headers = fence_wire.headers_of(data, [self.key], now_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response
-        return inspection.page_of_response(query, response, now_us() / 1e6)
+        return fence_wire.answer_of_response(request, response, now_us() / 1e6)
 
     async def describe(self, action: str, kind: Kind) -> Description:
         """Return the participant's description of an action. Never raises."""
-        query = empty_query(action)
-        fields = json.loads(inspection.body_of(query, round(CALL_TIMEOUT_S * 1000)))
-        data = json.dumps({**fields, "shared_commits_of": {"name": action, "kind": kind}}).encode()
-        headers = inspection.headers_of(data, [self.key], now_us() / 1e6)
+        data = json.dumps({"operation": "describe", "action": action, "kind": kind}).encode()
+        headers = fence_wire.headers_of(data, [self.key], now_us() / 1e6)
         response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return missing_description(response)
@@ -116,11 +116,11 @@ class HttpTarget:
             described = json.loads(response.body)
             return Description(
                 list(map(Operation, described["batch_operations"])),
-                list(map(Operation, described.get("counter_operations", ()))),
-                described.get("is_on_sqlite", False),
+                list(map(Operation, described["counter_operations"])),
+                described["is_on_sqlite"],
             )
         except (ValueError, TypeError, KeyError):
-            return missing_description(inspection.page_of_response(query, response, now_us() / 1e6))
+            return missing_description(fence_wire.error_of_response(response, now_us() / 1e6))
 
     async def _post(
         self, data: bytes, headers: dict[str, str], body_bytes_max: int

@@ -9,12 +9,15 @@ import grpc
 import grpc.aio
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import FencePage, FenceQuery
-from trypact_coordinator.transport import inspection, wire
+from trypact_coordinator.ports import (
+    AnswerT,
+    FenceRequest,
+)
+from trypact_coordinator.transport import fence_wire, wire
 
 from trypact._call import IncomingCall
 from trypact._enums import Decision, Kind, Operation
-from trypact._participant.calls.inspection import describe_action
+from trypact._participant.calls.fence_service import describe_action
 from trypact._participant.participant import Participant
 from trypact._protocol.channels import connect_timeout
 from trypact.errors import Refuse, TrypactError
@@ -58,7 +61,7 @@ class Description(NamedTuple):
         return bool(self.counter_operations) and operation not in self.counter_operations
 
 
-def _description_of(response: participant_pb2.InspectResponse) -> Description:
+def _description_of(response: participant_pb2.DescribeResponse) -> Description:
     return Description(
         [each for each in Operation if each.number in response.batch_operations],
         [each for each in Operation if each.number in response.counter_operations],
@@ -66,9 +69,9 @@ def _description_of(response: participant_pb2.InspectResponse) -> Description:
     )
 
 
-def missing_description(answer: FencePage | Unknown) -> Description:
-    """Convert an answer without a description, which is an error only if Inspect has failed."""
-    if isinstance(answer, Unknown) and answer.failure is not Failure.NO_HANDLER:
+def missing_description(answer: Unknown) -> Description:
+    """Convert the failure of Describe, which is no error if the participant lacks that method."""
+    if answer.failure is not Failure.NO_HANDLER:
         return Description(error=answer.error or "no reason")
     return Description()
 
@@ -80,8 +83,8 @@ class Target(Protocol):
         """Send one call. Never raises: errors become Unknown."""
         ...
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        """Read rows of the fence. Never raises: errors become Unknown."""
+    async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
+        """Send a request to the fence. Never raises: errors become Unknown."""
         ...
 
     async def describe(self, action: str, kind: Kind) -> Description:
@@ -110,11 +113,6 @@ class BatchTarget(Protocol):
 
 def _decision_of(operation: Operation) -> Decision:
     return Decision.CONFIRM if operation is Operation.DELIVER else Decision.UNDECIDED
-
-
-def empty_query(action: str) -> FenceQuery:
-    """Return a query that selects no row, for a participant that ignores `shared_commits_of`."""
-    return FenceQuery(action.partition(".")[0], (("conformance", "none"),))
 
 
 class RemoteTarget:
@@ -155,26 +153,22 @@ class RemoteTarget:
         missing = Unknown("the stream has ended without an answer", Failure.UNREACHABLE)
         return [answers.get(body.xid, missing) for body in bodies]
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        method: Any = self._channel.unary_unary(inspection.PATH, None, None)
-        request = inspection.request_of(query).SerializeToString()
+    async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
+        method: Any = self._channel.unary_unary(fence_wire.path_of(request), None, None)
+        data = fence_wire.message_of(request).SerializeToString()
         try:
-            return inspection.page_of_message(query, await method(request, timeout=CALL_TIMEOUT_S))
+            return fence_wire.answer_of_message(request, await method(data, timeout=CALL_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             return wire.from_exception(error)
 
     async def describe(self, action: str, kind: Kind) -> Description:
-        query = empty_query(action)
-        request = inspection.request_of(query)
-        request.shared_commits_of.name = action
-        request.shared_commits_of.kind = kind.wire
+        request = participant_pb2.DescribeRequest(action=action, kind=kind.wire)
         try:
-            response = await self._stub.Inspect(request, timeout=CALL_TIMEOUT_S)
+            response = await self._stub.Describe(request, timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             return missing_description(wire.from_exception(error))
         if response.HasField("error"):
-            failure = inspection.page_of_message(query, response.SerializeToString())
-            return missing_description(failure)
+            return missing_description(wire.from_error(response.error))
         return _description_of(response)
 
     async def wait_ready(self, seconds: float) -> None:
@@ -211,8 +205,8 @@ class LocalTarget:
             participant.runner, participant.handler_context, instances=2
         )
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
-        return await self._process.inspect(query)
+    async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
+        return await self._process.call_fence(request)
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         (answer,) = await self.call_together(operation, [body])

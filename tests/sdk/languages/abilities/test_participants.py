@@ -20,6 +20,16 @@ from trypact._clock import now_us
 from trypact._protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, SHARED_RESULTS_MAX
 from trypact._protocol.signatures import key_of, signed_headers
 from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Kind, Operation
+from trypact_coordinator.ports import (
+    Deletion,
+    ExpiredQuery,
+    FenceQuery,
+    FenceRequest,
+    Skip,
+)
+from trypact_coordinator.transport import fence_wire
 
 from tests.sdk.languages.abilities.participants import GRPC, HTTP, Participants, new_xid
 from tests.sdk.languages.abilities.table import read_table
@@ -599,8 +609,9 @@ async def test_skipped_branch_rejects_its_completion_and_late_calls(
     row = f"SELECT status, reason FROM trypact_fence WHERE xid = '{xid}' AND branch_id = 'work'"
     action = StockAction(library.target, WORK, library.url)
     if library.column in TOOLS:
-        key = {"xid": xid, "branch_id": "work"}
-        hurried = skip_body("confirm", action=WORK, branches=[key], timeout_ms=1000)
+        call = {"xid": xid, "branch_id": "work", "action": WORK, "kind": "tcc"}
+        call["operation"] = "confirm"
+        hurried = skip_body("confirm", action=WORK, call=call, timeout_ms=1000)
         with connect(library.url) as locking:
             locking("BEGIN")
             locking(f"{row} FOR UPDATE")
@@ -624,10 +635,12 @@ async def test_ping_and_cause_name_the_command_that_installs_the_routines(
 ) -> None:
     routine = "FUNCTION" if library.url.startswith("postgresql") else "PROCEDURE"
     try:
-        # The routines of release 0.2 lack this one.
         library.query(f"DROP {routine} trypact_require")
         ping = await cli.run("participant", "ping", "library", server=library.fronts.grpc)
         assert (ping.code, "`trypact fence sql`" in ping.out) == (1, True), ping
+        action = StockAction(library.target, WORK, library.url)
+        assert action.call("skip", xid := new_xid()) == {"error": "outdated_routines"}
+        assert not library.query(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
         assert library.effects(await run(client, tcc(WORK, work()))) == CONFIRMED
 
         library.query(f"DROP {routine} trypact_enter")
@@ -638,6 +651,35 @@ async def test_ping_and_cause_name_the_command_that_installs_the_routines(
         install_fence(library.url)
 
     assert library.effects(await closed(client, xid)) == ["deliver 5"]
+
+
+@ability("rotation of the signing secret")
+async def test_each_request_without_a_handler_needs_the_signing_secret(
+    library: Participants,
+) -> None:
+    xid = new_xid()
+    requests: list[FenceRequest[Any]] = [
+        FenceQuery("library"),
+        ExpiredQuery("library", 1),
+        Deletion("library", 1, (), 1),
+        Skip("library", xid, "b", WORK, Kind.TCC, Operation.CANCEL),
+    ]
+    bodies = [fence_wire.body_of(request, int(SECONDS_MAX * 1000)) for request in requests]
+    bodies.append(json.dumps({"operation": "describe", "action": WORK, "kind": "tcc"}).encode())
+
+    async with httpx.AsyncClient(timeout=SECONDS_MAX) as http:
+
+        async def send(body: bytes, key: bytes) -> httpx.Response:
+            headers = fence_wire.headers_of(body, [key], now_us() / 1e6)
+            return await http.post(library.target, content=body, headers=headers)
+
+        assert {(await send(body, b"another key")).status_code for body in bodies} == {401}
+        *responses, described = [await send(body, key_of(SECRET)) for body in bodies]
+    library.query(f"DELETE FROM trypact_fence WHERE xid = '{xid}'")
+
+    for request, response in zip(requests, responses, strict=True):
+        assert not isinstance(fence_wire.answer_of_body(request, response.content), Unknown)
+    assert described.json().get("error") == ("no_handler" if library.column in TOOLS else None)
 
 
 @ability("rotation of the signing secret")

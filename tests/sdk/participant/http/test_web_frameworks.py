@@ -64,7 +64,10 @@ def answer(connection: HTTPConnection) -> tuple[int, Any]:
     with closing(connection):
         response = connection.getresponse()
         assert response.headers["content-type"] == "application/json"
-        return response.status, json.load(response)
+        fields = json.load(response)
+    # They depend on the machine.
+    fields.pop("exception_details", None)
+    return response.status, fields
 
 
 def create_tables(database: Path) -> None:
@@ -124,7 +127,7 @@ async def test_mounted_participant_answers_inspect_while_its_handler_blocks(fron
     url, transport = f"http://127.0.0.1:{front.port}{front.path}", TransportByScheme(now_us)
 
     page, of_another, forged = [
-        await transport.inspect(each, Endpoint(url, (secret,)), 30_000)
+        await transport.call_fence(each, Endpoint(url, (secret,)), 30_000)
         for each, secret in (
             (query, SECRET),
             (FenceQuery("fee"), SECRET),
@@ -148,16 +151,12 @@ def test_mounted_participant_closes_a_row_only_for_a_signed_skip(front: Front) -
     tried = json.loads(body_of(xid))
 
     def skip(action: str, headers: dict[str, str] | None = None) -> tuple[int, Any]:
-        request = {
-            "operation": "inspect",
-            "participant": "fees",
-            "branches": [{"xid": xid, "branch_id": "fee"}],
-            "skip": {"action": action, "kind": "tcc", "operation": "confirm"},
-        }
+        call = {**tried, "action": action, "operation": "confirm"}
+        request = {"operation": "skip", "participant": "fees", "call": call}
         status, body = answer(front.send(json.dumps(request).encode(), headers))
-        return status, body.get("skip")
+        return status, {key: body[key] for key in ("closed", "previous_status") if key in body}
 
-    assert skip(tried["action"], signed(b"another body")) == (401, None)
+    assert skip(tried["action"], signed(b"another body")) == (401, {})
     assert skip("fees.other") == (200, {"closed": False, "previous_status": None})
     assert skip(tried["action"]) == (200, {"closed": True, "previous_status": "TRIED"})
     assert front.call(xid, "confirm")[1]["refused"].startswith("BRANCH_SKIPPED")

@@ -24,6 +24,8 @@ import java.util.Set;
 final class CallRequest {
   // The routines do not read these, and a connection's character set may lack their characters.
   private static final List<String> NOT_FOR_ROUTINES = List.of("metadata", "shared_results");
+  private static final Set<String> FOR_FENCE =
+      Set.of("inspect", "list_expired", "delete_expired", "skip");
   private static final int VALUES_MAX = 200;
   private static final int VALUE_CHARS_MAX = 200;
 
@@ -61,14 +63,18 @@ final class CallRequest {
     return is(Operation.TRY) && !field("no_cancel").asBoolean();
   }
 
-  /** Whether the request is an Inspect that closes the row of a branch. */
-  boolean isSkip() {
-    return is(Operation.INSPECT) && fields.hasNonNull("skip");
+  /** Whether the routines answer the request without a handler. */
+  boolean isForFence() {
+    return FOR_FENCE.contains(text("operation"));
   }
 
-  /** Returns the participant that the request calls or inspects. */
+  boolean isSkip() {
+    return text("operation").equals("skip");
+  }
+
+  /** Returns the participant that the request addresses. */
   String participant() {
-    return is(Operation.INSPECT) ? text("participant") : Actions.participantOf(text("action"));
+    return isForFence() ? text("participant") : Actions.participantOf(text("action"));
   }
 
   Map<String, String> metadata() {
@@ -83,7 +89,7 @@ final class CallRequest {
     return new Envelope(
         text("xid"),
         text("branch_id"),
-        Operation.of(text("operation")),
+        isForFence() ? Operation.INSPECT : Operation.of(text("operation")),
         text("action"),
         fields.path("database").textValue(),
         metadata(),

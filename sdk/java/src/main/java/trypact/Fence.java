@@ -50,13 +50,18 @@ final class Fence {
   }
 
   /**
-   * Closes the row of a branch without its handler. The Inspect then reads its answer in another
-   * transaction, so that it cannot report a skip whose commit has failed.
+   * Closes the row of a branch without its handler. `trypact_enter` then reads the answer in
+   * another transaction, so that it cannot report a skip whose commit has failed.
    */
   void skip(CallRequest request) throws Exception {
     String argument = request.forEntering(LockWaits.Wait.LONG);
     try {
-      transact(request.envelope(), db -> Routines.call(db, "skip", argument));
+      transact(
+          request.envelope(),
+          db -> {
+            Routines.call(db, "require", Routines.VERSION);
+            return Routines.call(db, "skip", argument);
+          });
     } catch (Exception error) {
       throw Failures.isLockTimeout(error) ? new LockWaits.Locked(1) : error;
     }

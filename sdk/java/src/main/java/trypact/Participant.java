@@ -6,7 +6,6 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static trypact.Operation.CANCEL;
 import static trypact.Operation.CONFIRM;
 import static trypact.Operation.DELIVER;
-import static trypact.Operation.INSPECT;
 import static trypact.Operation.TRY;
 
 import com.fasterxml.jackson.core.JsonProcessingException;
@@ -235,8 +234,8 @@ public final class Participant {
             + " of "
             + call.text("xid");
     Route<?> route = actions.routeOf(call);
-    // An Inspect needs no route, because `trypact_enter` answers it.
-    if (route == null && !(call.is(INSPECT) && actions.serves(call.participant()))) {
+    // A request to the fence needs no route, because `trypact_enter` answers it.
+    if (route == null && !(call.isForFence() && actions.serves(call.participant()))) {
       LOG.log(ERROR, "no handler for " + subject);
       return error(500, "no_handler");
     }
@@ -385,7 +384,7 @@ public final class Participant {
   private static Response failure(String code, Throwable error, CallRequest call, Route<?> route) {
     ObjectNode body = Json.MAPPER.createObjectNode();
     body.put("error", code).put("exception", Failures.classes(error));
-    if (route != null && call.field("accepts_exception_details").asBoolean()) {
+    if (route != null) {
       body.set("exception_details", ExceptionDetails.of(error, route.handler()));
     }
     return new Response(500, Map.of("content-type", JSON), body.toString());
@@ -419,7 +418,7 @@ public final class Participant {
       Envelope call = request.envelope();
       if (single == null && call.database() == null) {
         return Json.MAPPER.writeValueAsString(
-            request.is(INSPECT) ? Map.of("databases", databases.keySet()) : choose(route));
+            request.isForFence() ? Map.of("databases", databases.keySet()) : choose(route));
       }
       String body = request.forRoutines();
       Fence fence = fenceOf(call.database());
@@ -489,7 +488,7 @@ public final class Participant {
 
     private <P> String fenced(Fence fence, Route<P> route, Connection db, LockWaits.Wait wait)
         throws Exception {
-      if (request.is(INSPECT)) {
+      if (request.isForFence()) {
         Routines.call(db, "require", Routines.VERSION); // so that a ping reports outdated routines
       }
       String answer = Routines.call(db, "enter", request.forEntering(wait));

@@ -121,7 +121,7 @@ final class Database {
   static String call(Participant participant, String xid, String operation, String payload)
       throws IOException {
     var response = send(participant, body(xid, "tcc", operation, payload));
-    String body = response.body().replaceFirst(",\"exception\":\"[^\"]*\"", "");
+    String body = response.body().replaceFirst(",\"exception\":.*", "}");
     return response.status() + " " + body.replace(" ", "").replace('"', '\'');
   }
 

@@ -12,7 +12,7 @@ import java.util.Collections;
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 public final class Routines {
   // The oldest version of the routines with which all features of this library work.
-  public static final String VERSION = "4";
+  public static final String VERSION = "5";
 
   @SuppressWarnings("serial")
   public static final class Outdated extends SQLException {
