@@ -10,9 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import trypact
 
 from tests.sdk.languages.abilities.initiators import pay, run_system, script
-from tests.support.language_services import TOOL_SECONDS_MAX
+from tests.support.language_services import TOOL_SECONDS_MAX, run_tool
 from tests.support.repository import ROOT
 from tests.support.servers.process import BIN, free_address, start_coordinator
 from tests.support.waiting import SECONDS_MAX
@@ -84,6 +85,26 @@ def test_clients_participant_and_command_are_rejected_with_the_remedy(
     errors = [*service.stdout.splitlines(), " ".join(command.stderr.split())]
     assert [message in each for each in errors] == [True] * 5, (errors, service.stderr)
     assert stored == [[], []]
+
+
+@pytest.mark.soak
+def test_old_coordinator_rejects_a_client_that_names_its_installation(
+    release: Path, tmp_path: Path
+) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    coordinator, address = start_coordinator(journal, "127.0.0.1:0", environment_of(release))
+    program = (
+        f"import trypact; c = trypact.SyncClient('{address}'); c.ping(); print(c.installation)"
+    )
+    try:
+        own = run_tool([sys.executable, "-c", program], tmp_path, environment_of(release)).strip()
+        with (
+            trypact.SyncClient(address, installation=own, request_timeout=5) as client,
+            pytest.raises(trypact.errors.OtherInstallation, match=f"{own}, not to only {own}"),
+        ):
+            client.decision("a")
+    finally:
+        coordinator.kill()
 
 
 @pytest.mark.soak
