@@ -51,7 +51,8 @@ LOST_UPDATE = (
     "evicts, no longer protects the row. A read and a write without a row lock fail in the same "
     "way. Lock the row with SELECT ... FOR UPDATE, or change it in one UPDATE. Otherwise take your "
     "lock before the first read, and release it and evict the cache after the fence's commit or "
-    "rollback; see docs/how-to/fences.md#locks-and-caches."
+    "rollback; see docs/how-to/fences.md#locks-and-caches. A batch handler must also apply each "
+    "of its calls, even if several of them change the same row."
 )
 TOO_FEW = (
     f"supply a payload and data with which the action accepts {_COUNTED_MIN + 1} open branches"
