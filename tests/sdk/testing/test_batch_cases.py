@@ -1,6 +1,7 @@
 """The conformance suite finds the faults of batch handlers, and fails no correct handler."""
 
 import itertools
+import json
 import random
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
@@ -18,7 +19,7 @@ from trypact.testing._conformance_suite.batches import KEEPS_WRITES, WRONG_ORDER
 from trypact.testing._conformance_suite.case_run import ActionUnderTest
 from trypact.testing._conformance_suite.cases import CASES
 from trypact.testing._conformance_suite.http_target import HttpTarget
-from trypact.testing._conformance_suite.report import CaseStatus
+from trypact.testing._conformance_suite.report import CaseResult, CaseStatus
 from trypact.testing._conformance_suite.target import LocalTarget, RemoteTarget, Target
 
 from tests.support.http_participant import SECRET, served
@@ -113,7 +114,28 @@ async def verdicts(
     shop = Participant("shop", fence={"a": fence}, database=lambda call: "a", batch_size=size)
     shop.saga("buy")(SimpleNamespace(try_=batch_handler(handler), cancel=give_back))
     shop.message("buy", handler=handler)
+    results = await results_of(shop, engine, front, kind)
+    return [one.message if one.status is CaseStatus.FAILED else one.status for one in results]
 
+
+async def refusals_of_pivot(engine: sa.Engine, handler: Any, **payloads: Any) -> CaseResult:
+    """Return the result of `refusals-in-batch` for a step without a compensation."""
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = Participant("shop", fence=fence)
+    shop.saga("buy", handler=batch_handler(handler), compensation=False)
+    return (await results_of(shop, engine, "", Kind.SAGA, **payloads))[0]
+
+
+async def results_of(
+    shop: Participant,
+    engine: sa.Engine,
+    front: str,
+    kind: Kind,
+    *,
+    accepted: Callable[[int], object] = lambda number: number,
+    refused: Callable[[int], object] = lambda number: 100 * STOCK,
+) -> Sequence[CaseResult]:
     async def probe() -> object:
         with engine.connect() as connection:
             return connection.exec_driver_sql("SELECT free FROM stock").scalar_one()
@@ -121,17 +143,16 @@ async def verdicts(
     subject = ActionUnderTest(
         "shop.buy",
         kind,
-        lambda number: b"%d" % number,
-        refused_payload=lambda number: b"%d" % (100 * STOCK),
+        lambda number: json.dumps(accepted(number)).encode(),
+        refused_payload=lambda number: json.dumps(refused(number)).encode(),
         probe=probe,
         request_timeout=SECONDS_MAX,
     )
     async with target_of(shop, front) as target:
         try:
-            results = (await run_cases(target, subject, BATCH_CASES)).results
+            return (await run_cases(target, subject, BATCH_CASES)).results
         finally:
             await target.close()
-    return [one.message if one.status is CaseStatus.FAILED else one.status for one in results]
 
 
 @pytest.mark.parametrize(("front", "kind"), [("in process", Kind.SAGA), ("grpc", Kind.MESSAGE)])
@@ -153,6 +174,41 @@ async def test_cases_fail_only_faulty_handlers_and_pass_only_observed_batches(
     engine: sa.Engine, front: str, kind: Kind, handler: Handler, expected: list[object]
 ) -> None:
     assert await verdicts(engine, handler, front, kind) == expected
+
+
+async def test_refusals_case_finds_kept_writes_when_step_has_no_compensation(
+    engine: sa.Engine,
+) -> None:
+    assert (await refusals_of_pivot(engine, with_savepoints)).status is PASSED
+    assert (await refusals_of_pivot(engine, without_savepoints)).message == KEEPS_WRITES
+
+
+@pytest.mark.parametrize(
+    ("key", "refused_sku", "status", "message"),
+    [
+        (lambda order: order["lines"][0]["sku"], "cup", NOT_CHECKED, "same `lines.0.sku`, so"),
+        (lambda order: order["lines"][0]["sku"], "pot", CaseStatus.FAILED, WRONG_ORDER),
+        (lambda order: order["id"], "cup", CaseStatus.FAILED, WRONG_ORDER),
+        (lambda order: -order["id"], "pot", CaseStatus.FAILED, WRONG_ORDER),
+        (lambda order: "unsorted", "pot", PASSED, ""),
+    ],
+)
+async def test_refusals_case_passes_only_when_a_sort_by_any_field_would_show(
+    engine: sa.Engine, key: Callable[[Any], Any], refused_sku: str, status: CaseStatus, message: str
+) -> None:
+    def handler(calls: Sequence[Call[dict[str, Any]]], connection: sa.Connection) -> list[object]:
+        orders = sorted((call.request for call in calls), key=key)
+        return [Refuse("too_many") if order["lines"][0]["n"] > 1 else None for order in orders]
+
+    result = await refusals_of_pivot(
+        engine,
+        handler,
+        accepted=lambda number: {"id": number, "lines": [{"sku": "cup", "n": 1}]},
+        refused=lambda number: {"id": number, "lines": [{"sku": refused_sku, "n": 99}]},
+    )
+
+    assert result.status is status
+    assert message in result.message
 
 
 async def test_results_case_does_not_fail_generated_or_random_results(engine: sa.Engine) -> None:

@@ -34,8 +34,8 @@ class ActionCase:
         return f"{self.setting.name}.{self.verb}"
 
 
-def lines(quantity: int) -> list[dict[str, int]]:
-    return [{"sku_id": 2, "quantity": quantity}]
+def lines(quantity: int, sku_id: int = 2) -> list[dict[str, int]]:
+    return [{"sku_id": sku_id, "quantity": quantity}]
 
 
 ACTIONS = [
@@ -44,7 +44,7 @@ ACTIONS = [
         "reserve",
         lambda n: {"order_id": n, "lines": lines(1)},
         ("stock",),
-        lambda n: {"order_id": n, "lines": lines(1_000)},
+        lambda n: {"order_id": n, "lines": lines(1_000, sku_id=1)},
         # The Confirm of an unpaid order leaves the stock reserved.
         ("confirm",),
     ),

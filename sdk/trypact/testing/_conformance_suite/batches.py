@@ -7,7 +7,8 @@ transaction has written. It fails only for a difference that lone calls do not s
 
 # ruff: noqa: D401 - the docstring of a case is its description for the report
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
@@ -100,40 +101,46 @@ class _Sender:
 
 
 async def refusals_in_batch(case: CaseRun) -> None:
-    """A batch handler refuses the right calls, and keeps none of their writes."""
+    """A batch handler refuses the right calls among different keys, and drops their writes."""
     if case.subject.refused_payload is None:
         if _first_operation(case.subject.kind) is Operation.DELIVER:
             raise NotApplicable("the delivery has no refused payload")
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
     sender = _Sender(case, _REFUSALS)
-    await _require_steady_refusal(case, sender)
-    batches = [
-        await _send_refused(case, sender, accepted_at, size)
-        for accepted_at, size in ((None, 2), *_MIXED_BATCHES)
+    if not await _is_restored_alone(case, sender, None, 1):
+        raise NotChecked("supply a probe that a lone refused call does not change", _REFUSALS)
+    # Nothing undoes an accepted delivery, or a step without a compensation.
+    is_undone = await _is_restored_alone(case, sender, 0, 2) and sender.operation is Operation.TRY
+    batches = [await _send_refused(case, sender, None, 2, leaves_nothing=True)]
+    batches += [
+        await _send_refused(case, sender, accepted_at, size, leaves_nothing=is_undone)
+        for accepted_at, size in _MIXED_BATCHES
     ]
-    if not any(batch.has_shared_commit for batch in batches):
+    if any(batch.has_shared_commit for batch in batches):
+        _require_different_keys(case)
+    else:
         # A raised refusal rolls its batch back, so only accepted calls can show that batches form.
         await _require_shared_commit(case, sender)
     case.require_visible(sender.operation)
 
 
-async def _require_steady_refusal(case: CaseRun, sender: _Sender) -> None:
-    """Raise NotChecked unless lone calls end as the calls of a batch are expected to."""
-    for accepted_at, size in ((None, 1), (0, 2)):
-        before = await case.business_state()
-        answers = await sender.alone(_branches(case, accepted_at, size))
-        if not _are_expected(answers, accepted_at):
-            raise NotChecked(
-                "supply a payload that the handler accepts, and a valid payload that it refuses "
-                "both before and after that call",
-                _REFUSALS,
-            )
-        if _leaves_nothing(sender, accepted_at) and await case.business_state() != before:
-            raise NotChecked("supply a probe that refused and cancelled calls restore", _REFUSALS)
+async def _is_restored_alone(
+    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int
+) -> bool:
+    """Whether lone calls leave the probe unchanged. Raises NotChecked for unexpected answers."""
+    before = await case.business_state()
+    answers = await sender.alone(_branches(case, accepted_at, size))
+    if not _are_expected(answers, accepted_at):
+        raise NotChecked(
+            "supply a payload that the handler accepts, and a valid payload that it refuses "
+            "both before and after that call",
+            _REFUSALS,
+        )
+    return bool(await case.business_state() == before)
 
 
 async def _send_refused(
-    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int
+    case: CaseRun, sender: _Sender, accepted_at: int | None, size: int, *, leaves_nothing: bool
 ) -> _Batch:
     """Check a batch whose calls must all be refused, except for the call at `accepted_at`."""
     for _ in range(ATTEMPTS_MAX):
@@ -144,7 +151,7 @@ async def _send_refused(
             if isinstance(answer, Ok | Pending) and position != accepted_at:
                 raise Failed(WRONG_ORDER)
         if _are_expected(batch.answers, accepted_at):
-            if _leaves_nothing(sender, accepted_at):
+            if leaves_nothing:
                 await case.expect_state(before, KEEPS_WRITES)
             return batch
     raise NotChecked(
@@ -161,15 +168,40 @@ async def _require_shared_commit(case: CaseRun, sender: _Sender) -> None:
     raise NotChecked(_NO_BATCH, _REFUSALS)
 
 
+def _require_different_keys(case: CaseRun) -> None:
+    """Raise NotChecked unless both payloads differ in each field, as any may be a sort's key."""
+    try:
+        accepted, refused = (list(_fields(json.loads(b.payload))) for b in _branches(case, 0, 2))
+    except ValueError:
+        raise NotChecked(
+            "the payloads are not JSON, so their keys are unknown; give them different values in "
+            "each field by which the handler sorts, and waive this check",
+            _REFUSALS,
+        ) from None
+    if equal := [f"`{path}`" for path, value in accepted if (path, value) in refused]:
+        raise NotChecked(
+            f"both payloads have the same {', '.join(equal)}, so results in sorted order would go "
+            "unnoticed; give the refused payload other values there, or waive this check if the "
+            "handler does not sort or group its calls by them",
+            _REFUSALS,
+        )
+
+
+def _fields(value: object, *path: str) -> Iterator[tuple[str, object]]:
+    """Yield each scalar of a JSON value with its path, such as "lines.0.sku"."""
+    if isinstance(value, dict | list):
+        for name, part in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _fields(part, *path, str(name))
+    else:
+        yield ".".join(path), value
+
+
 def _branches(case: CaseRun, accepted_at: int | None, size: int) -> list[Branch]:
-    """Return new branches with the newest first, so that a sort by their xids moves them too."""
-    branches = [
-        case.branch("accepted")
-        if position == accepted_at
-        else case.branch("refused", case.subject.refused_payload)
-        for position in reversed(range(size))
-    ]
-    return branches[::-1]
+    """Return new branches. The accepted one is the newest, so a sort by xid or number moves it."""
+    branches = [case.branch("refused", case.subject.refused_payload) for _ in range(size)]
+    if accepted_at is not None:
+        branches[accepted_at] = case.branch("accepted")
+    return branches
 
 
 def _are_expected(answers: Sequence[Answer], accepted_at: int | None) -> bool:
@@ -180,11 +212,6 @@ def _are_expected(answers: Sequence[Answer], accepted_at: int | None) -> bool:
         else isinstance(answer, Refused) and not answer.failed
         for position, answer in enumerate(answers)
     )
-
-
-def _leaves_nothing(sender: _Sender, accepted_at: int | None) -> bool:
-    """Whether all calls are refused or cancelled; nothing undoes an accepted delivery."""
-    return accepted_at is None or sender.operation is Operation.TRY
 
 
 # ---------------------------------------------------------------- results
