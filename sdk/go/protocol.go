@@ -23,7 +23,8 @@ const (
 )
 
 // OperationInspect stands for each request that reads or cleans the fence, or skips a branch.
-// It reaches a [Transactions], but no handler.
+// It reaches a [Transactions], but no handler. Its transaction may write, so it must not be
+// read-only or run on a replica.
 const OperationInspect Operation = "inspect"
 
 // Decision is the outcome of a transaction. Once it is Confirm or Cancel, it never changes.

@@ -53,7 +53,8 @@ export type ArrivedCall<P = unknown> = Omit<Call<P>, "tryResult" | "afterTransac
 /**
  * The call for which a transaction is opened, or the key that was passed to `complete`. A request
  * that reads or cleans the fence, or skips a branch, has the operation "inspect", and a
- * `participant` instead of a branch.
+ * `participant` instead of a branch. Its transaction may write, so it must not be read-only or
+ * run on a replica.
  */
 export interface Occasion {
   operation: Operation | "inspect";

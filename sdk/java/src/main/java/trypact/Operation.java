@@ -9,7 +9,10 @@ public enum Operation {
   CONFIRM,
   CANCEL,
   DELIVER,
-  /** Reads, cleans or skips fence rows without a handler. Only {@link Transactions} gets it. */
+  /**
+   * Reads, cleans or skips fence rows without a handler. Only {@link Transactions} gets it. Its
+   * transaction may write, so it must not be read-only or run on a replica.
+   */
   INSPECT;
 
   /** Returns the name in the protocol and in JSON, which is in lower case. */
