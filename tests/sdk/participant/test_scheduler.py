@@ -122,11 +122,11 @@ async def submit(participant: FakeParticipant) -> AsyncIterator[Submit]:
     loop = asyncio.get_running_loop()
     schedulers: list[Scheduler] = []
 
-    def submit(xid: str, *fields: Any) -> "asyncio.Future[Answer | BaseException]":
+    def submit(xid: str, *fields: Any, **named: Any) -> "asyncio.Future[Answer | BaseException]":
         if not schedulers:
             schedulers.append(Scheduler(participant, loop))
         result: asyncio.Future[Answer | BaseException] = loop.create_future()
-        schedulers[0].submit(call(xid, *fields), result.set_result)
+        schedulers[0].submit(call(xid, *fields)._replace(**named), result.set_result)
         return result
 
     yield submit
@@ -407,6 +407,14 @@ async def test_scheduler_gives_repeated_call_the_answer_of_the_running_one(
     assert set(await asyncio.gather(*repeated)) == {await first}
     await cancel
     assert participant.ran == [[xid], ["single"], [xid]]
+
+
+async def test_scheduler_shares_no_answer_between_calls_that_name_different_fences(
+    participant: FakeParticipant, submit: Submit
+) -> None:
+    await asyncio.gather(submit("single", fence_id="a"), submit("single", fence_id="b"))
+
+    assert participant.ran == [["single"], ["single"]]
 
 
 async def test_scheduler_repeats_all_calls_of_a_branch_that_a_batch_returns(

@@ -496,9 +496,9 @@ def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
     return late
 
 
-def _repetition_key(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str]:
+def _repetition_key(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool, str, str]:
     call = queued.call
-    return call.action, call.kind, call.operation, call.rehearsal, call.database
+    return call.action, call.kind, call.operation, call.rehearsal, call.database, call.fence_id
 
 
 def _notify(queued: _QueuedCall, result: Answer | BaseException) -> None:
