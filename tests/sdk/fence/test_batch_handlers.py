@@ -118,6 +118,35 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
     assert "the batch handler of" not in caplog.text
 
 
+@pytest.mark.parametrize("inventory", ["sqlite"], indirect=True)
+def test_call_gets_its_own_answer_when_the_handler_sorts_its_list_in_place(
+    inventory: Inventory, caplog: pytest.LogCaptureFixture
+) -> None:
+    create(inventory, 20)
+    participant = Participant("inventory", fence=inventory.fence, workers=1)
+    sizes: list[int] = []
+
+    @batch_handler
+    def handler(calls: list[Call[Move]], handle: Any) -> object:
+        sizes.append(len(calls))
+        calls.sort(key=lambda call: call.request.n)
+        results = [take_behind_savepoint(call, handle) for call in calls]
+        return results if any(results) else None
+
+    participant.saga("take", request=Move, handler=handler, compensation=False)
+
+    def answers(*amounts: int) -> list[str]:
+        calls = [new_try("take", Move(1, n))._replace(kind=Kind.SAGA) for n in amounts]
+        return submit_together(participant, calls)
+
+    assert answers(99, 1) == ["short", "ok"]
+    assert "use `sorted(" in caplog.text
+    # Without results, the order does not matter.
+    assert answers(3, 2) == ["ok", "ok"]
+    assert balances(inventory) == [(14, 0)]
+    assert sizes == [2, 1, 1, 2]
+
+
 @pytest.mark.parametrize("name", ["redis", "mongodb", "external", "async external"])
 def test_other_fence_rejects_a_batch_handler_even_if_the_mark_follows_the_registration(
     name: str, request: pytest.FixtureRequest, tmp_path: Path

@@ -1,5 +1,6 @@
 """Calls a plain function or a batch handler. Both public functions are an `Invoke`."""
 
+import logging
 from collections.abc import Sequence
 from typing import Any, cast
 
@@ -8,6 +9,8 @@ from trypact._participant.handlers.bound import Handler, Job
 from trypact.errors import HandlerAnswer, ParticipantError
 from trypact.fence._fence import follows_database_error
 from trypact.fence._rules import RUN_INDIVIDUALLY
+
+logger = logging.getLogger("trypact.participant")
 
 
 def invoke_alone(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
@@ -43,4 +46,9 @@ def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
             f"{subject} returned {returned} for {len(calls)} calls; allowed: a list with one item "
             "for each call, or None"
         )
+    if any(call is not job.call for call, job in zip(calls, jobs, strict=True)):
+        # The results may be in either order. The log of a failed batch omits the error's text.
+        problem = f"{subject} reordered its list of calls; use `sorted(enumerate(calls), key=...)`"
+        logger.warning(problem)
+        raise ParticipantError(problem)
     return results
