@@ -16,7 +16,7 @@ from trypact._participant.calls.scheduler import Scheduler
 from tests.sdk.fence.counters import Move, balances, codes, create, new_try
 from tests.sdk.fence.inventory import Inventory
 from tests.sdk.fence.stock import ASYNC, ENGINES, LOCKING, open_store
-from tests.support.databases import savepoint
+from tests.support.databases import execute, savepoint
 from tests.timeouts import LONG_S
 
 
@@ -116,6 +116,29 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
         assert sizes == [3, 2, 3, 1, 1, 1]
     # A raised refusal is an ordinary event, and logs no warning.
     assert "the batch handler of" not in caplog.text
+
+
+@pytest.mark.parametrize("inventory", LOCKING, indirect=True)
+def test_refusal_after_a_database_error_keeps_no_writes_even_without_a_savepoint(
+    inventory: Inventory,
+) -> None:
+    create(inventory, 20)
+    participant = Participant("inventory", fence=inventory.fence, workers=1)
+
+    def take_once(call: Call[Move], handle: Any) -> Refuse | None:
+        take(call, handle)
+        try:
+            execute(handle, f"INSERT INTO purse VALUES ({call.request.n}, 20, 0)")
+        except Exception:
+            return Refuse("duplicate")
+        return None
+
+    handler = loop_over(take_once, [], "connection", is_async=inventory.fence.is_async)
+    participant.saga("take", request=Move, handler=batch_handler(handler), compensation=False)
+    calls = [new_try("take", Move(1, n))._replace(kind=Kind.SAGA) for n in (1, 2)]
+
+    assert submit_together(participant, calls) == ["duplicate", "ok"]
+    assert balances(inventory) == [(18, 0), (20, 0)]
 
 
 @pytest.mark.parametrize("inventory", ["sqlite"], indirect=True)

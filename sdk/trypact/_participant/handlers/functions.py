@@ -8,7 +8,6 @@ from trypact._call import require_finished
 from trypact._participant.handlers.bound import Handler, Job
 from trypact.errors import HandlerAnswer, ParticipantError
 from trypact.fence._fence import follows_database_error
-from trypact.fence._rules import RUN_INDIVIDUALLY
 
 logger = logging.getLogger("trypact.participant")
 
@@ -29,8 +28,12 @@ def invoke_alone(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
 def invoke_batch(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     """Run the calls of one batch handler."""
     results = _call_batch_handler(jobs, handle)
-    # The batch itself may have caused an error of the database, so it does not justify a refusal.
-    return [RUN_INDIVIDUALLY if follows_database_error(one) else one for one in results]
+    for result in results:
+        # The batch itself may have caused the error, so the call must run again alone. That needs a
+        # rollback, because MySQL and SQLite keep the call's writes before the failed statement.
+        if isinstance(result, HandlerAnswer) and follows_database_error(result):
+            raise result
+    return results
 
 
 def _call_batch_handler(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
