@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import product
 from pathlib import Path
 
-from tests.support.requirements import PYTHONS, pins_of, required_by
+from tests.support.repository import ROOT
+from tests.support.requirements import PYTHONS, TRYPACT, pins_of, required_by
 from tools.library_versions import UV
 
 LINUX = ["x86_64-manylinux_2_28", "aarch64-manylinux_2_28"]
@@ -72,8 +73,28 @@ def changed_versions(extras: list[str], age_days: int, python: str) -> str:
     return ", ".join(f"replaces {pin}" for pin in sorted(changed))
 
 
+def failed_addition(extra: str) -> str:
+    """Add this clone to a new project with `uv add`."""
+    with tempfile.TemporaryDirectory() as folder:
+        project = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.11"\n'
+        Path(folder, "pyproject.toml").write_text(project)
+        command = [
+            UV,
+            "--quiet",
+            "add",
+            "--no-sync",
+            "--python",
+            sys.executable,
+            f"{ROOT}[{extra}]",
+        ]
+        done = subprocess.run(command, cwd=folder, text=True, capture_output=True, check=False)
+    return f"uv has failed: {done.stderr}" if done.returncode else ""
+
+
 def checks() -> Iterator[tuple[str, str]]:
     """Return the name of each check, and its fault or ""."""
+    for extra in TRYPACT["optional-dependencies"]:
+        yield f"uv add of a clone with the extra {extra}", failed_addition(extra)
     for group, platform, python in product(("test", "dev"), LINUX + MACOS, PYTHONS):
         name = f"wheels of the group {group} for {platform}, Python {python}"
         yield name, missing_wheel(group, platform, python)

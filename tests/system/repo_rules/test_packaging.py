@@ -70,6 +70,15 @@ def test_shop_requires_trypact_of_its_own_version() -> None:
     assert Requirement(required).specifier == f"=={TRYPACT['version']}"
 
 
+def test_extras_repeat_the_extra_sqlalchemy_instead_of_naming_it() -> None:
+    extras = TRYPACT["optional-dependencies"]
+
+    for extra, lines in extras.items():
+        names = {Requirement(line).name for line in lines}
+        assert "trypact" not in names, extra
+        assert "sqlalchemy" not in names or {*extras["sqlalchemy"]} <= {*lines}, extra
+
+
 @pytest.mark.parametrize("package", PACKAGES)
 def test_package_imports_only_declared_dependencies(package: str) -> None:
     providers = importlib.metadata.packages_distributions()
