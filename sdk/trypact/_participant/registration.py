@@ -41,6 +41,14 @@ _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
 # The default heartbeat timeout, after which the coordinator sends no calls either.
 UNCONFIRMED_KEY_S = 15.0
 _LOOPBACK = ("127.", "localhost:", "[::1]:")
+_LISTEN_ON_ALL = (
+    "listen on an address such as 0.0.0.0:7100-7115, which a web application reads from "
+    "TRYPACT_PARTICIPANT_LISTEN"
+)
+_ADVERTISE = (
+    "advertise the host by which it reaches this machine, such as host.docker.internal, which a "
+    "web application reads from TRYPACT_PARTICIPANT_ADVERTISE"
+)
 _DENIALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
@@ -264,11 +272,12 @@ class Registration:
 
     def _explain_loopback(self) -> None:
         if not self._is_pinged and self.endpoint.startswith(_LOOPBACK):
+            remedy = _LISTEN_ON_ALL if self._local_family is None else _ADVERTISE
             logger.warning(
                 "%s is a loopback address; if the coordinator is on another machine or in another "
-                "container, listen on an address such as 0.0.0.0:7100-7115, which a web "
-                "application reads from TRYPACT_PARTICIPANT_LISTEN",
+                "container, %s",
                 self.endpoint,
+                remedy,
             )
 
     def _check_clock(self) -> None:
