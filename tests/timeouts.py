@@ -59,6 +59,7 @@ CONSTANTS = {
     "trypact_coordinator.runtime.api.registration": ["PING_TIMEOUT_MS"],
     "trypact_coordinator.runtime.participants.fence_cleaner": ["_TIMEOUT_MS"],
     "trypact_coordinator.runtime.participants.fence_ids": ["_LEARN_TIMEOUT_MS"],
+    "trypact_coordinator.runtime.participants.first_response": ["_PING_TIMEOUT_MS"],
     "trypact_coordinator.runtime.participants.instance_names": ["_PING_TIMEOUT_MS"],
     "trypact_coordinator.runtime.participants.registry_exchange": ["_SAVE_HEARTBEATS_SECONDS_MAX"],
     "trypact_coordinator.runtime.participants.url_probe": ["_PING_TIMEOUT_MS"],

@@ -311,6 +311,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     has_lapsed: bool = False
     # The secret headers of a fixed URL, with one "NAME: VALUE" on each line.
     header_lines: str = ""
+    # Whether it has responded neither to the ping of its registration nor to a later one.
+    has_never_responded: bool = False
 
     @property
     def key(self) -> str:

@@ -38,6 +38,7 @@ from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.participants.fence_cleaner import FenceCleaner
 from trypact_coordinator.runtime.participants.fence_ids import FenceIds
+from trypact_coordinator.runtime.participants.first_response import FirstResponses
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import (
     EXCHANGE_PAUSE_S,
@@ -113,6 +114,7 @@ class Coordinator:
         self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
         self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._url_probe = self._create_url_probe(settings)
+        self._first_responses = FirstResponses(transport, self.registry)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
@@ -339,6 +341,7 @@ class Coordinator:
                     await self._driver.wait_until_empty()
         self._driver.fail_all(ShuttingDown())
         await self._url_probe.close()
+        await self._first_responses.close()
         await self._retry_on_reconnect.close()
         await self.starter.close()
         await self.registration.close()
@@ -391,6 +394,7 @@ class Coordinator:
 
     def _on_exchanged(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
+        self._first_responses.check()
         if not self._settings.any_fence:
             self.fence_ids.learn()
 

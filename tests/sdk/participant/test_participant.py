@@ -28,7 +28,9 @@ from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
 
-from tests.support.waiting import SECONDS_MAX
+from tests.support.servers.process import free_port
+from tests.support.servers.proxy import Proxy
+from tests.support.waiting import SECONDS_MAX, until
 from tests.support.world import World
 
 Call = Callable[..., Awaitable[transaction_pb2.Answer]]
@@ -461,6 +463,35 @@ async def test_registration_warns_on_both_sides_when_endpoint_is_unreachable(
         entry for entry in logged if entry["event"] == "registered instance cannot be called"
     ]
     assert [entry["endpoint"] for entry in entries] == [advertised]
+
+
+@pytest.mark.long
+async def test_order_is_rejected_until_the_registered_address_first_responds(
+    world: World, participant: trypact.Participant, scripted: Scripted
+) -> None:
+    assert world.coordinator is not None
+    known = world.coordinator.coordinator.registry.participants()
+    port, advertised = free_port(), free_port()
+    reserve = [trypact.tcc("inventory.reserve", Reserve("a", 1))]
+    async with (
+        participant.serve(
+            f"127.0.0.1:{port}",
+            coordinator=world.endpoint,
+            advertise=f"127.0.0.1:{advertised}",
+            grace=0.1,
+        ) as server,
+        trypact.Client(world.endpoint) as client,
+    ):
+        await server.wait_registered()
+        await until(lambda: bool(known["inventory"].uncallable))
+        with pytest.raises(errors.ParticipantUnavailable, match="cannot call 'inventory'"):
+            await client.execute("order", reserve, xid="1")
+        assert (await client.decision("1")).decision is trypact.Decision.UNKNOWN
+
+        async with Proxy(port, own_port=advertised):
+            await until(lambda: not known["inventory"].uncallable)
+            await client.execute("order", reserve, xid="1")
+    assert [call.operation.name for call in scripted.seen] == ["TRY", "CONFIRM"]
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:0", "[::]:0"])

@@ -1,6 +1,7 @@
 """The requests that register, remove and ping participants."""
 
 import asyncio
+import contextlib
 from functools import partial
 
 import msgspec
@@ -10,7 +11,12 @@ from trypact._protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, F
 from trypact._protocol.ids import PING_BRANCH
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant
+from trypact_coordinator.core.errors import (
+    InvalidArgument,
+    JournalError,
+    ParticipantInUse,
+    UnknownParticipant,
+)
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, participants_of
 from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Journal, Query, Transport
@@ -114,6 +120,10 @@ class Registration:
         # The health service of gRPC is optional.
         if failed is None or (failed.failure is Failure.NO_HANDLER and not instance.is_http):
             return ""
+        if not failed.responded:
+            # Without this record, the instance only keeps getting new transactions.
+            with contextlib.suppress(JournalError):
+                await self._registry.save_never_responded(instance, True)
         peer = HTTP_PARTICIPANT if instance.is_http else PARTICIPANT
         remedy = peer.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
         log.warning(

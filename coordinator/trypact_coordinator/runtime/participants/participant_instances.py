@@ -58,6 +58,9 @@ class ParticipantInstances:
         self.has_url = False
         # Whether the fixed URL is down; see `UrlProbe`. It is then not live.
         self.is_url_down = False
+        # The names of the instances that send heartbeats, but have never responded to a
+        # coordinator; see `FirstResponses`.
+        self.uncallable: set[str] = set()
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
         # The last heartbeat of each instance.
@@ -152,9 +155,13 @@ class ParticipantInstances:
         A deregistered instance counts until it lapses, like an instance that has crashed, because
         a reload or a restart may stop the last instance before its successor has registered.
         """
-        return bool(self.live(now, branch)) or any(
-            each.draining and self._may_be_called(each, now) and _serves(each, branch)
-            for each in self.instances.values()
+        if not self.uncallable and self.live(now, branch):
+            return True
+        return any(
+            (self.is_live(each, now) or (each.draining and self._may_be_called(each, now)))
+            and name not in self.uncallable
+            and _serves(each, branch)
+            for name, each in self.instances.items()
         )
 
     def _changes_at(self, instance: Instance, now: int) -> int:
@@ -222,6 +229,7 @@ class ParticipantInstances:
         self.heartbeats.pop(instance, None)
         self.registrations.pop(instance, None)
         self.reporting.discard(instance)
+        self.uncallable.discard(instance)
         self.update()
 
     def put(self, instance: Instance, *, registers: bool) -> None:
@@ -231,6 +239,8 @@ class ParticipantInstances:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
             self.is_url_down &= not instance.is_fixed_url
+        if registers or not instance.has_never_responded:
+            self.uncallable.discard(instance.instance)
         self.instances[instance.instance] = instance
         self._live_until = 0
         self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))

@@ -18,6 +18,7 @@ heartbeats, and its call keys are signing secrets, which the registry never retu
 import asyncio
 import difflib
 import hashlib
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import structlog
@@ -83,6 +84,7 @@ from trypact_coordinator.text import listed
 
 log = structlog.get_logger(__name__)
 
+_LOOPBACK = re.compile(r"(tls:|https?://)?(127\.|localhost[:/]|\[::1])")
 _NO_CREDENTIAL = Credential()
 _DEFAULT_TIMEOUT_MS = Policy().call_timeout_ms
 
@@ -664,6 +666,8 @@ class Registry:
             why = f"no instance of {spec.participant!r} has registered with a valid token"
         elif participant.is_deregistered:
             why = f"every instance of {spec.participant!r} is deregistered"
+        elif uncallable := participant.live(self._clock.now(), spec):
+            why = _never_responded(spec.participant, uncallable)
         elif participant.live(self._clock.now()):
             why = not_served(spec)
         elif participant.is_url_down and participant.has_url:
@@ -769,6 +773,41 @@ class Registry:
         """Return the registered participants, by name."""
         return self._participants
 
+    def awaiting_response(self) -> dict[str, tuple[Instance, Endpoint]]:
+        """Return the live instances that have never responded, by their keys."""
+        now = self._clock.now()
+        return {
+            row.key: (row, known.endpoints([row], now)[0])
+            for known in self._participants.values()
+            for row in known.instances.values()
+            if row.has_never_responded and known.is_live(row, now)
+        }
+
+    async def save_never_responded(self, instance: Instance, has_never_responded: bool) -> None:
+        """Record the result of a ping, unless the instance has moved since. Raises JournalError."""
+        async with self._changing:
+            stored = (await self._refresh(instance.participant)).get(instance.instance)
+            if stored is None or stored.endpoint != instance.endpoint:
+                return
+            new = replace(stored, has_never_responded=has_never_responded)
+            if new != stored and await self._objects.compare_and_set(stored, new):
+                self._merge(new, None)
+
+    def set_uncallable(self, instance: Instance, is_uncallable: bool) -> None:
+        """Set whether admission ignores an instance, unless it has restarted or responded."""
+        row = self._row(instance.participant, instance.instance)
+        if not (row and row.has_never_responded and row.registered_at == instance.registered_at):
+            return
+        names = self._participants[row.participant].uncallable
+        if is_uncallable:
+            names.add(row.instance)
+        elif row.instance in names:
+            names.remove(row.instance)
+            log.info(
+                "instance can be called now", participant=row.participant, instance=row.instance
+            )
+            self._on_reconnect(row.participant)
+
     def set_url_down(self, participant: str, is_down: bool) -> None:
         """Set whether the URL of a participant is down, so that it is not live."""
         known, row = self._participants.get(participant), self._row(participant, HTTP_INSTANCE)
@@ -854,3 +893,13 @@ class Registry:
 def _nearest(name: str, names: Iterable[str]) -> str:
     near = difflib.get_close_matches(name, names, 1)
     return f" (did you mean {near[0]!r}?)" if near else ""
+
+
+def _never_responded(name: str, endpoints: Sequence[Endpoint]) -> str:
+    """Return the cause for an initiator, which must learn no address and no connection error."""
+    is_loopback = all(_LOOPBACK.match(each.address) for each in endpoints)
+    address = "loopback address" if is_loopback else "address"
+    return (
+        f"the coordinator cannot call {name!r}, which sends heartbeats, but has never responded at "
+        f"the {address} that it has registered; see `trypact participant ping {name}`"
+    )

@@ -1,0 +1,76 @@
+"""Waits for the first response of the instances that could not be called when they registered.
+
+A heartbeat proves only that an instance reaches a coordinator. If no coordinator reaches the
+instance, each of its transactions would hold the reservations of its other branches in vain.
+
+The journal records that an instance has never responded, and the first coordinator that gets a
+response clears that record. So a restart keeps the knowledge, and one coordinator behind a firewall
+rejects nothing. Other instances are not pinged.
+"""
+
+import asyncio
+import contextlib
+
+from trypact._protocol.ids import PING_BRANCH
+
+from trypact_coordinator.core.errors import JournalError
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Transport
+from trypact_coordinator.runtime.participants.registry import Registry
+
+_PING_TIMEOUT_MS = 2_000
+_PAUSE_S = 0.5
+
+
+class FirstResponses:
+    """Pings each live instance that has never responded, and keeps new transactions from it.
+
+    Args:
+        transport: sends the pings.
+        registry: has the instances, and receives the results.
+    """
+
+    def __init__(self, transport: Transport, registry: Registry) -> None:
+        self._transport = transport
+        self._registry = registry
+        # By the key of an instance.
+        self._watches: dict[str, asyncio.Task[None]] = {}
+
+    def check(self) -> None:
+        """Begin to ping the instances that are not watched yet."""
+        self._watches = {key: task for key, task in self._watches.items() if not task.done()}
+        for key in self._registry.awaiting_response():
+            if key not in self._watches:
+                self._watches[key] = asyncio.create_task(self._watch(key))
+
+    async def close(self) -> None:
+        """Stop all pings."""
+        for task in self._watches.values():
+            task.cancel()
+        await asyncio.gather(*self._watches.values(), return_exceptions=True)
+
+    async def _watch(self, key: str) -> None:
+        while found := self._registry.awaiting_response().get(key):
+            instance, endpoint = found
+            if await self._responds(instance, endpoint):
+                self._registry.set_uncallable(instance, False)
+                with contextlib.suppress(JournalError):
+                    await self._registry.save_never_responded(instance, False)
+            elif self._has_finished_its_start(instance):
+                self._registry.set_uncallable(instance, True)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _responds(self, instance: Instance, endpoint: Endpoint) -> bool:
+        """Send a ping, which a gateway may drop, and an Inspect, which a database may delay."""
+        query = FenceQuery(instance.participant, (PING_BRANCH,))
+        results = await asyncio.gather(
+            self._transport.ping(endpoint, _PING_TIMEOUT_MS),
+            self._transport.call_fence(query, endpoint, _PING_TIMEOUT_MS),
+        )
+        return any(not isinstance(each, Unknown) or each.responded for each in results)
+
+    def _has_finished_its_start(self, instance: Instance) -> bool:
+        """Whether it has sent a periodic heartbeat, which a process that is still busy does not."""
+        running_us = instance.renewed_at - instance.registered_at
+        return running_us >= self._registry.heartbeat_interval_ms * MILLISECOND / 2
