@@ -313,6 +313,10 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     header_lines: str = ""
     # Whether it has responded neither to the ping of its registration nor to a later one.
     has_never_responded: bool = False
+    # The self-signed certificate of its process, in PEM; "" if it has none, or one of an authority.
+    certificate: str = ""
+    # The host name for which its certificate is verified instead of its IP address, or "".
+    server_name: str = ""
 
     @property
     def key(self) -> str:
@@ -775,6 +779,10 @@ class Endpoint(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
     # Whether the instance has announced its stop, so that a failed connection is no fault.
     is_deregistered: bool = False
+    # The only certificates that the server may have, in PEM; "" to trust the authorities.
+    pinned: str = ""
+    # As in Instance.
+    server_name: str = ""
 
 
 class LateAnswer(msgspec.Struct, frozen=True, gc=False):

@@ -200,7 +200,7 @@ class Settings:
     insecure: bool = _setting(
         _flag,
         False,
-        "Allow non-loopback addresses without TLS, to listen on and in the URLs of participants.",
+        "Allow non-loopback addresses without TLS, to listen on and to call participants at.",
     )
     tls_cert: str = _setting(
         _text, "", "PEM file of the gRPC server's certificate, read again when it changes."
@@ -213,7 +213,8 @@ class Settings:
         _text,
         "",
         "PEM file of the authority that signs the certificates of participants. By default, the "
-        "authorities that gRPC knows, and for URLs those of the system.",
+        "authorities that gRPC knows, and for URLs those of the system. A participant that creates "
+        "its own certificate needs none.",
     )
     participant_endpoints: str = _setting(
         _endpoints,

@@ -18,6 +18,8 @@ adminTokenSecret: trypact-admin-token
 # Enables TLS with the keys `tls.crt`, `tls.key` and `ca.crt`. The certificate must be valid for
 # RELEASE.NAMESPACE.svc and *.RELEASE.NAMESPACE.svc.
 tlsSecret: ""
+# Lets coordinators with TLS call participants that have none, for example in a service mesh.
+allowPlainCalls: false
 
 # Serves the web console on the loopback address of each pod, for `kubectl port-forward`.
 console: true

@@ -287,6 +287,8 @@ def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Insta
         ),
         renewed_at=renewed_at,
         process_id=request.process_id,
+        certificate=request.certificate,
+        server_name=request.server_name,
         topics=tuple((topic, action.verb) for action in request.actions for topic in action.topics),
         call_timeouts_ms=tuple(
             (action.verb, action.call_timeout_ms)

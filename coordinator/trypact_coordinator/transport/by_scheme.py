@@ -25,7 +25,7 @@ class TransportByScheme:
         machine_time: the machine's clock in microseconds, for the timestamps of signatures.
         authority: verifies participants with TLS; None for the public authorities.
         endpoints: the endpoints that may be called; see `PermittedEndpoints`.
-        insecure: allow http:// for other addresses than loopback ones.
+        insecure: allow calls without TLS to other addresses than loopback ones.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class TransportByScheme:
         self._authority = authority or ClientTls("")
         self._endpoints = endpoints
         self._insecure = insecure
-        self._grpc = GrpcTransport(authority=authority, endpoints=endpoints)
+        self._grpc = GrpcTransport(authority=authority, endpoints=endpoints, insecure=insecure)
         self._http: Transport | None = None
         self._closed = False
 

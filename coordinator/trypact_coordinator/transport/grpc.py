@@ -73,6 +73,7 @@ class GrpcTransport:
         connections_max: the maximum number of idle connections.
         authority: verifies participants with TLS; None for the authorities that gRPC knows.
         endpoints: the endpoints that may be called; see `PermittedEndpoints`.
+        insecure: allow calls without TLS to other addresses than loopback ones.
     """
 
     def __init__(
@@ -80,8 +81,10 @@ class GrpcTransport:
         connections_max: int = CONNECTIONS_MAX,
         authority: ClientTls | None = None,
         endpoints: str = DEFAULT_ENDPOINTS,
+        *,
+        insecure: bool = False,
     ) -> None:
-        self._resolver = Resolver(PermittedEndpoints(endpoints))
+        self._resolver = Resolver(PermittedEndpoints(endpoints), insecure=insecure)
         self._connections_max = connections_max
         verifying = authority or ClientTls("")
 
@@ -104,13 +107,16 @@ class GrpcTransport:
 
     async def check_endpoint(self, address: str) -> None:
         """Raise InvalidArgument unless an address is permitted, or has an unresolved host name."""
-        if parse_endpoint(address) is None:
+        parsed = parse_endpoint(address)
+        if parsed is None:
             forms = "HOST:PORT, dns:///HOST:PORT or unix:PATH, each also after `tls:`"
             raise InvalidArgument("endpoint", f"{address!r} has an unsupported form", forms)
+        remedy = "TLS (see docs/how-to/secure.md#tls)"
+        self._resolver.require_tls("endpoint", address, parsed, remedy)
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_TIMEOUT_S):
-                    await self._resolver.target_of(address)
+                    await self._resolver.target_of(Endpoint(address))
         except NoTarget as error:
             if error.fault is Fault.ENDPOINT_NOT_PERMITTED:
                 why = f"{address!r} is not permitted; {PARTICIPANT.remedy(error.fault)}"
@@ -126,7 +132,7 @@ class GrpcTransport:
     async def ping(self, endpoint: Endpoint, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
         response = await self._call_once(
-            endpoint.address,
+            endpoint,
             health.CHECK,
             b"",
             ((PING, "1"),),
@@ -146,13 +152,13 @@ class GrpcTransport:
         message = fence_wire.message_of(request).SerializeToString()
         metadata = wire.metadata_for(endpoint)
         data = await self._call_once(
-            endpoint.address, fence_wire.path_of(request), message, metadata, timeout_ms, None
+            endpoint, fence_wire.path_of(request), message, metadata, timeout_ms, None
         )
         return data if isinstance(data, Unknown) else fence_wire.answer_of_message(request, data)
 
     async def _call_once(
         self,
-        address: str,
+        endpoint: Endpoint,
         path: str,
         request: bytes,
         metadata: Metadata,
@@ -166,9 +172,11 @@ class GrpcTransport:
         times_out_at = loop.time() + timeout_ms / 1_000
         try:
             async with asyncio.timeout_at(times_out_at):
-                target = await self._resolver.target_of(address)
+                target = await self._resolver.target_of(endpoint)
             # The connection for calls may be in back-off, and would then return its last error.
-            async with AsyncChannel(self._quiet_connector, address, target=target) as channel:
+            async with AsyncChannel(
+                self._quiet_connector, endpoint.address, target=target
+            ) as channel:
                 method = channel.unary_unary(path, None, parse)
                 return await method(request, timeout=times_out_at - loop.time(), metadata=metadata)
         except Exception as error:  # a gRPC status, NoTarget, or an unreadable file of TLS
@@ -214,7 +222,7 @@ class ParticipantConnection:
         self.used_at = self._loop.time()
         self._connector = connector
         self._resolver = resolver
-        self._address = endpoint.address
+        self._endpoint = endpoint
         # None until the address was resolved.
         self._channel: AsyncChannel | None = None
         self._metadata = wire.metadata_for(endpoint)
@@ -263,12 +271,12 @@ class ParticipantConnection:
         if self._channel is not None and not self._channel.must_reconnect:
             return self._channel
         try:
-            target = await self._resolver.target_of(self._address)
+            target = await self._resolver.target_of(self._endpoint)
         except NoTarget as error:
-            self._connector.on_fault(self._address, error.fault, str(error))
+            self._connector.on_fault(self._endpoint.address, error.fault, str(error))
             raise
         if self._channel is None:
-            self._channel = AsyncChannel(self._connector, self._address, target=target)
+            self._channel = AsyncChannel(self._connector, self._endpoint.address, target=target)
         self._channel.target = target
         return self._channel
 

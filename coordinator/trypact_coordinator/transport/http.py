@@ -43,10 +43,8 @@ from trypact_coordinator.transport import fence_wire, http_wire, wire
 from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
-    ParsedEndpoint,
     PermittedEndpoints,
     parse_url,
-    unmapped,
 )
 from trypact_coordinator.transport.resolver import NoTarget, Resolver
 
@@ -100,8 +98,7 @@ class HttpTransport:
         self._loop = asyncio.get_running_loop()
         self._now_s: Callable[[], float] = lambda: machine_time() / SECOND
         self._authority = authority
-        self._resolver = Resolver(PermittedEndpoints(endpoints))
-        self._insecure = insecure
+        self._resolver = Resolver(PermittedEndpoints(endpoints), insecure=insecure)
         # The pools for new calls.
         self._current: dict[Endpoint, _Pool] = {}
         # All open pools, each with the task that closes it.
@@ -131,10 +128,7 @@ class HttpTransport:
             # Without the URL, which may contain a password.
             forms = "https://HOST[:PORT][/PATH], without a user, a password or a query"
             raise InvalidArgument("url", "has an unsupported form", forms)
-        if self._needs_loopback(address) and not _is_loopback(parsed):
-            why = f"{address!r} has no TLS, so others could read the calls and forge their answers"
-            allowed = "https://, a loopback address, or a coordinator with --insecure"
-            raise InvalidArgument("url", why, allowed)
+        self._resolver.require_tls("url", address, parsed, "https://")
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_TIMEOUT_S):
@@ -195,13 +189,9 @@ class HttpTransport:
             await asyncio.wait(self._open.values())
         self._timers.clear()
 
-    def _needs_loopback(self, url: str) -> bool:
-        return url.startswith("http:") and not self._insecure
-
     def _host(self, endpoint: Endpoint) -> "_Host":
         tls = partial(self._authority.http_context, log.warning)
-        needs_loopback = self._needs_loopback(endpoint.address)
-        return _Host(endpoint, self._resolver, tls, self._now_s, needs_loopback=needs_loopback)
+        return _Host(endpoint, self._resolver, tls, self._now_s)
 
     def _add_pool(self, endpoint: Endpoint) -> "_Pool":
         pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint))
@@ -346,8 +336,6 @@ class _Host(AbstractResolver):
         resolver: Resolver,
         tls: Callable[[], ssl.SSLContext],
         now_s: Callable[[], float],
-        *,
-        needs_loopback: bool,
     ) -> None:
         self._url = URL(endpoint.address, encoded=True)
         self._parsed = parse_url(endpoint.address)
@@ -355,7 +343,6 @@ class _Host(AbstractResolver):
         self._resolver = resolver
         self._tls = tls
         self.now_s = now_s
-        self._needs_loopback = needs_loopback
         # The number of lookups in progress.
         self._lookups = 0
         self.has_responded = False
@@ -397,7 +384,6 @@ class _Host(AbstractResolver):
             found = await self._resolver.permitted_addresses(self._parsed) if self._parsed else []
         finally:
             self._lookups -= 1
-        found = [each for each in found if each.is_loopback or not self._needs_loopback]
         if not found:
             raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
         return found[: limits.ENDPOINT_ADDRESSES_MAX]
@@ -449,12 +435,6 @@ class _Host(AbstractResolver):
                 why = "the response is not valid HTTP"
                 return Unknown(why, Failure.INVALID_ANSWER, is_undecodable=True)
         return Unknown(f"the request has failed with {type(error).__name__}")
-
-
-def _is_loopback(parsed: ParsedEndpoint) -> bool:
-    if parsed.address is not None:
-        return unmapped(parsed.address).is_loopback
-    return parsed.name.removesuffix(".").rpartition(".")[2] == "localhost"
 
 
 def _of_fault(fault: Fault) -> Unknown:

@@ -54,25 +54,36 @@ class ParsedEndpoint(NamedTuple):
     name: str = ""
     port: int = 0
     path: str = ""
+    has_tls: bool = False
+
+    @property
+    def is_local(self) -> bool:
+        """Whether it is a Unix socket, a loopback address, or a name that is reserved for one."""
+        if self.address is not None:
+            return unmapped(self.address).is_loopback
+        return bool(self.path) or self.name.removesuffix(".").rpartition(".")[2] == "localhost"
 
 
 def parse_endpoint(endpoint: str) -> ParsedEndpoint | None:
     """Return the parts of `[tls:][dns:///]HOST:PORT` or `[tls:]unix:PATH`; None for other text."""
     target = endpoint.removeprefix(TLS_PREFIX)
+    has_tls = target != endpoint
     if target.startswith(_UNIX):
         found = _SOCKET.fullmatch(target)
         if found is None or ".." in found["path"].split("/"):
             return None
-        return ParsedEndpoint(path=found["path"])
+        return ParsedEndpoint(path=found["path"], has_tls=has_tls)
     found = _HOST_AND_PORT.fullmatch(target.lower()) if target.isascii() else None
     if found is None or not 1 <= (port := int(found["port"])) <= _PORT_MAX:
         return None
     name = found["name"]
     if name and not _NUMERIC.fullmatch(name):
         is_scheme = name in _SCHEMES and not found["dns"]
-        return None if is_scheme else ParsedEndpoint(name=name, port=port)
+        return None if is_scheme else ParsedEndpoint(name=name, port=port, has_tls=has_tls)
     try:
-        return ParsedEndpoint(IPv4Address(name) if name else IPv6Address(found["ipv6"]), port=port)
+        return ParsedEndpoint(
+            IPv4Address(name) if name else IPv6Address(found["ipv6"]), port=port, has_tls=has_tls
+        )
     except ValueError:
         return None
 
@@ -82,8 +93,8 @@ def parse_url(url: str) -> ParsedEndpoint | None:
     found = _URL.fullmatch(url)
     if found is None:
         return None
-    port = found["port"] or (443 if found["scheme"] == "https" else 80)
-    return parse_endpoint(f"dns:///{found['host']}:{port}")
+    prefix, default_port = (TLS_PREFIX, 443) if found["scheme"] == "https" else ("", 80)
+    return parse_endpoint(f"{prefix}dns:///{found['host']}:{found['port'] or default_port}")
 
 
 def unmapped(address: IpAddress | str) -> IpAddress:

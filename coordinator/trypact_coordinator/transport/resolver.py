@@ -13,7 +13,10 @@ from collections.abc import Sequence
 from trypact._protocol.channels import Target
 from trypact._protocol.connection_faults import Fault, describe
 from trypact._protocol.limits import ENDPOINT_ADDRESSES_MAX
+from trypact._protocol.metadata import PINNED_NAME
 
+from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.ports import Endpoint
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
     ParsedEndpoint,
@@ -32,23 +35,39 @@ class NoTarget(Exception):
 
 
 class Resolver:
-    """Resolves and checks endpoints."""
+    """Resolves and checks endpoints, for gRPC and HTTP.
 
-    def __init__(self, permitted: PermittedEndpoints) -> None:
+    Args:
+        permitted: the endpoints that may be called.
+        insecure: allow calls without TLS to other addresses than loopback ones.
+    """
+
+    def __init__(self, permitted: PermittedEndpoints, *, insecure: bool) -> None:
         self._permitted = permitted
+        self._insecure = insecure
         self._lookups: dict[str, asyncio.Future[list[IpAddress]]] = {}
 
-    async def target_of(self, endpoint: str) -> Target:
+    def require_tls(self, field: str, address: str, parsed: ParsedEndpoint, remedy: str) -> None:
+        """Raise InvalidArgument for a new endpoint that needs TLS and has none."""
+        if self._needs_loopback(parsed) and not parsed.is_local:
+            why = f"{address!r} has no TLS, so others could read the calls and forge their answers"
+            allowed = f"{remedy}, a loopback address, or a coordinator with --insecure"
+            raise InvalidArgument(field, why, allowed)
+
+    def _needs_loopback(self, parsed: ParsedEndpoint) -> bool:
+        return not (parsed.has_tls or self._insecure)
+
+    async def target_of(self, endpoint: Endpoint) -> Target:
         """Return the target for a new connection. Raises NoTarget."""
-        parsed = parse_endpoint(endpoint)
+        parsed = parse_endpoint(endpoint.address)
+        pinned_name = PINNED_NAME if endpoint.pinned else ""
         if parsed is not None and parsed.path:
             if self._permitted.permits_path(parsed.path):
-                return Target(f"unix:{parsed.path}")
+                return Target(f"unix:{parsed.path}", pinned_name, endpoint.pinned)
         elif parsed is not None and (addresses := await self.permitted_addresses(parsed)):
-            host = parsed.name or _host(addresses[0])
-            return Target(
-                _uri(addresses[:ENDPOINT_ADDRESSES_MAX], parsed.port), f"{host}:{parsed.port}"
-            )
+            uri = _uri(addresses[:ENDPOINT_ADDRESSES_MAX], parsed.port)
+            host = pinned_name or parsed.name or endpoint.server_name or _host(addresses[0])
+            return Target(uri, f"{host}:{parsed.port}", endpoint.pinned)
         raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
 
     async def permitted_addresses(self, parsed: ParsedEndpoint) -> list[IpAddress]:
@@ -59,6 +78,8 @@ class Resolver:
             found = []
         elif not (found := await self._look_up(parsed.name)):
             raise NoTarget(Fault.NAME_NOT_RESOLVED)
+        if self._needs_loopback(parsed):
+            found = [address for address in found if address.is_loopback]
         return [address for address in found if self._permitted.permits(address, parsed.name)]
 
     async def _look_up(self, name: str) -> list[IpAddress]:

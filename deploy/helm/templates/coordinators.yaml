@@ -65,6 +65,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: TRYPACT_ADVERTISE
               value: "{{ if .Values.ipv6 }}[$(POD_IP)]{{ else }}$(POD_IP){{ end }}:7000"
+            {{- end }}
+            {{- if or (not $tls) .Values.allowPlainCalls }}
             - {name: TRYPACT_INSECURE, value: "true"}
             {{- end }}
             {{- include "trypact.env" . | nindent 12 }}

@@ -449,7 +449,9 @@ class Participant(Generic[HandleT]):
                 from `listen`, or only HOST if the port is the same. Default for a server on all
                 addresses: the address from which this machine reaches the coordinator.
             grace: seconds to wait for running calls when the server stops.
-            services: adds the service's own gRPC services to the same server.
+            services: adds the service's own gRPC services to the same server. Their clients could
+                not verify a certificate that the server creates, so it then serves TLS only with
+                `TRYPACT_PARTICIPANT_CERT`.
 
         Raises ValueError for a participant without actions, InvalidRequest for an invalid address,
         and, inside `async with`, EndpointTaken if the address cannot be listened on.

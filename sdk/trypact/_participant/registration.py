@@ -68,6 +68,8 @@ class Registration:
             has received the key is rejected.
         local_family: for a server that listens on all addresses of this family: replace the
             endpoint's host with the address from which this machine reaches the coordinator.
+        server_name: returns that field of the request for an endpoint. The instance registers
+            again when the result changes, as it may after the renewal of a certificate.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class Registration:
         local_family: socket.AddressFamily | None = None,
         clock: CoordinatorClock | None = None,
         on_call_key: Callable[[str], None] = lambda key: None,
+        server_name: Callable[[str], str] = lambda endpoint: "",
     ) -> None:
         # Without the time, so that a route is used until it fails.
         self._routes = Routes(coordinator, 0.0, random.random)
@@ -88,6 +91,7 @@ class Registration:
         self._local_family = local_family
         self._clock = clock or CoordinatorClock()
         self._on_call_key = on_call_key
+        self._server_name = server_name
         # The token of the last request, and that of the request that has received the call key.
         self._token: Metadata = ()
         self._token_of_key: Metadata | None = None
@@ -154,7 +158,7 @@ class Registration:
                 registering = not self.registered.is_set()
                 if registering:
                     interval_s = await self._register()
-                elif not await self._renew():
+                elif self._has_new_server_name() or not await self._renew():
                     self.registered.clear()
                     continue
                 if registering or self._last_error:
@@ -172,6 +176,9 @@ class Registration:
                 if not untried:
                     ceiling = min(BACKOFF_CAP_S, BACKOFF_BASE_S * 2 ** min(rounds, 16))
                     await self._sleep(ceiling * random.uniform(0.5, 1.0))  # noqa: S311
+
+    def _has_new_server_name(self) -> bool:
+        return self._server_name(self.endpoint) != self._request.server_name
 
     def _set_call_key(self, key: str) -> None:
         self._token_of_key = self._token
@@ -220,6 +227,7 @@ class Registration:
                 port = self._request.endpoint.rpartition(":")[2]
                 has_tls = self._request.endpoint.startswith(TLS_PREFIX)
                 self._request.endpoint = f"{TLS_PREFIX if has_tls else ''}{host}:{port}"
+        self._request.server_name = self._server_name(self.endpoint)
         self._token = token_metadata()
         reply = await self._stub.Register(
             self._request, timeout=RPC_TIMEOUT_S, metadata=self._token

@@ -18,6 +18,9 @@ from typing import Any
 
 import grpc
 
+# X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which `ssl` has no name.
+_NO_CHECK_TIME = 0x200000
+
 
 class ServerCertificate:
     """A certificate with its key, in PEM files.
@@ -46,6 +49,8 @@ class ServerCertificate:
         self._client_authority = client_authority
         # In seconds since the epoch; 0 if clients reject the certificate.
         self.expires_at = 0.0
+        # The host names and IP addresses for which the certificate is valid.
+        self.hosts: tuple[str, ...] = ()
         self._version = self._http_version = self._read_version()
         self._loaded = self._load()
 
@@ -88,7 +93,11 @@ class ServerCertificate:
             self._log(f"the new certificate cannot be used: {error}")
 
     def _load(self) -> grpc.ServerCertificateConfiguration:
-        self.expires_at = _expiry_of(self._certificate, self.http_context())
+        context = self.http_context()
+        fields = _decode(self._certificate, context)
+        self.expires_at = float(ssl.cert_time_to_seconds(fields["notAfter"])) if fields else 0.0
+        # A new certificate may not be valid yet on this machine's clock.
+        self.hosts = _hosts_of(fields or _decode(self._certificate, context, _NO_CHECK_TIME))
         authority = self._client_authority
         if authority:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(authority)
@@ -217,15 +226,21 @@ def tls_of_environment(address: str) -> ClientTls | None:
 _shared_tls = lru_cache(maxsize=1)(ClientTls)
 
 
-def _expiry_of(certificate: Path, server_context: ssl.SSLContext) -> float:
-    """Return when a certificate expires, in seconds since the epoch; 0 if clients reject it.
+def _hosts_of(fields: dict[str, Any]) -> tuple[str, ...]:
+    subject = [attribute for part in fields.get("subject", ()) for attribute in part]
+    names = fields.get("subjectAltName") or subject
+    return tuple(name for kind, name in names if kind in ("DNS", "IP Address", "commonName"))
+
+
+def _decode(certificate: Path, server_context: ssl.SSLContext, flags: int = 0) -> dict[str, Any]:
+    """Return the fields of a certificate; none if a client with these flags rejects it.
 
     The standard library only decodes certificates that a TLS peer has verified.
     """
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client_context.check_hostname = False
     # The certificate itself is the authority.
-    client_context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
+    client_context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN | flags
     client_context.load_verify_locations(certificate)
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server)
@@ -234,7 +249,6 @@ def _expiry_of(certificate: Path, server_context: ssl.SSLContext) -> float:
         for side in (client, server, client):
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
-        verified: Any = client.getpeercert()
-        return float(ssl.cert_time_to_seconds(verified["notAfter"]))
+        return client.getpeercert() or {}
     except ssl.SSLCertVerificationError:
-        return 0.0
+        return {}

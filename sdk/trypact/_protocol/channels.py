@@ -154,6 +154,8 @@ class Target(NamedTuple):
     uri: str
     # HOST:PORT, for which the server's certificate must be valid; "" for gRPC's default.
     authority: str = ""
+    # The only certificates that the server may have, in PEM; "" to trust the authorities.
+    pinned: str = ""
 
 
 @dataclass
@@ -213,7 +215,10 @@ class Connector:
         if tls is None:
             channel = module.insecure_channel(target, options, **arguments)
             return _Connection(channel, Security.PLAINTEXT)
-        credentials = tls.credentials(self._warn)
+        if resolved is not None and resolved.pinned:
+            credentials = grpc.ssl_channel_credentials(resolved.pinned.encode())
+        else:
+            credentials = tls.credentials(self._warn)
         channel = module.secure_channel(target, credentials, options, **arguments)
         security = Security.CLIENT_CERTIFICATE if tls.has_certificate else Security.TLS
         return _Connection(channel, security)

@@ -102,6 +102,9 @@ COORDINATOR = Peer(
         ),
     },
 )
+_SET_PARTICIPANTS_CA = (
+    "set --participants-ca of the coordinator to the authority that signed its certificate"
+)
 PARTICIPANT = Peer(
     "the participant",
     {
@@ -118,7 +121,8 @@ PARTICIPANT = Peer(
             "register its endpoint without the prefix `tls:`, or give it a certificate"
         ),
         Fault.UNKNOWN_AUTHORITY: (
-            "set --participants-ca of the coordinator to the authority that signed its certificate"
+            "check that no other process has its address, and if it has TRYPACT_PARTICIPANT_CERT, "
+            f"{_SET_PARTICIPANTS_CA}"
         ),
         Fault.WRONG_HOST_NAME: (
             "register a host name of its certificate (`advertise`), or add this name to it"
@@ -133,7 +137,7 @@ PARTICIPANT = Peer(
         ),
         Fault.ENDPOINT_NOT_PERMITTED: (
             "register another address (`advertise`), or add this one to --participant-endpoints of "
-            "the coordinator"
+            "the coordinator; without TLS, it also needs a loopback address or --insecure"
         ),
     },
     {"UNIMPLEMENTED": Fault.OTHER_SERVICE, "UNAUTHENTICATED": Fault.CALL_KEY_REJECTED},
@@ -144,7 +148,7 @@ HTTP_PARTICIPANT = Peer(
         Fault.UNREACHABLE: "check that it is running, and that the coordinator can reach its URL",
         Fault.NAME_NOT_RESOLVED: "correct the host name in its URL, or its DNS record",
         Fault.TLS_NOT_SERVED: "give it a certificate, or correct the port in its URL",
-        Fault.UNKNOWN_AUTHORITY: PARTICIPANT.remedy(Fault.UNKNOWN_AUTHORITY),
+        Fault.UNKNOWN_AUTHORITY: _SET_PARTICIPANTS_CA,
         Fault.WRONG_HOST_NAME: "use a host name of its certificate in its URL, or add this name",
         Fault.CERTIFICATE_EXPIRED: "renew its certificate",
         Fault.CALL_KEY_REJECTED: (

@@ -99,6 +99,7 @@ TRAFFIC_NAMES_MAX = 50
 TRAFFIC_ACTIONS_MAX = 200
 
 ENDPOINT_BYTES_MAX = 256
+CERTIFICATE_BYTES_MAX = 4_096
 # gRPC opens a connection for each address, and a participant may control the DNS record.
 ENDPOINT_ADDRESSES_MAX = 16
 # Calls carry so many earlier keys too, because an instance may have missed several rotations.

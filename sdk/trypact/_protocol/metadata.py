@@ -25,6 +25,8 @@ ANY_INSTALLATION = "any"
 ONLY_INSTALLATION = "only "
 # The endpoint of a participant that serves TLS starts with this.
 TLS_PREFIX = "tls:"
+# The host name in each certificate that an instance sends with its registration.
+PINNED_NAME = "instance.invalid"
 # A replaced token file is read again within this time.
 TOKEN_FILE_SECONDS = 5.0
 

@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from trypact.v1 import transaction_pb2 as trypact_dot_v1_dot_transaction__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19trypact/v1/registry.proto\x12\ntrypact.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1ctrypact/v1/transaction.proto\"f\n\x06\x41\x63tion\x12\x0c\n\x04verb\x18\x01 \x01(\t\x12%\n\x05kinds\x18\x02 \x03(\x0e\x32\x16.trypact.v1.BranchKind\x12\x0e\n\x06topics\x18\x03 \x03(\t\x12\x17\n\x0f\x63\x61ll_timeout_ms\x18\x04 \x01(\x03\"S\n\x0fJournalPosition\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0f\n\x07term_id\x18\x02 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x03 \x01(\x03\x12\x0b\n\x03mac\x18\x04 \x01(\x0c\"\xba\x01\n\x0fRegisterRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12#\n\x07\x61\x63tions\x18\x04 \x03(\x0b\x32\x12.trypact.v1.Action\x12\x35\n\x10journal_position\x18\x05 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x12\n\nprocess_id\x18\x06 \x01(\t\"\xb2\x01\n\x10RegisterResponse\x12\x1d\n\x15heartbeat_interval_ms\x18\x01 \x01(\x03\x12\x0f\n\x07warning\x18\x02 \x01(\t\x12\x35\n\x10journal_position\x18\x03 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x10\n\x08\x63\x61ll_key\x18\x04 \x01(\t\x12\x10\n\x08instance\x18\x05 \x01(\t\x12\x13\n\x0bpings_later\x18\x06 \x01(\x08\"\x98\x01\n\x0cRenewRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x16\n\x0e\x63lock_ahead_us\x18\x03 \x01(\x12\x12\x35\n\x10journal_position\x18\x04 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x12\n\nprocess_id\x18\x05 \x01(\t\"w\n\rRenewResponse\x12\r\n\x05known\x18\x01 \x01(\x08\x12\x0e\n\x06now_us\x18\x02 \x01(\x03\x12\x35\n\x10journal_position\x18\x03 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x10\n\x08\x63\x61ll_key\x18\x04 \x01(\t\"N\n\x11\x44\x65registerRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x12\n\nprocess_id\x18\x03 \x01(\t\"\x14\n\x12\x44\x65registerResponse\"\x90\x01\n\x15\x41\x64\x64ParticipantRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12#\n\x07\x61\x63tions\x18\x03 \x03(\x0b\x32\x12.trypact.v1.Action\x12\x0e\n\x06secret\x18\x04 \x01(\t\x12\x14\n\x07headers\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\n\n\x08_headers\"9\n\x16\x41\x64\x64ParticipantResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0f\n\x07warning\x18\x02 \x01(\t\"N\n\x13RotateSecretRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x12\n\noverlap_ms\x18\x02 \x01(\x03\x12\x0e\n\x06secret\x18\x03 \x01(\t\"&\n\x14RotateSecretResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\"\x19\n\x17ListParticipantsRequest\"\x9f\x01\n\x08Instance\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12(\n\x05state\x18\x03 \x01(\x0e\x32\x19.trypact.v1.InstanceState\x12.\n\nrenewed_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rregistered_by\x18\x05 \x01(\t\"\xdf\x01\n\x0bParticipant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x07\x61\x63tions\x18\x02 \x03(\x0b\x32\x12.trypact.v1.Action\x12\'\n\tinstances\x18\x03 \x03(\x0b\x32\x14.trypact.v1.Instance\x12\x17\n\x0fis_unresponsive\x18\x04 \x01(\x08\x12\x17\n\x0f\x63\x61lls_in_flight\x18\x05 \x01(\x05\x12\x14\n\x0c\x63\x61lls_queued\x18\x06 \x01(\x05\x12\x15\n\rorphaned_xids\x18\x07 \x03(\t\x12\x15\n\rmore_orphaned\x18\x08 \x01(\x03\"r\n\x18ListParticipantsResponse\x12-\n\x0cparticipants\x18\x01 \x03(\x0b\x32\x17.trypact.v1.Participant\x12\'\n\x03now\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*\x9c\x01\n\rInstanceState\x12\x1e\n\x1aINSTANCE_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13INSTANCE_STATE_LIVE\x10\x01\x12\x19\n\x15INSTANCE_STATE_LAPSED\x10\x02\x12\x1b\n\x17INSTANCE_STATE_DRAINING\x10\x03\x12\x1a\n\x16INSTANCE_STATE_REVOKED\x10\x04\x32\xee\x03\n\x0fRegistryService\x12\x45\n\x08Register\x12\x1b.trypact.v1.RegisterRequest\x1a\x1c.trypact.v1.RegisterResponse\x12<\n\x05Renew\x12\x18.trypact.v1.RenewRequest\x1a\x19.trypact.v1.RenewResponse\x12K\n\nDeregister\x12\x1d.trypact.v1.DeregisterRequest\x1a\x1e.trypact.v1.DeregisterResponse\x12W\n\x0e\x41\x64\x64Participant\x12!.trypact.v1.AddParticipantRequest\x1a\".trypact.v1.AddParticipantResponse\x12Q\n\x0cRotateSecret\x12\x1f.trypact.v1.RotateSecretRequest\x1a .trypact.v1.RotateSecretResponse\x12]\n\x10ListParticipants\x12#.trypact.v1.ListParticipantsRequest\x1a$.trypact.v1.ListParticipantsResponseBI\n\ntrypact.v1B\rRegistryProtoP\x01Z*trypact.example/proto/trypact/v1;trypactv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19trypact/v1/registry.proto\x12\ntrypact.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1ctrypact/v1/transaction.proto\"f\n\x06\x41\x63tion\x12\x0c\n\x04verb\x18\x01 \x01(\t\x12%\n\x05kinds\x18\x02 \x03(\x0e\x32\x16.trypact.v1.BranchKind\x12\x0e\n\x06topics\x18\x03 \x03(\t\x12\x17\n\x0f\x63\x61ll_timeout_ms\x18\x04 \x01(\x03\"S\n\x0fJournalPosition\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0f\n\x07term_id\x18\x02 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x03 \x01(\x03\x12\x0b\n\x03mac\x18\x04 \x01(\x0c\"\xe4\x01\n\x0fRegisterRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12#\n\x07\x61\x63tions\x18\x04 \x03(\x0b\x32\x12.trypact.v1.Action\x12\x35\n\x10journal_position\x18\x05 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x12\n\nprocess_id\x18\x06 \x01(\t\x12\x13\n\x0b\x63\x65rtificate\x18\x07 \x01(\t\x12\x13\n\x0bserver_name\x18\x08 \x01(\t\"\xb2\x01\n\x10RegisterResponse\x12\x1d\n\x15heartbeat_interval_ms\x18\x01 \x01(\x03\x12\x0f\n\x07warning\x18\x02 \x01(\t\x12\x35\n\x10journal_position\x18\x03 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x10\n\x08\x63\x61ll_key\x18\x04 \x01(\t\x12\x10\n\x08instance\x18\x05 \x01(\t\x12\x13\n\x0bpings_later\x18\x06 \x01(\x08\"\x98\x01\n\x0cRenewRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x16\n\x0e\x63lock_ahead_us\x18\x03 \x01(\x12\x12\x35\n\x10journal_position\x18\x04 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x12\n\nprocess_id\x18\x05 \x01(\t\"w\n\rRenewResponse\x12\r\n\x05known\x18\x01 \x01(\x08\x12\x0e\n\x06now_us\x18\x02 \x01(\x03\x12\x35\n\x10journal_position\x18\x03 \x01(\x0b\x32\x1b.trypact.v1.JournalPosition\x12\x10\n\x08\x63\x61ll_key\x18\x04 \x01(\t\"N\n\x11\x44\x65registerRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x10\n\x08instance\x18\x02 \x01(\t\x12\x12\n\nprocess_id\x18\x03 \x01(\t\"\x14\n\x12\x44\x65registerResponse\"\x90\x01\n\x15\x41\x64\x64ParticipantRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12#\n\x07\x61\x63tions\x18\x03 \x03(\x0b\x32\x12.trypact.v1.Action\x12\x0e\n\x06secret\x18\x04 \x01(\t\x12\x14\n\x07headers\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\n\n\x08_headers\"9\n\x16\x41\x64\x64ParticipantResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0f\n\x07warning\x18\x02 \x01(\t\"N\n\x13RotateSecretRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\x12\x12\n\noverlap_ms\x18\x02 \x01(\x03\x12\x0e\n\x06secret\x18\x03 \x01(\t\"&\n\x14RotateSecretResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\"\x19\n\x17ListParticipantsRequest\"\x9f\x01\n\x08Instance\x12\x10\n\x08instance\x18\x01 \x01(\t\x12\x10\n\x08\x65ndpoint\x18\x02 \x01(\t\x12(\n\x05state\x18\x03 \x01(\x0e\x32\x19.trypact.v1.InstanceState\x12.\n\nrenewed_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rregistered_by\x18\x05 \x01(\t\"\xdf\x01\n\x0bParticipant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x07\x61\x63tions\x18\x02 \x03(\x0b\x32\x12.trypact.v1.Action\x12\'\n\tinstances\x18\x03 \x03(\x0b\x32\x14.trypact.v1.Instance\x12\x17\n\x0fis_unresponsive\x18\x04 \x01(\x08\x12\x17\n\x0f\x63\x61lls_in_flight\x18\x05 \x01(\x05\x12\x14\n\x0c\x63\x61lls_queued\x18\x06 \x01(\x05\x12\x15\n\rorphaned_xids\x18\x07 \x03(\t\x12\x15\n\rmore_orphaned\x18\x08 \x01(\x03\"r\n\x18ListParticipantsResponse\x12-\n\x0cparticipants\x18\x01 \x03(\x0b\x32\x17.trypact.v1.Participant\x12\'\n\x03now\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp*\x9c\x01\n\rInstanceState\x12\x1e\n\x1aINSTANCE_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13INSTANCE_STATE_LIVE\x10\x01\x12\x19\n\x15INSTANCE_STATE_LAPSED\x10\x02\x12\x1b\n\x17INSTANCE_STATE_DRAINING\x10\x03\x12\x1a\n\x16INSTANCE_STATE_REVOKED\x10\x04\x32\xee\x03\n\x0fRegistryService\x12\x45\n\x08Register\x12\x1b.trypact.v1.RegisterRequest\x1a\x1c.trypact.v1.RegisterResponse\x12<\n\x05Renew\x12\x18.trypact.v1.RenewRequest\x1a\x19.trypact.v1.RenewResponse\x12K\n\nDeregister\x12\x1d.trypact.v1.DeregisterRequest\x1a\x1e.trypact.v1.DeregisterResponse\x12W\n\x0e\x41\x64\x64Participant\x12!.trypact.v1.AddParticipantRequest\x1a\".trypact.v1.AddParticipantResponse\x12Q\n\x0cRotateSecret\x12\x1f.trypact.v1.RotateSecretRequest\x1a .trypact.v1.RotateSecretResponse\x12]\n\x10ListParticipants\x12#.trypact.v1.ListParticipantsRequest\x1a$.trypact.v1.ListParticipantsResponseBI\n\ntrypact.v1B\rRegistryProtoP\x01Z*trypact.example/proto/trypact/v1;trypactv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,40 +34,40 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact.v1.registry_pb2', _
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\ntrypact.v1B\rRegistryProtoP\001Z*trypact.example/proto/trypact/v1;trypactv1'
-  _globals['_INSTANCESTATE']._serialized_start=1899
-  _globals['_INSTANCESTATE']._serialized_end=2055
+  _globals['_INSTANCESTATE']._serialized_start=1941
+  _globals['_INSTANCESTATE']._serialized_end=2097
   _globals['_ACTION']._serialized_start=104
   _globals['_ACTION']._serialized_end=206
   _globals['_JOURNALPOSITION']._serialized_start=208
   _globals['_JOURNALPOSITION']._serialized_end=291
   _globals['_REGISTERREQUEST']._serialized_start=294
-  _globals['_REGISTERREQUEST']._serialized_end=480
-  _globals['_REGISTERRESPONSE']._serialized_start=483
-  _globals['_REGISTERRESPONSE']._serialized_end=661
-  _globals['_RENEWREQUEST']._serialized_start=664
-  _globals['_RENEWREQUEST']._serialized_end=816
-  _globals['_RENEWRESPONSE']._serialized_start=818
-  _globals['_RENEWRESPONSE']._serialized_end=937
-  _globals['_DEREGISTERREQUEST']._serialized_start=939
-  _globals['_DEREGISTERREQUEST']._serialized_end=1017
-  _globals['_DEREGISTERRESPONSE']._serialized_start=1019
-  _globals['_DEREGISTERRESPONSE']._serialized_end=1039
-  _globals['_ADDPARTICIPANTREQUEST']._serialized_start=1042
-  _globals['_ADDPARTICIPANTREQUEST']._serialized_end=1186
-  _globals['_ADDPARTICIPANTRESPONSE']._serialized_start=1188
-  _globals['_ADDPARTICIPANTRESPONSE']._serialized_end=1245
-  _globals['_ROTATESECRETREQUEST']._serialized_start=1247
-  _globals['_ROTATESECRETREQUEST']._serialized_end=1325
-  _globals['_ROTATESECRETRESPONSE']._serialized_start=1327
-  _globals['_ROTATESECRETRESPONSE']._serialized_end=1365
-  _globals['_LISTPARTICIPANTSREQUEST']._serialized_start=1367
-  _globals['_LISTPARTICIPANTSREQUEST']._serialized_end=1392
-  _globals['_INSTANCE']._serialized_start=1395
-  _globals['_INSTANCE']._serialized_end=1554
-  _globals['_PARTICIPANT']._serialized_start=1557
-  _globals['_PARTICIPANT']._serialized_end=1780
-  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_start=1782
-  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_end=1896
-  _globals['_REGISTRYSERVICE']._serialized_start=2058
-  _globals['_REGISTRYSERVICE']._serialized_end=2552
+  _globals['_REGISTERREQUEST']._serialized_end=522
+  _globals['_REGISTERRESPONSE']._serialized_start=525
+  _globals['_REGISTERRESPONSE']._serialized_end=703
+  _globals['_RENEWREQUEST']._serialized_start=706
+  _globals['_RENEWREQUEST']._serialized_end=858
+  _globals['_RENEWRESPONSE']._serialized_start=860
+  _globals['_RENEWRESPONSE']._serialized_end=979
+  _globals['_DEREGISTERREQUEST']._serialized_start=981
+  _globals['_DEREGISTERREQUEST']._serialized_end=1059
+  _globals['_DEREGISTERRESPONSE']._serialized_start=1061
+  _globals['_DEREGISTERRESPONSE']._serialized_end=1081
+  _globals['_ADDPARTICIPANTREQUEST']._serialized_start=1084
+  _globals['_ADDPARTICIPANTREQUEST']._serialized_end=1228
+  _globals['_ADDPARTICIPANTRESPONSE']._serialized_start=1230
+  _globals['_ADDPARTICIPANTRESPONSE']._serialized_end=1287
+  _globals['_ROTATESECRETREQUEST']._serialized_start=1289
+  _globals['_ROTATESECRETREQUEST']._serialized_end=1367
+  _globals['_ROTATESECRETRESPONSE']._serialized_start=1369
+  _globals['_ROTATESECRETRESPONSE']._serialized_end=1407
+  _globals['_LISTPARTICIPANTSREQUEST']._serialized_start=1409
+  _globals['_LISTPARTICIPANTSREQUEST']._serialized_end=1434
+  _globals['_INSTANCE']._serialized_start=1437
+  _globals['_INSTANCE']._serialized_end=1596
+  _globals['_PARTICIPANT']._serialized_start=1599
+  _globals['_PARTICIPANT']._serialized_end=1822
+  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_start=1824
+  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_end=1938
+  _globals['_REGISTRYSERVICE']._serialized_start=2100
+  _globals['_REGISTRYSERVICE']._serialized_end=2594
 # @@protoc_insertion_point(module_scope)

@@ -126,8 +126,9 @@ Global___JournalPosition: _TypeAlias = JournalPosition  # noqa: Y015
 @_typing.final
 class RegisterRequest(_message.Message):
     """The endpoint of an instance that serves gRPC is "HOST:PORT", "dns:///HOST:PORT" or "unix:PATH".
-    For TLS it has the prefix "tls:", as in "tls:inventory:7001", and the certificate must be valid
-    for its host.
+    For TLS it has the prefix "tls:", as in "tls:inventory:7001", which it needs unless it is a
+    loopback address or a Unix socket, or the coordinator has `--insecure`. Without `certificate` and
+    `server_name`, the instance needs a certificate of `--participants-ca` for the endpoint's host.
 
     The endpoint of an instance that serves HTTP is a URL such as "https://10.0.0.7:8443/trypact",
     with the rules of `AddParticipantRequest.url`.
@@ -141,6 +142,8 @@ class RegisterRequest(_message.Message):
     ACTIONS_FIELD_NUMBER: _builtins.int
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    SERVER_NAME_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Lower-case name, the first part of its actions: "inventory"."""
     instance: _builtins.str
@@ -150,6 +153,15 @@ class RegisterRequest(_message.Message):
     process_id: _builtins.str
     """Distinguishes processes with the same instance name. It sorts by the start of the process, as a
     UUID of version 7 does. Without it, a registration always replaces the previous one.
+    """
+    certificate: _builtins.str
+    """A self-signed certificate in PEM, with a unique subject and the DNS name "instance.invalid".
+    Coordinators then accept only the certificates that the participant's instances have registered
+    for this endpoint.
+    """
+    server_name: _builtins.str
+    """For an endpoint with an IP address that the instance's certificate does not list: the host for
+    which coordinators verify that certificate instead.
     """
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
@@ -166,10 +178,12 @@ class RegisterRequest(_message.Message):
         actions: _abc.Iterable[Global___Action] | None = ...,
         journal_position: Global___JournalPosition | None = ...,
         process_id: _builtins.str = ...,
+        certificate: _builtins.str = ...,
+        server_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "endpoint", b"endpoint", "instance", b"instance", "journal_position", b"journal_position", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "certificate", b"certificate", "endpoint", b"endpoint", "instance", b"instance", "journal_position", b"journal_position", "participant", b"participant", "process_id", b"process_id", "server_name", b"server_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

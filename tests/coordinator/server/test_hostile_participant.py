@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from sqlalchemy import NullPool, create_engine
 from structlog.testing import capture_logs
 from trypact._participant import registration
+from trypact._participant.grpc.certificates import EphemeralCertificate
 from trypact._protocol import limits
 from trypact._protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.fence import SqlAlchemyFence
@@ -102,7 +103,7 @@ def participant_with_try(
 
 
 async def forbidden_endpoints(attacker: Attacker) -> None:
-    for endpoint in ("unix:/run/docker.sock", "[::ffff:169.254.169.254]:80"):
+    for endpoint in ("unix:/run/docker.sock", "tls:[::ffff:169.254.169.254]:80"):
         with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT") as errors:
             await attacker.register(endpoint)
         assert "--participant-endpoints" in errors[0].message
@@ -114,7 +115,7 @@ async def endpoint_that_was_permitted_before(attacker: Attacker) -> None:
     coordinator = attacker.harness.coordinator
     await attacker.register()
     [stored] = [i for i in await coordinator._journal.objects.all(Instance) if i.instance == "one"]
-    await coordinator.registry.register(replace(stored, endpoint="169.254.169.254:80"))
+    await coordinator.registry.register(replace(stored, endpoint="tls:169.254.169.254:80"))
     await attacker.execute()
     [ping] = await coordinator.registration.ping("sms")
     [called] = (await coordinator.initiators.get("x")).branches
@@ -125,6 +126,21 @@ async def endpoint_that_was_permitted_before(attacker: Attacker) -> None:
 async def large_registration(attacker: Attacker) -> None:
     with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED"):
         await attacker.register(actions=[registry_pb2.Action(verb="do", kinds=[TCC] * 5)])
+
+
+async def invalid_certificate(attacker: Attacker) -> None:
+    valid = EphemeralCertificate("sms").pem
+    largest = valid.ljust(limits.CERTIFICATE_BYTES_MAX, "\n")
+    await attacker.register("tls:127.0.0.1:1", certificate=largest)
+    with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED"):
+        await attacker.register("tls:127.0.0.1:1", certificate=largest + "\n")
+    for certificate in ("ü", valid + valid, valid.replace("MII", "AAA")):
+        with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
+            await attacker.register("tls:127.0.0.1:1", certificate=certificate)
+    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
+        await attacker.register("tls:127.0.0.1:1", server_name="sms\0")
+    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT"):
+        await attacker.register("127.0.0.1:1", certificate=valid)
 
 
 async def large_heartbeat(attacker: Attacker) -> None:
@@ -211,6 +227,7 @@ ATTACKS = [
     forbidden_endpoints,
     endpoint_that_was_permitted_before,
     large_registration,
+    invalid_certificate,
     large_heartbeat,
     absurd_numbers,
     registration_loop,

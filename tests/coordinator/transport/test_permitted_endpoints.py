@@ -4,6 +4,7 @@ import pytest
 from trypact._protocol.channels import Target
 from trypact._protocol.connection_faults import Fault
 from trypact_coordinator.core.errors import BadSetting
+from trypact_coordinator.ports import Endpoint
 from trypact_coordinator.settings import load_settings
 from trypact_coordinator.transport.permitted_endpoints import (
     DEFAULT_ENDPOINTS,
@@ -16,7 +17,8 @@ from trypact_coordinator.transport.resolver import NoTarget, Resolver
 
 async def target_of(endpoint: str, permitted: str = DEFAULT_ENDPOINTS) -> Target | Fault:
     try:
-        return await Resolver(PermittedEndpoints(permitted)).target_of(endpoint)
+        resolver = Resolver(PermittedEndpoints(permitted), insecure=True)
+        return await resolver.target_of(Endpoint(endpoint))
     except NoTarget as error:
         return error.fault
 

@@ -451,7 +451,7 @@ async def test_registration_succeeds_when_coordinator_starts_later(
 async def test_registration_warns_on_both_sides_when_endpoint_is_unreachable(
     world: World, participant: trypact.Participant, caplog: pytest.LogCaptureFixture
 ) -> None:
-    advertised = "no-such-host.invalid:7010"
+    advertised = "127.0.0.1:1"
     with capture_logs() as logged:
         async with participant.serve(
             coordinator=world.endpoint, advertise=advertised, grace=0.1

@@ -44,6 +44,8 @@ class Proxy:
         self._abandoned: set[asyncio.StreamWriter] = set()
         # Replaces a text in requests, by another one with the same length.
         self.replaced = (b"", b"")
+        # If it is not None, the data of both directions is appended to it.
+        self.captured: bytearray | None = None
         self.host = host
         self.port = own_port
 
@@ -95,6 +97,7 @@ class Proxy:
         server: asyncio.StreamWriter,
     ) -> None:
         while data := await client.read(1 << 16):
+            self._capture(data)
             if self.is_silent or server in self._abandoned:
                 continue
             self.round_trips += client_writer not in self._awaiting_reply
@@ -116,11 +119,16 @@ class Proxy:
         self, server: asyncio.StreamReader, client: asyncio.StreamWriter
     ) -> None:
         while data := await server.read(1 << 16):
+            self._capture(data)
             self._awaiting_reply.discard(client)
             if not client.is_closing() and not self.is_silent and client not in self._abandoned:
                 client.write(data)
         if client not in self._abandoned:
             client.close()
+
+    def _capture(self, data: bytes) -> None:
+        if self.captured is not None:
+            self.captured += data
 
     async def _until_reset(
         self, pump: Coroutine[Any, Any, None], target: asyncio.StreamWriter

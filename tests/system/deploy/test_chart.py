@@ -50,6 +50,14 @@ def test_chart_mounts_the_secret_of_the_journal(kind: str) -> None:
     assert mounted == {"secretName": "database", "defaultMode": 0o440}
 
 
+@pytest.mark.parametrize("allows", [False, True])
+def test_chart_with_tls_allows_plain_calls_only_on_request(allows: bool) -> None:
+    pod, _ = pods_of(rendered("--set=tlsSecret=tls" + ",allowPlainCalls=true" * allows))
+    variables = pod["spec"]["containers"][0]["env"]
+
+    assert ({"name": "TRYPACT_INSECURE", "value": "true"} in variables) is allows
+
+
 def test_chart_uses_an_existing_service_account_and_annotates_only_coordinators() -> None:
     objects = rendered(
         "--set=serviceAccount.name=own,serviceAccount.automount=true,podAnnotations.a=b"

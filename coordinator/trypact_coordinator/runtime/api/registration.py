@@ -19,7 +19,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, participants_of
-from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Journal, Query, Transport
+from trypact_coordinator.ports import FenceQuery, Instance, Journal, Query, Transport
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.membership import Membership
@@ -116,7 +116,11 @@ class Registration:
 
     async def _call_back(self, instance: Instance) -> str:
         """Return and log a warning if a new instance cannot be called."""
-        failed = await self._transport.ping(Endpoint(instance.endpoint), PING_TIMEOUT_MS)
+        # With the certificates of the other instances at its address, which may receive the call.
+        live = {each.address: each for each in self._registry.live_endpoints(instance.participant)}
+        if instance.endpoint not in live:
+            return ""
+        failed = await self._transport.ping(live[instance.endpoint], PING_TIMEOUT_MS)
         # The health service of gRPC is optional.
         if failed is None or (failed.failure is Failure.NO_HANDLER and not instance.is_http):
             return ""

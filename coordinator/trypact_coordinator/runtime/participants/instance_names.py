@@ -58,6 +58,7 @@ async def _is_running(holder: Instance, instance: Instance, transport: Transport
         return True
     if transport is None or holder.endpoint == instance.endpoint:
         return False
-    failed = await transport.ping(Endpoint(holder.endpoint), _PING_TIMEOUT_MS)
+    endpoint = Endpoint(holder.endpoint, pinned=holder.certificate, server_name=holder.server_name)
+    failed = await transport.ping(endpoint, _PING_TIMEOUT_MS)
     # The health service is optional.
     return failed is None or failed.failure is Failure.NO_HANDLER

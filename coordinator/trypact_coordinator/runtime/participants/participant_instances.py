@@ -209,8 +209,11 @@ class ParticipantInstances:
         """Return the endpoints of instances, or of those among them that serve a branch."""
         # Instances behind a load balancer share an address, and any of them may receive a call.
         keys: dict[str, set[str]] = {}
+        certificates: dict[str, set[str]] = {}
         for each in instances:
             keys.setdefault(each.endpoint, set()).update(keys_in_use(each, now))
+            certificates.setdefault(each.endpoint, set()).add(each.certificate)
+        pinned = {address: "\n".join(sorted(pems)) for address, pems in certificates.items()}
         return [
             Endpoint(
                 i.endpoint,
@@ -218,6 +221,8 @@ class ParticipantInstances:
                 self.registrations[i.instance],
                 i.headers,
                 is_deregistered=i.draining,
+                pinned=pinned[i.endpoint] if i.certificate else "",
+                server_name=i.server_name,
             )
             for i in instances
             if branch is None or _serves(i, branch)

@@ -1,11 +1,13 @@
 """Rejects invalid registrations, and warns of valid ones that indicate a mistake."""
 
 import re
+import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import structlog
 from trypact._protocol import limits
+from trypact._protocol.metadata import TLS_PREFIX
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.policy import MILLISECOND
@@ -25,6 +27,10 @@ log = structlog.get_logger(__name__)
 
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
+_CERTIFICATE = re.compile(
+    r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n]+-----END CERTIFICATE-----[\r\n]*"
+)
+_SERVER_NAME = re.compile(r"[A-Za-z0-9_.-]{0,253}")
 _HEADER = re.compile(r"[a-z0-9_.-]+:[ -~]+")
 # Headers of the protocol and of the connection, and those that select another route than the URL.
 _RESERVED_HEADER = re.compile(
@@ -41,6 +47,7 @@ def check_registration(instance: Instance) -> None:
         _check_secrets(instance)
     check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
     check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
+    _check_tls(instance)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(
             "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"
@@ -64,6 +71,30 @@ def check_registration(instance: Instance) -> None:
                 f"{limits.CALL_TIMEOUT_MS_MIN} to {limits.CALL_TIMEOUT_MS_MAX}",
             )
     _check_topics(instance)
+
+
+def _check_tls(instance: Instance) -> None:
+    if not instance.certificate and not instance.server_name:
+        return
+    if not instance.endpoint.startswith(TLS_PREFIX):
+        why = "has no TLS, but `certificate` or `server_name` is set"
+        raise InvalidArgument("endpoint", why, f"the prefix `{TLS_PREFIX}`")
+    if not _SERVER_NAME.fullmatch(instance.server_name):
+        raise InvalidArgument("server_name", "is invalid", "a host name of the certificate")
+    check_size("certificate", instance.certificate, limits.CERTIFICATE_BYTES_MAX)
+    # Invalid text would hide the certificates of the other instances at the same address.
+    if instance.certificate and not _is_certificate(instance.certificate):
+        raise InvalidArgument("certificate", "is invalid", "one certificate in PEM, without a key")
+
+
+def _is_certificate(text: str) -> bool:
+    if not _CERTIFICATE.fullmatch(text):
+        return False
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
+    except ssl.SSLError:
+        return False
+    return True
 
 
 def _check_secrets(instance: Instance) -> None:

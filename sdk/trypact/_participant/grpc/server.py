@@ -2,12 +2,10 @@
 
 import asyncio
 import logging
-import os
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any, Self
 
 import grpc
@@ -27,10 +25,15 @@ from trypact._participant.calls.scheduler import CALLS_MAX, ContextFactory, Sche
 from trypact._participant.grpc.addresses import Addresses
 from trypact._participant.grpc.call_key import CallKey, RpcContext
 from trypact._participant.grpc.call_stream import CallStreamHandler, Reply
+from trypact._participant.grpc.certificates import (
+    EphemeralCertificate,
+    certificate_of_environment,
+    server_name_of,
+)
 from trypact._participant.local_instances import LocalInstance, local_instances
 from trypact._participant.registration import Registration, registration_request
 from trypact._protocol import health
-from trypact._protocol.certificate import ServerCertificate
+from trypact._protocol.certificate import ServerCertificate, tls_of_environment
 from trypact._protocol.channels import ACCEPTED_PINGS
 from trypact._protocol.metadata import PING, TLS_PREFIX
 from trypact.errors import (
@@ -69,8 +72,6 @@ logger = logging.getLogger("trypact.participant")
 AddServices = Callable[[grpc.aio.Server], None]
 
 SERVICE = "trypact.v1.ParticipantService"
-# The PEM files of the participant's certificate and its key. Without them, its port has no TLS.
-CERTIFICATE_VARIABLES = ("TRYPACT_PARTICIPANT_CERT", "TRYPACT_PARTICIPANT_KEY")
 
 # A server on "[::]" accepts IPv4 connections too.
 _FAMILY_OF_ALL_ADDRESSES = {
@@ -166,7 +167,9 @@ class ParticipantServer:
         self._grace = grace
         self._add_services = services
         self._endpoint = ""
-        self._certificate = _certificate(self._name)
+        self._certificate: ServerCertificate | EphemeralCertificate | None = (
+            certificate_of_environment(self._name)
+        )
         self._scheduler: Scheduler | None = None
         self._fence_service = FenceService(runner, context=context)
         self._health = _HealthServicer(self._on_ping, self._fence_service)
@@ -204,7 +207,8 @@ class ParticipantServer:
     async def start(self) -> None:
         """Listen, serve and register.
 
-        Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns.
+        Raises EndpointTaken, and ParticipantError for a statement that does not fit its columns
+        or a package that TLS needs.
         """
         is_redirected = self._coordinator is not None and current_redirection() is not None
         await self._fence_service.check_database()
@@ -221,6 +225,8 @@ class ParticipantServer:
 
     async def _serve(self, coordinator: str | None) -> None:
         if coordinator is not None:
+            if self._needs_certificate(coordinator):
+                self._certificate = EphemeralCertificate(self._name)
             await self._fence_service.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
@@ -244,6 +250,8 @@ class ParticipantServer:
                 self._runner.actions.topics,
                 self._runner.actions.call_timeouts,
             )
+            if isinstance(self._certificate, EphemeralCertificate):
+                request.certificate = self._certificate.pem
             host = self._addresses.listen.rpartition(":")[0]
             family = None if self._addresses.advertise else _FAMILY_OF_ALL_ADDRESSES.get(host)
             self._registration = Registration(
@@ -252,8 +260,24 @@ class ParticipantServer:
                 local_family=family,
                 clock=clock,
                 on_call_key=self._servicer.set_call_key,
+                server_name=self._server_name,
             )
             self._registration.start()
+
+    def _needs_certificate(self, coordinator: str) -> bool:
+        """Return whether the server must create a certificate.
+
+        Only coordinators can verify it, so it would lock out the clients of the application's own
+        services. Coordinators reject such a server without TLS unless plain calls are allowed.
+        """
+        if self._certificate is not None or self._add_services is not None:
+            return False
+        return any(map(tls_of_environment, split_endpoint(coordinator, "coordinator")))
+
+    def _server_name(self, endpoint: str) -> str:
+        if isinstance(self._certificate, ServerCertificate):
+            return server_name_of(endpoint, self._certificate.hosts)
+        return ""
 
     def _on_ping(self) -> None:
         if self._registration is not None:
@@ -321,21 +345,6 @@ class ParticipantServer:
             await self._scheduler.close(max(0.0, deadline - loop.time()))
         await self._fence_service.close()
         self._closed.set()
-
-
-def _certificate(participant: str) -> ServerCertificate | None:
-    """Return the certificate that the environment names. Raises InvalidRequest."""
-    certificate, key = (os.environ.get(name, "") for name in CERTIFICATE_VARIABLES)
-    if not certificate and not key:
-        return None
-    try:
-        return ServerCertificate(Path(certificate), Path(key), logger.warning)
-    except (OSError, ValueError) as error:
-        names = " and ".join(CERTIFICATE_VARIABLES)
-        raise InvalidRequest(
-            f"{names}: {participant} cannot use them: {error}; allowed: PEM files that belong "
-            "together"
-        ) from error
 
 
 def _require_free(host: str, port: int) -> None:

@@ -228,7 +228,7 @@ async def participant(scene: Scene, *, has_stream: bool) -> Work:
         del ParticipantServicer.CallStream
         logging.getLogger("grpc").setLevel(logging.CRITICAL)
     _, foreign = await scene.foreign_installation()
-    own = await scene.coordinator(participants_ca=str(scene.client_files / "ca.pem"))
+    own = await scene.coordinator(participants_ca=str(scene.client_files / "ca.pem"), insecure=True)
     if scene.has_tls:
         os.environ["TRYPACT_PARTICIPANT_CERT"] = str(scene.server_files / "server.pem")
         os.environ["TRYPACT_PARTICIPANT_KEY"] = str(scene.server_files / "server.key")
