@@ -20,7 +20,7 @@ pytestmark = pytest.mark.reads_repository
 # The requirements that each package may import, including those of optional features.
 MAY_IMPORT = {
     "trypact": [
-        "trypact[django,mongodb,msgspec,otel,psycopg,redis,testing]",
+        "trypact[django,mongodb,msgspec,otel,psycopg,redis,testing,tls]",
         "trypact[kafka,nats,rabbitmq,rocketmq]",
         # An application that imports the integration for its framework has installed it.
         "flask",
