@@ -329,6 +329,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
         return self.endpoint.startswith(URL_PREFIXES)
 
     @property
+    def is_loopback(self) -> bool:
+        """Whether the endpoint can be reached only from the instance's own machine or container."""
+        return bool(re.match(r"(tls:|https?://)?(127\.|localhost[:/]|\[::1])", self.endpoint))
+
+    @property
     def is_fixed_url(self) -> bool:
         """Whether the row is a URL that a command or the settings file has registered.
 

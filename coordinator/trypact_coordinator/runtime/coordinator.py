@@ -114,7 +114,7 @@ class Coordinator:
         self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
         self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._url_probe = self._create_url_probe(settings)
-        self._first_responses = FirstResponses(transport, self.registry)
+        self._first_responses = FirstResponses(transport, self.registry, settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)

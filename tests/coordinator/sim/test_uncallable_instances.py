@@ -132,13 +132,27 @@ def test_no_try_is_rejected_when_only_one_coordinator_reaches_the_instance(reach
     run(scenario)
 
 
-@pytest.mark.parametrize(("closed_s", "busy_s"), [(4, 0), (12, 8)])
-def test_no_try_is_rejected_during_a_slow_start(closed_s: int, busy_s: int) -> None:
+@pytest.mark.parametrize(
+    ("address", "closed_s", "busy_s"),
+    [("localhost:1", 4, 0), ("localhost:1", 12, 8), ("bank:1", 12, 0)],
+)
+def test_no_try_is_rejected_during_a_slow_start(address: str, closed_s: int, busy_s: int) -> None:
     async def scenario(scene: Scene) -> None:
-        await scene.register("bank:1", busy_s)
+        await scene.register(address, busy_s)
         assert not any(await scene.rejections(closed_s))
-        scene.open("bank:1")
+        scene.open(address)
         assert not any(await scene.rejections(10))
+
+    run(scenario)
+
+
+def test_tries_stay_rejected_when_the_successor_has_the_same_fault() -> None:
+    async def scenario(scene: Scene) -> None:
+        await scene.register("localhost:1")
+        await scene.rejections(10)
+        await scene.deregister("localhost:1")
+        await scene.register("localhost:2")
+        assert await scene.rejections(20) == [2] * 20
 
     run(scenario)
 
@@ -148,7 +162,7 @@ def test_successor_has_until_its_predecessor_lapses() -> None:
         scene.open("old:1")
         await scene.register("old:1")
         await scene.deregister("old:1")
-        await scene.register("new:1")
+        await scene.register("localhost:1")
         assert not any(await scene.rejections(13))
         assert (await scene.rejections(4))[2:] == [2, 2]
 

@@ -18,6 +18,7 @@ from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Transport
 from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.settings import RuntimeSettings
 
 _PING_TIMEOUT_MS = 2_000
 _PAUSE_S = 0.5
@@ -29,11 +30,13 @@ class FirstResponses:
     Args:
         transport: sends the pings.
         registry: has the instances, and receives the results.
+        settings: the heartbeat interval and timeout.
     """
 
-    def __init__(self, transport: Transport, registry: Registry) -> None:
+    def __init__(self, transport: Transport, registry: Registry, settings: RuntimeSettings) -> None:
         self._transport = transport
         self._registry = registry
+        self._settings = settings
         # By the key of an instance.
         self._watches: dict[str, asyncio.Task[None]] = {}
 
@@ -71,6 +74,13 @@ class FirstResponses:
         return any(not isinstance(each, Unknown) or each.responded for each in results)
 
     def _has_finished_its_start(self, instance: Instance) -> bool:
-        """Whether it has sent a periodic heartbeat, which a process that is still busy does not."""
-        running_us = instance.renewed_at - instance.registered_at
-        return running_us >= self._registry.heartbeat_interval_ms * MILLISECOND / 2
+        """Whether its heartbeats show that it has run long enough to be reachable.
+
+        A process that is still busy sends no periodic heartbeat. Any address but a loopback one may
+        also wait for a load balancer, a sidecar or DNS.
+        """
+        interval_ms = self._settings.heartbeat_interval_ms
+        start_ms = interval_ms if instance.is_loopback else self._settings.heartbeat_timeout_ms
+        running_ms = (instance.renewed_at - instance.registered_at) / MILLISECOND
+        # Heartbeats are sent slightly early.
+        return running_ms >= start_ms - interval_ms / 2

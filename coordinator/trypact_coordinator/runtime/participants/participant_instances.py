@@ -157,12 +157,16 @@ class ParticipantInstances:
         """
         if not self.uncallable and self.live(now, branch):
             return True
-        return any(
-            (self.is_live(each, now) or (each.draining and self._may_be_called(each, now)))
-            and name not in self.uncallable
+        serving = [
+            each
+            for each in self.instances.values()
+            if (self.is_live(each, now) or (each.draining and self._may_be_called(each, now)))
             and _serves(each, branch)
-            for name, each in self.instances.items()
-        )
+        ]
+        if any(each.instance in self.uncallable for each in serving):
+            # Otherwise each restart of a misconfigured service would admit further transactions.
+            return not all(each.has_never_responded for each in serving)
+        return bool(serving)
 
     def _changes_at(self, instance: Instance, now: int) -> int:
         """Return when a live instance lapses, or loses its earlier signing secrets."""

@@ -18,7 +18,6 @@ heartbeats, and its call keys are signing secrets, which the registry never retu
 import asyncio
 import difflib
 import hashlib
-import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import structlog
@@ -84,7 +83,6 @@ from trypact_coordinator.text import listed
 
 log = structlog.get_logger(__name__)
 
-_LOOPBACK = re.compile(r"(tls:|https?://)?(127\.|localhost[:/]|\[::1])")
 _NO_CREDENTIAL = Credential()
 _DEFAULT_TIMEOUT_MS = Policy().call_timeout_ms
 
@@ -666,8 +664,8 @@ class Registry:
             why = f"no instance of {spec.participant!r} has registered with a valid token"
         elif participant.is_deregistered:
             why = f"every instance of {spec.participant!r} is deregistered"
-        elif uncallable := participant.live(self._clock.now(), spec):
-            why = _never_responded(spec.participant, uncallable)
+        elif participant.live(self._clock.now(), spec):
+            why = _never_responded(spec.participant, participant.expected(self._clock.now()))
         elif participant.live(self._clock.now()):
             why = not_served(spec)
         elif participant.is_url_down and participant.has_url:
@@ -777,17 +775,20 @@ class Registry:
         """Return the live instances that have never responded, by their keys."""
         now = self._clock.now()
         return {
-            row.key: (row, known.endpoints([row], now)[0])
+            row.key: (row, next(each for each in known.live(now) if each.address == row.endpoint))
             for known in self._participants.values()
             for row in known.instances.values()
             if row.has_never_responded and known.is_live(row, now)
         }
 
     async def save_never_responded(self, instance: Instance, has_never_responded: bool) -> None:
-        """Record the result of a ping, unless the instance has moved since. Raises JournalError."""
+        """Record the result of a ping, unless the instance was replaced. Raises JournalError."""
         async with self._changing:
             stored = (await self._refresh(instance.participant)).get(instance.instance)
-            if stored is None or stored.endpoint != instance.endpoint:
+            if stored is None or (stored.endpoint, stored.process_id) != (
+                instance.endpoint,
+                instance.process_id,
+            ):
                 return
             new = replace(stored, has_never_responded=has_never_responded)
             if new != stored and await self._objects.compare_and_set(stored, new):
@@ -895,10 +896,9 @@ def _nearest(name: str, names: Iterable[str]) -> str:
     return f" (did you mean {near[0]!r}?)" if near else ""
 
 
-def _never_responded(name: str, endpoints: Sequence[Endpoint]) -> str:
+def _never_responded(name: str, instances: Sequence[Instance]) -> str:
     """Return the cause for an initiator, which must learn no address and no connection error."""
-    is_loopback = all(_LOOPBACK.match(each.address) for each in endpoints)
-    address = "loopback address" if is_loopback else "address"
+    address = "loopback address" if all(each.is_loopback for each in instances) else "address"
     return (
         f"the coordinator cannot call {name!r}, which sends heartbeats, but has never responded at "
         f"the {address} that it has registered; see `trypact participant ping {name}`"

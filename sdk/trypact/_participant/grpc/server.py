@@ -270,9 +270,16 @@ class ParticipantServer:
         Only coordinators can verify it, so it would lock out the clients of the application's own
         services. Coordinators reject such a server without TLS unless plain calls are allowed.
         """
-        if self._certificate is not None or self._add_services is not None:
+        addresses = split_endpoint(coordinator, "coordinator")
+        if self._certificate is not None or not any(map(tls_of_environment, addresses)):
             return False
-        return any(map(tls_of_environment, split_endpoint(coordinator, "coordinator")))
+        if self._add_services is not None:
+            logger.warning(
+                "the coordinator's calls to this server are not encrypted, because a server with "
+                "`services=` creates no certificate; beyond loopback, set "
+                "TRYPACT_PARTICIPANT_CERT, or allow plain calls at the coordinator"
+            )
+        return self._add_services is None
 
     def _server_name(self, endpoint: str) -> str:
         if isinstance(self._certificate, ServerCertificate):
