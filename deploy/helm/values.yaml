@@ -16,7 +16,7 @@ journalSecret: trypact-journal
 # so that every call needs a token.
 adminTokenSecret: trypact-admin-token
 # Enables TLS with the keys `tls.crt`, `tls.key` and `ca.crt`. The certificate must be valid for
-# RELEASE.NAMESPACE.svc and *.RELEASE.NAMESPACE.svc.
+# RELEASE.NAMESPACE.svc.
 tlsSecret: ""
 # Lets coordinators with TLS call participants that have none, for example in a service mesh.
 allowPlainCalls: false

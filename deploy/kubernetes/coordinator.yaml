@@ -51,10 +51,8 @@ metadata:
     app.kubernetes.io/name: trypact
     app.kubernetes.io/instance: "trypact"
 spec:
-  # The name has the address of each pod. Clients choose one, and another if it does not respond.
-  clusterIP: None
-  # No pod is ready while the journal is unavailable. Clients would cache a name without addresses.
-  publishNotReadyAddresses: true
+  # Not headless, because an update can replace all pods while DNS still caches their addresses.
+  type: ClusterIP
   selector:
     app.kubernetes.io/name: trypact
     app.kubernetes.io/instance: "trypact"

@@ -74,6 +74,21 @@ async def test_client_connects_only_to_a_certificate_of_its_authority(
                     await client.ping()
 
 
+async def test_client_verifies_the_server_name_instead_of_the_address(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_certificates(folder, ("trypact.shop.svc",))
+    async with coordinator(folder) as running_server:
+        monkeypatch.setenv("TRYPACT_TLS_SERVER_NAME", "trypact.shop.svc")
+        async with trypact.Client(running_server.address) as client:
+            assert await client.ping() > 0
+        for name in ("trypact.other.svc", ""):
+            monkeypatch.setenv("TRYPACT_TLS_SERVER_NAME", name)
+            async with trypact.Client(running_server.address, request_timeout=0.5) as client:
+                with pytest.raises(CoordinatorUnavailable):
+                    await client.ping()
+
+
 async def test_missing_authority_for_other_coordinators_is_reported(
     folder: Path,
     postgres_url: str,

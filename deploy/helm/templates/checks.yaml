@@ -4,9 +4,16 @@
 {{- fail "journalSecret: each pod would have its own journal, and lose it; use a database server" }}
 {{- end }}
 
+{{- /* Kubernetes would reject the change too late, after the migration, or keep the old value. */}}
+{{- $service := lookup "v1" "Service" .Release.Namespace .Release.Name }}
+{{- if eq (dig "spec" "clusterIP" "" $service) "None" }}
+{{- $delete := printf "kubectl delete service %s --namespace %s" .Release.Name .Release.Namespace }}
+{{- fail (printf "the headless Service of 0.5 cannot get an address; first run `%s`" $delete) }}
+{{- end }}
+
 {{- $own := "JOURNAL|(HTTP_|CONSOLE_)?LISTEN|ADVERTISE|OWNER|WORKERS|SHUTDOWN_GRACE" }}
 {{- range .Values.env }}
-{{- if regexMatch (printf "^TRYPACT_(%s|ADMIN_TOKEN_FILE|TLS_CERT|TLS_KEY|CA)$" $own) .name }}
+{{- if regexMatch (printf "^TRYPACT_(%s|ADMIN_TOKEN_FILE|TLS_(CERT|KEY|SERVER_NAME)|CA)$" $own) .name }}
 {{- fail (printf "env: the chart depends on its own value of %s" .name) }}
 {{- end }}
 {{- end }}

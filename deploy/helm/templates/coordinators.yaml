@@ -52,19 +52,18 @@ spec:
             # A restarted pod has the same name, so it replaces its predecessor at once.
             - name: TRYPACT_OWNER
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- if $tls }}
-            # A certificate cannot list the addresses of future pods.
-            - name: TRYPACT_ADVERTISE
-              value: $(TRYPACT_OWNER).{{ include "trypact.host" . }}:7000
-            - {name: TRYPACT_TLS_CERT, value: /run/trypact/tls/tls.crt}
-            - {name: TRYPACT_TLS_KEY, value: /run/trypact/tls/tls.key}
-            - {name: TRYPACT_CA, value: /run/trypact/tls/ca.crt}
-            {{- else }}
             # DNS may have the address of an earlier pod with the same name.
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: TRYPACT_ADVERTISE
               value: "{{ if .Values.ipv6 }}[$(POD_IP)]{{ else }}$(POD_IP){{ end }}:7000"
+            {{- if $tls }}
+            - {name: TRYPACT_TLS_CERT, value: /run/trypact/tls/tls.crt}
+            - {name: TRYPACT_TLS_KEY, value: /run/trypact/tls/tls.key}
+            - {name: TRYPACT_CA, value: /run/trypact/tls/ca.crt}
+            # A certificate cannot list the addresses of future pods.
+            - name: TRYPACT_TLS_SERVER_NAME
+              value: {{ include "trypact.host" . }}
             {{- end }}
             {{- if or (not $tls) .Values.allowPlainCalls }}
             - {name: TRYPACT_INSECURE, value: "true"}
@@ -122,10 +121,8 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "trypact.labels" . | nindent 4 }}
 spec:
-  # The name has the address of each pod. Clients choose one, and another if it does not respond.
-  clusterIP: None
-  # No pod is ready while the journal is unavailable. Clients would cache a name without addresses.
-  publishNotReadyAddresses: true
+  # Not headless, because an update can replace all pods while DNS still caches their addresses.
+  type: ClusterIP
   selector: {{- include "trypact.labels" . | nindent 4 }}
   ports:
     - {name: grpc, port: 7000, targetPort: grpc}

@@ -6,6 +6,8 @@ Clients of the coordinator name theirs in the environment:
   for the authorities that gRPC knows. Without it, connections are not encrypted.
 * `TRYPACT_CLIENT_CERT`, `TRYPACT_CLIENT_KEY`: PEM files of this client's certificate, if the
   coordinator requires one.
+* `TRYPACT_TLS_SERVER_NAME`: the name for which the coordinator's certificate must be valid, instead
+  of the host of its address.
 """
 
 import contextlib
@@ -208,6 +210,11 @@ class ClientTls:
 def has_authority() -> bool:
     """Return whether channels to the coordinator use TLS."""
     return bool(os.environ.get("TRYPACT_CA"))
+
+
+def coordinator_name() -> str:
+    """Return the name that a coordinator's certificate must have; "" for that of its address."""
+    return os.environ.get("TRYPACT_TLS_SERVER_NAME", "")
 
 
 def tls_of_environment(address: str) -> ClientTls | None:

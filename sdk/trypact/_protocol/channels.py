@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol, Self
 import grpc
 import grpc.aio
 
-from trypact._protocol.certificate import ClientTls, tls_of_environment
+from trypact._protocol.certificate import ClientTls, coordinator_name, tls_of_environment
 from trypact._protocol.connection_faults import (
     COORDINATOR,
     NO_RESPONSE,
@@ -215,6 +215,8 @@ class Connector:
         if tls is None:
             channel = module.insecure_channel(target, options, **arguments)
             return _Connection(channel, Security.PLAINTEXT)
+        if self.peer is COORDINATOR and (name := coordinator_name()):
+            options += (("grpc.default_authority", name),)
         if resolved is not None and resolved.pinned:
             credentials = grpc.ssl_channel_credentials(resolved.pinned.encode())
         else:

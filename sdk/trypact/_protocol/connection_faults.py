@@ -86,7 +86,9 @@ COORDINATOR = Peer(
         Fault.TLS_REQUIRED: f"set TRYPACT_CA to the authority of its certificate{_OR_PROXY}",
         Fault.TLS_NOT_SERVED: "unset TRYPACT_CA, or start it with --tls-cert and --tls-key",
         Fault.UNKNOWN_AUTHORITY: "set TRYPACT_CA to the authority that signed its --tls-cert",
-        Fault.WRONG_HOST_NAME: "use a host name of its --tls-cert, or add this name to it",
+        Fault.WRONG_HOST_NAME: (
+            "use a host name of its --tls-cert, in the address or in TRYPACT_TLS_SERVER_NAME"
+        ),
         Fault.CERTIFICATE_EXPIRED: "renew its --tls-cert, and check the clock of this machine",
         Fault.CLIENT_CERTIFICATE_MISSING: (
             f"set TRYPACT_CLIENT_CERT and TRYPACT_CLIENT_KEY{_OR_PROXY}"
