@@ -57,8 +57,8 @@ install_from_conda mongodb mongod mongodb=7.0.34
 install_from_conda helm helm kubernetes-helm=4.2
 install_from_conda actionlint actionlint actionlint=1.7
 if [ "${1:-}" = --soak ]; then
-    install_from_conda kubernetes kube-apiserver \
-        etcd kubernetes-server=1.34 kubernetes-client=1.34
+    install_from_conda kubernetes coredns \
+        coredns etcd kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34
     install_from_conda compose docker-compose docker-compose=5
     install_from_conda python python python=3.14 pip
 fi
@@ -87,6 +87,13 @@ if [ "${1:-}" = --soak ] && [ "$(id -u)" = 0 ] && [ -x "$cache/python/bin/python
         "$cache/python/bin/python" -m pip download --quiet --only-binary :all: \
             --requirement requirements/shop.txt --dest "$cache/wheels"
         cp requirements/shop.txt "$cache/wheels"
+    fi
+    if ! cmp -s requirements/dev.txt "$cache/wheels/dev.txt"; then
+        echo "==> fetching the wheels of the tutorial into $cache/wheels (pip)" >&2
+        "$cache/python/bin/python" -m pip download --quiet --only-binary :all: \
+            --constraint <(grep -E '^[a-z].*==' requirements/dev.txt | tr -d '\134') \
+            --dest "$cache/wheels" django fastapi gunicorn
+        cp requirements/dev.txt "$cache/wheels"
     fi
 fi
 

@@ -21,6 +21,7 @@ from tests.support.waiting import wait_until
 # The limit for one command, such as a build on busy cores.
 SECONDS_MAX = 600.0
 wait_for_containers = partial(wait_until, seconds_max=SECONDS_MAX, period_s=0.5)
+_BUILD = ("buildah", "build", "--isolation=chroot", "--pull-never", "--format=docker")
 _SETTINGS = """\
 [containers]
 cgroups = "disabled"
@@ -131,14 +132,18 @@ class Podman:
         self._build_image("trypact")
         self._build_image("trypact-shop", "--target=shop")
 
+    def derive(self, name: str, dockerfile: str, context: Path) -> None:
+        """Build a further image from the text of a Dockerfile."""
+        tag = f"--tag=docker.io/library/{name}"
+        self.run(*_BUILD, "--file=-", tag, context, stdin=dockerfile)
+
     def _create_stand_ins(self) -> None:
         (self.folder / "postgres.sh").write_text(_POSTGRES)
         self.run("env", f"CACHE={CACHE}", "sh", stdin=_IMAGES)
 
     def _build_image(self, name: str, *options: str) -> None:
         tags = [f"--tag=docker.io/library/{name}:{tag}" for tag in ("latest", version("trypact"))]
-        build = ("buildah", "build", "--isolation=chroot", "--pull-never", "--format=docker")
-        self.run(*build, f"--file={ROOT}/deploy/Dockerfile", *tags, *options, ROOT)
+        self.run(*_BUILD, f"--file={ROOT}/deploy/Dockerfile", *tags, *options, ROOT)
 
     def attempt(self, *command: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command in the namespaces, and return its result."""

@@ -83,9 +83,9 @@ PROGRAMS = {
     "helm": Program(("helm",), "", f"{CACHE}/helm/bin", advice=_FROM_CONDA),
     "actionlint": Program(("actionlint",), "", f"{CACHE}/actionlint/bin", advice=_FROM_CONDA),
     "kubernetes": Program(
-        ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl"),
-        "",
-        f"{CACHE}/kubernetes/bin",
+        ("kubelet", "coredns", "containerd", "runc", "nft", "host-local"),
+        "containerd runc nftables containernetworking-plugins",
+        f"{CACHE}/kubernetes/bin:/usr/lib/cni:{_PATH}",
         is_for_soak=True,
         advice=f"{_FROM_CONDA} --soak",
     ),

@@ -81,13 +81,10 @@ def test_chart_creates_the_service_account_of_the_migration_before_its_job() -> 
     assert temporary["annotations"] == hook | {"role": "journal", "helm.sh/hook-weight": "-1"}
 
 
-@pytest.mark.parametrize(
-    ("manifest", "image"), [("coordinator.yaml", "trypact"), ("participant.yaml", "trypact-shop")]
-)
-def test_manifest_has_the_image_of_this_version(manifest: str, image: str) -> None:
-    text = (ROOT / "deploy/kubernetes" / manifest).read_text()
+def test_manifest_has_the_image_of_this_version() -> None:
+    text = (ROOT / "deploy/kubernetes/coordinator.yaml").read_text()
 
-    assert f"image: {image}:{version('trypact')}\n" in text
+    assert f"image: trypact:{version('trypact')}\n" in text
 
 
 @pytest.mark.parametrize(

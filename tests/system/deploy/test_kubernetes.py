@@ -1,13 +1,12 @@
 """The Kubernetes manifests: valid by the API's schemas, with settings that exist."""
 
+import re
 from typing import Any
 
 import kubernetes_validate
 import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
-from trypact_shop.access import methods_of, server_of
-from trypact_shop.runtime.process.endpoints import environment_variable
 
 from tests.support.repository import ROOT
 
@@ -57,26 +56,9 @@ def test_coordinator_manifest_opens_no_port_to_all_pods() -> None:
         assert all(peer["podSelector"]["matchLabels"] for peer in rule["from"])
 
 
-def test_participant_manifest_registers_the_address_of_each_pod() -> None:
-    _, container = container_of("participant.yaml")
-    given = {each["name"]: each.get("value") for each in container["env"]}
+def test_orders_manifest_has_each_variable_that_production_needs() -> None:
+    _, container = container_of("orders.yaml")
+    page = (ROOT / "docs/how-to/production.md").read_text()
+    needed = re.findall(r"^\| `(TRYPACT_\w+)`", page, re.MULTILINE)
 
-    assert given["TRYPACT_SHOP_ADVERTISE"] == "$(POD_IP):7000"
-
-
-def test_participant_manifest_has_the_addresses_of_the_services_that_it_calls() -> None:
-    _, container = container_of("participant.yaml")
-    called = {environment_variable(server_of(method)) for method in methods_of("inventory")}
-
-    assert called - {each["name"] for each in container["env"]} == set()
-
-
-def test_participant_manifest_mounts_the_credentials_of_its_service() -> None:
-    pod, container = container_of("participant.yaml")
-    given = {each["name"]: each.get("value") for each in container["env"]}
-    (secret,) = (each for each in pod["volumes"] if "secret" in each)
-    (mount,) = (each for each in container["volumeMounts"] if each["name"] == secret["name"])
-
-    assert mount["mountPath"] == f"{given['TRYPACT_SHOP_CREDENTIALS']}/inventory"
-    assert given["TRYPACT_TOKEN_FILE"] == f"{mount['mountPath']}/token"
-    assert secret["secret"]["defaultMode"] == 0o440
+    assert {each["name"] for each in container["env"]} == {"ORDERS_DATABASE", *needed}

@@ -1,8 +1,7 @@
-"""The images, the Compose files, the chart and the manifests, as running containers."""
+"""The images and the Compose files, as running containers."""
 
 import json
 import re
-import secrets
 import shutil
 import sys
 from collections.abc import Iterator
@@ -12,47 +11,18 @@ from urllib.parse import urlencode, urljoin
 
 import pytest
 from packaging.utils import canonicalize_name
-from ruamel.yaml import YAML
-from trypact_coordinator.cli.certificates import write_certificates
 from trypact_shop.runtime.process.endpoints import ENDPOINTS
 
 from tests.support.repository import ROOT
-from tests.support.servers.kubernetes import ControlPlane, Node
 from tests.support.servers.podman import Podman, wait_for_containers
-from tests.support.servers.programs import require
+from tests.system.deploy.responses import ready_coordinators, status
 
 pytestmark = [
     *(pytest.mark.soak, pytest.mark.podman, pytest.mark.namespaces, pytest.mark.curl),
-    *(pytest.mark.kubernetes, pytest.mark.helm, pytest.mark.timeout(1200)),
+    pytest.mark.timeout(1200),
 ]
 
-DEPLOY = ROOT / "deploy"
 TRYPACT = Path(sys.executable).with_name("trypact")
-ADMIN_TOKEN = secrets.token_hex(32)
-PODS = ("trypact-0", "trypact-1", "trypact-2")
-POSTGRES = "10.244.0.5"
-
-
-@pytest.fixture(scope="module")
-def podman() -> Iterator[Podman]:
-    created = Podman()
-    try:
-        created.build()
-        yield created
-    finally:
-        created.remove()
-
-
-def status(podman: Podman, url: str, token: str = "", *options: str) -> int:
-    """Return the status of a response."""
-    header = ("--header", f"authorization: Bearer {token}") if token else ()
-    quiet = ("--silent", "--show-error", "--output", "/dev/null", "--write-out", "%{http_code}")
-    return int(podman.run("curl", *quiet, *header, *options, url))
-
-
-def ready_coordinators(table: str) -> set[str]:
-    """Return the names in the output of `trypact cluster` that are ready and reach all others."""
-    return set(re.findall(r"^(\S+) .* - +ready$", table, re.MULTILINE))
 
 
 # ---------------------------------------------------------------- image
@@ -221,184 +191,3 @@ def test_compose_shop_places_and_pays_an_order(compose: ShopCompose, podman: Pod
     compose.run("down")
     compose.up()
     assert compose.operator("shop", "call", "balance.ListAccounts") == before
-
-
-# ---------------------------------------------------------------- Kubernetes
-
-
-@pytest.fixture(scope="module")
-def cluster(podman: Podman) -> ControlPlane:
-    """The control plane, and PostgreSQL in the network of the pods."""
-    started = ControlPlane(podman)
-    variables = (f"--env=POSTGRES_{name}=trypact" for name in ("USER", "PASSWORD", "DB"))
-    options = ("--detach", "--name=postgres", "--network=pods", f"--ip={POSTGRES}", *variables)
-    podman.run("podman", "run", *options, "postgres:15-bookworm")
-    is_ready = ("podman", "exec", "postgres", "pg_isready", "--host=127.0.0.1")
-    wait_for_containers(lambda: podman.attempt(*is_ready).returncode == 0)
-    return started
-
-
-@pytest.fixture
-def node(cluster: ControlPlane, podman: Podman) -> Iterator[Node]:
-    """A node for a new namespace `shop-...`, which is restricted and has the two Secrets."""
-    namespace = f"shop-{secrets.token_hex(4)}"
-    cluster.kubectl("create", "namespace", namespace)
-    cluster.kubectl("label", "ns", namespace, "pod-security.kubernetes.io/enforce=restricted")
-    cluster.kubectl("config", "set-context", "--current", f"--namespace={namespace}")
-    create_secret(cluster, "trypact-journal", url=create_database(podman))
-    create_secret(cluster, "trypact-admin-token", token=f"{ADMIN_TOKEN}\n")
-    created = Node(cluster)
-    yield created
-    print(cluster.kubectl("get", "events"), podman.logs())
-    created.remove()
-
-
-def create_database(podman: Podman) -> str:
-    name = f"test_{secrets.token_hex(4)}"
-    podman.run("podman", "exec", "postgres", "createdb", "--username=trypact", name)
-    return f"postgresql://trypact:trypact@{POSTGRES}/{name}"
-
-
-def create_secret(cluster: ControlPlane, name: str, **content: str) -> None:
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
-    text = json.dumps({**secret, "stringData": content})
-    cluster.kubectl("apply", "--filename=-", stdin=text)
-
-
-def helm(node: Node, command: str, *options: str) -> tuple[int, str]:
-    (program,) = require("helm")
-    return node.run_during(program, command, "trypact", DEPLOY / "helm", "--wait", *options)
-
-
-def install(node: Node, command: str, *options: str) -> None:
-    code, output = helm(node, command, *options)
-    assert code == 0, output
-
-
-def call(podman: Podman, *arguments: str, token: str = ADMIN_TOKEN, host: str = "trypact") -> str:
-    """Run a command of trypact in a pod, against the Service. Returns both outputs."""
-    variables = (f"--env=TRYPACT_SERVER={host}:7000", f"--env=TRYPACT_TOKEN={token}")
-    result = podman.attempt("podman", "exec", *variables, PODS[0], "trypact", *arguments)
-    return result.stdout + result.stderr
-
-
-def assert_serves_only_with_token(podman: Podman, host: str = "trypact") -> None:
-    assert "UNAUTHENTICATED" in call(podman, "tx", "list", token="", host=host)
-    wait_for_containers(lambda: ready_coordinators(call(podman, "cluster", host=host)) == set(PODS))
-    # `kubectl exec` needs no token.
-    tokens = podman.run("podman", "exec", PODS[1], "trypact", "token", "list", "-o", "json")
-    assert len(re.findall(r'"name": ?"admin"', tokens)) == 1
-    # `kubectl port-forward` connects within the network namespace of the pod.
-    pid = podman.run("podman", "inspect", "--format={{.State.Pid}}", PODS[2]).strip()
-    console = ("curl", "--fail", "--location", "http://127.0.0.1:7090")
-    assert 'name="secret"' in podman.run("nsenter", "--net", f"--target={pid}", *console)
-
-
-def test_chart_upgrade_migrates_and_then_replaces_one_pod_after_another(
-    node: Node, cluster: ControlPlane, podman: Podman
-) -> None:
-    install(node, "install")
-    assert_serves_only_with_token(podman)
-    assert node[PODS[0]].spec["imagePullPolicy"] == "IfNotPresent"
-    node.events.clear()
-
-    install(node, "upgrade", "--set=image.tag=latest")
-
-    events = [each for each in node.events if "migrate" not in each]
-    assert events == [f"{e} {pod}" for pod in PODS[::-1] for e in ("stopped", "started", "ready")]
-    assert node.events[1].startswith("succeeded trypact-migrate")
-    assert_serves_only_with_token(podman)
-
-    # A failed migration leaves the coordinators as they are.
-    create_secret(cluster, "wrong", url=f"postgresql://trypact:wrong@{POSTGRES}/trypact")
-    node.events.clear()
-    code, output = helm(node, "upgrade", "--set=journalSecret=wrong")
-    assert (code, "trypact-migrate" in output) == (1, True), output
-    assert all("trypact-migrate" in each for each in node.events)
-
-    podman.run("podman", "kill", "--signal=STOP", PODS[0])
-    assert not node.probe(node[PODS[0]], "liveness")
-
-
-def test_chart_serves_with_tls_and_to_prometheus(
-    node: Node, cluster: ControlPlane, podman: Podman, tmp_path: Path
-) -> None:
-    host = f"trypact.{cluster.get('secret', 'trypact-journal')['metadata']['namespace']}.svc"
-    write_certificates(tmp_path, (host, f"*.{host}"))
-    files = {"tls.crt": "server.pem", "tls.key": "server.key", "ca.crt": "ca.pem"}
-    create_secret(cluster, "tls", **{key: (tmp_path / files[key]).read_text() for key in files})
-    for kind in ("ServiceMonitor", "PrometheusRule"):
-        cluster.kubectl("apply", "--filename=-", stdin=definition_without_schema(kind))
-    cluster.kubectl("wait", "--for=condition=Established", "crd", "--all")
-    rules = DEPLOY / "prometheus/alerts.yml"
-    values = "tlsSecret=tls,prometheus.namespace=monitoring,prometheus.tokenSecret=viewer"
-
-    install(node, "install", f"--set={values}", f"--set-file=prometheus.rules={rules}")
-
-    assert_serves_only_with_token(podman, host)
-    assert cluster.get("prometheusrule", "trypact")["spec"] == YAML(typ="safe").load(rules)
-    monitor = cluster.get("servicemonitor", "trypact")["spec"]
-    assert cluster.get("service", "trypact")["metadata"]["labels"][monitor["jobLabel"]] == "trypact"
-    (endpoint,) = monitor["endpoints"]
-    name = endpoint["tlsConfig"]["serverName"]
-    authority = shutil.copy(tmp_path / "ca.pem", podman.folder)
-    options = ("--cacert", str(authority), "--resolve", f"{name}:7080:{node[PODS[0]].address}")
-    url = f"{endpoint['scheme']}://{name}:7080/metrics"
-    create = ("trypact", "token", "create", "prometheus", "--scope=viewer")
-    viewer = podman.run("podman", "exec", PODS[0], *create).strip()
-    assert [status(podman, url, each, *options) for each in ("", viewer)] == [401, 200]
-
-
-def definition_without_schema(kind: str) -> str:
-    """Return a stand-in for a CustomResourceDefinition of the Prometheus Operator."""
-    group, plural = "monitoring.coreos.com", f"{kind.lower()}s"
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    spec = {
-        "group": group,
-        "scope": "Namespaced",
-        "names": {"kind": kind, "plural": plural},
-        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-    }
-    header = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
-    return json.dumps({**header, "metadata": {"name": f"{plural}.{group}"}, "spec": spec})
-
-
-def test_chart_serves_with_ipv6(node: Node, podman: Podman) -> None:
-    node.is_ipv6 = True
-
-    install(node, "install", "--set=ipv6=true")
-
-    assert_serves_only_with_token(podman, f"[{node[PODS[1]].address}]")
-
-
-def test_chart_rejects_a_journal_in_the_pod(node: Node, cluster: ControlPlane) -> None:
-    create_secret(cluster, "trypact-journal", url="sqlite:///trypact.db")
-
-    code, output = helm(node, "install")
-
-    assert (code, "each pod would have its own journal" in output) == (1, True), output
-
-
-def test_manifests_run_coordinators_and_a_participant_with_its_token(
-    node: Node, cluster: ControlPlane, podman: Podman
-) -> None:
-    def apply(manifest: str, pods: int) -> None:
-        cluster.kubectl("apply", "--validate=strict", f"--filename={DEPLOY}/kubernetes/{manifest}")
-        node.run_until(lambda: sum(each.is_ready for each in node.containers.values()) == pods)
-
-    # Without the migration's Job, the three coordinators create the tables and the token together.
-    apply("coordinator.yaml", pods=3)
-    assert_serves_only_with_token(podman)
-    # The coordinator's image has no shop, so its command runs on the operator's machine.
-    variables = (f"TRYPACT_SERVER={node[PODS[0]].address}:7000", f"TRYPACT_TOKEN={ADMIN_TOKEN}")
-    podman.run("env", *variables, TRYPACT, "shop", "credentials", "--folder=credentials")
-    folder = podman.folder / "credentials/inventory"
-    files = {name: (folder / name).read_text() for name in ("token", "keys.json")}
-    create_secret(cluster, "inventory-credentials", **files)
-    create_secret(cluster, "inventory-database", url=create_database(podman))
-
-    apply("participant.yaml", pods=5)
-
-    wait_for_containers(
-        lambda: call(podman, "participant", "ping", "inventory").count("inventory-") == 2
-    )
