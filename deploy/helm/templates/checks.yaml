@@ -12,8 +12,9 @@
 {{- end }}
 
 {{- $own := "JOURNAL|(HTTP_|CONSOLE_)?LISTEN|ADVERTISE|OWNER|WORKERS|SHUTDOWN_GRACE" }}
+{{- $security := "ADMIN_TOKEN_FILE|TLS_(CERT|KEY|SERVER_NAME)|CA" }}
 {{- range .Values.env }}
-{{- if regexMatch (printf "^TRYPACT_(%s|ADMIN_TOKEN_FILE|TLS_(CERT|KEY|SERVER_NAME)|CA)$" $own) .name }}
+{{- if regexMatch (printf "^TRYPACT_(%s|%s)$" $own $security) .name }}
 {{- fail (printf "env: the chart depends on its own value of %s" .name) }}
 {{- end }}
 {{- end }}
