@@ -276,7 +276,7 @@ def test_routines_give_no_outdated_answer_on_a_galera_node_that_lags(lag: Lag) -
 
         query = FenceQuery("inventory", (("x", "b"),))
         with pytest.raises(pymysql.OperationalError, match="set wsrep_sync_wait = 1"):
-            lagging.inspect(query)
+            lagging.request(query)
         lagging.execute("SET wsrep_sync_wait = 1")
-        assert len(lagging.inspect(query).rows) == 1
+        assert len(lagging.request(query).rows) == 1
         assert confirm() == OK

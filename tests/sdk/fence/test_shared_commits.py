@@ -88,8 +88,9 @@ def test_call_runs_alone_when_its_batch_handler_refuses_it_for_a_violation(
     keep_history(inventory)
     calls = [call("try", str(i), Pieces("a", n), "take") for i, n in enumerate((2, 2, 0))]
 
-    assert inventory.together(*calls) == [Ok(), RUN_INDIVIDUALLY, Refused("nothing")]
-    assert inventory.individually(calls[1]) == Ok()
+    assert inventory.together(*calls) == [RUN_INDIVIDUALLY] * 3
+    assert inventory.store.stock()[1] == 0
+    assert [inventory.individually(one) for one in calls] == [Ok(), Ok(), Refused("nothing")]
     assert inventory.store.stock()[1] == 4
 
 

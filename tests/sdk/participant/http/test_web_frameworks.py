@@ -65,8 +65,9 @@ def answer(connection: HTTPConnection) -> tuple[int, Any]:
         response = connection.getresponse()
         assert response.headers["content-type"] == "application/json"
         fields = json.load(response)
-    # They depend on the machine.
-    fields.pop("exception_details", None)
+    if fields is not None:
+        # They depend on the machine.
+        fields.pop("exception_details", None)
     return response.status, fields
 
 
