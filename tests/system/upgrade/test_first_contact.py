@@ -109,7 +109,14 @@ def test_old_coordinator_rejects_a_client_that_names_its_installation(
 
 @pytest.mark.soak
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-@pytest.mark.parametrize("language", ["Go", "Java", "TypeScript"])
+@pytest.mark.parametrize(
+    "language",
+    [
+        pytest.param("Go", marks=pytest.mark.go),
+        pytest.param("Java", marks=pytest.mark.maven),
+        pytest.param("TypeScript", marks=pytest.mark.node),
+    ],
+)
 def test_old_coordinator_rejects_the_new_library(
     release: Path, tmp_path: Path, postgres_url: str, language: str
 ) -> None:
