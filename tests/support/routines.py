@@ -63,6 +63,14 @@ def skip_body(
     return json.dumps({**request, "call": call, **fields})
 
 
+def outcome_of(call: str, routine: str, text: str, expires_at: str | None = None) -> dict[str, Any]:
+    """Return the item for trypact_end_all that has the meaning of a single call's routine."""
+    key = {name: json.loads(call)[name] for name in ("xid", "branch_id", "kind", "operation")}
+    if routine in ("refuse", "fail"):
+        return {**key, "refused": text, "failed": routine == "fail"}
+    return {**key, "result": text, "expires_at": expires_at}
+
+
 class Session:
     """A connection that begins a transaction with its first statement, unless in autocommit."""
 
@@ -120,6 +128,27 @@ class Session:
             if routine in ("refuse", "fail"):
                 self.rollback()
             return str(self.call(routine, call, *arguments))
+
+    def enter_all(self, calls: list[str]) -> str:
+        return str(self.call("enter_all", f"[{','.join(calls)}]"))
+
+    def answer_all(
+        self, calls: list[str], handler: Callable[[str], tuple[Any, ...]] = lambda _: ("ok", None)
+    ) -> list[str | None]:
+        """Answer a batch, with None for each call that must run alone; see `answer`."""
+        with self.transaction():
+            claims = self.enter_all(calls)
+            claimed = [call for call, claim in zip(calls, claims, strict=True) if claim == "1"]
+            answers = dict.fromkeys(claimed, OK)
+            outcomes = {
+                call: outcome_of(call, *outcome)
+                for call in claimed
+                if (outcome := handler(call)) != ("ok", None)
+            }
+            if claimed:
+                ended = self.call("end_all", json.dumps([*outcomes.values()]))
+                answers.update(zip(outcomes, ended.split("\x1e")[1:], strict=True))
+            return [answers.get(call) for call in calls]
 
     def skip(self, request: str) -> tuple[bool, str | None]:
         """Answer a skip; return `closed` and `previous_status`."""

@@ -270,11 +270,171 @@ END $$
 DROP PROCEDURE IF EXISTS trypact_require $$
 CREATE PROCEDURE trypact_require(version TEXT CHARSET utf8mb4) SQL SECURITY INVOKER
 BEGIN
-  IF CAST(version AS UNSIGNED) > 5 THEN
+  IF CAST(version AS UNSIGNED) > 6 THEN
     SIGNAL SQLSTATE '42000'
       SET MYSQL_ERRNO = 1305, MESSAGE_TEXT = 'trypact: the routines are outdated';
   END IF;
   CALL _trypact_return(NULL);
+END $$
+
+-- ---------------------------------------------------------------- batches
+
+-- Takes a JSON array of calls of one handler, without their payloads. Claims all calls and returns
+-- a 1 for each, if each is a first Try or Deliver, or a Confirm or Cancel of a TRIED row. Otherwise
+-- all calls get a 0, and need trypact_enter in a transaction of their own.
+DROP PROCEDURE IF EXISTS trypact_enter_all $$
+CREATE PROCEDURE trypact_enter_all(calls LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE head LONGTEXT CHARSET utf8mb4 DEFAULT JSON_EXTRACT(calls, '$[0]');
+  DECLARE fence_id TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(head, '$.fence_id');
+  DECLARE action TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(head, '$.action');
+  DECLARE kind TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(head, '$.kind');
+  DECLARE operation TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(head, '$.operation');
+  DECLARE pending, earliest, other_fence TEXT CHARSET utf8mb4;
+  DECLARE not_after, call_count, usual_count BIGINT;
+  DECLARE is_claimed BOOLEAN DEFAULT FALSE;
+  CALL _trypact_require_transaction(NOT @@autocommit);
+  CALL _trypact_pending_status(operation, pending);
+  SELECT COUNT(*), CONCAT(MIN(REPLACE(c.not_after, 'Z', '')), 'Z'),
+      SUM(CAST(CONCAT_WS(' ', c.action, c.kind, c.operation, c.fence_id) AS BINARY)
+          = CONCAT_WS(' ', action, kind, operation, fence_id)
+        AND LENGTH(c.xid) <= 128 AND LENGTH(c.branch_id) <= 64 AND LENGTH(c.action) <= 129
+        AND LENGTH(c.kind) <= 8 AND COALESCE(c.not_after, 'Z') LIKE '%Z')
+    INTO call_count, earliest, usual_count
+    FROM JSON_TABLE(calls, '$[*]' COLUMNS (
+      xid VARCHAR(255) CHARSET utf8mb4 PATH '$.xid',
+      branch_id VARCHAR(255) CHARSET utf8mb4 PATH '$.branch_id',
+      action VARCHAR(255) CHARSET utf8mb4 PATH '$.action',
+      kind VARCHAR(255) CHARSET utf8mb4 PATH '$.kind',
+      operation VARCHAR(255) CHARSET utf8mb4 PATH '$.operation',
+      fence_id VARCHAR(255) CHARSET utf8mb4 PATH '$.fence_id',
+      not_after VARCHAR(255) CHARSET utf8mb4 PATH '$.not_after')) c;
+  CALL _trypact_limit_lock_wait('{"lock_wait": "short"}');
+  CALL _trypact_check_fence(fence_id, FALSE, other_fence);
+  SAVEPOINT trypact_batch;
+  IF usual_count = call_count AND other_fence IS NULL
+    AND NOT JSON_CONTAINS_PATH(calls, 'one', '$[*].rehearsal', '$[*].replay', '$[*].slow_commit')
+  THEN
+    CALL _trypact_microseconds(earliest, not_after);
+    CALL _trypact_claim_all(calls, call_count, action, kind, pending, is_claimed);
+  END IF;
+  -- As in trypact_enter, the clock is read after the insert.
+  IF is_claimed AND (operation <> 'try' OR not_after = 0
+    OR TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) <= not_after)
+  THEN
+    SET @trypact_batch = calls, @trypact_batch_count = call_count;
+    SAVEPOINT trypact_handler;
+    SELECT REPEAT('1', call_count) AS answer;
+  ELSE
+    ROLLBACK TO SAVEPOINT trypact_batch;
+    CALL _trypact_restore_lock_wait();
+    SELECT REPEAT('0', call_count) AS answer;
+  END IF;
+END $$
+
+-- Ends the handler of a batch. Takes a JSON array with the claimed calls that have a result or a
+-- refusal, and returns their answers, each after the character 1E. The other calls have succeeded.
+DROP PROCEDURE IF EXISTS trypact_end_all $$
+CREATE PROCEDURE trypact_end_all(outcomes LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE calls LONGTEXT CHARSET utf8mb4 DEFAULT @trypact_batch;
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE answers MEDIUMTEXT CHARSET utf8mb4 DEFAULT '';
+  CALL _trypact_end_handler();
+  -- Fails after trypact_enter, when @trypact_batch could be that of an earlier transaction.
+  RELEASE SAVEPOINT trypact_batch;
+  IF outcomes <> '[]' THEN
+    CALL _trypact_store_outcomes(outcomes, answers);
+  END IF;
+  -- Only updates, because the rows exist. A join may scan and lock the rows of other calls.
+  INSERT INTO trypact_fence
+    (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+    SELECT c.xid, c.branch_id, '', '', 'CANCELLED', '', '', 0, 0, 0
+      FROM JSON_TABLE(calls, '$[*]' COLUMNS (
+        xid VARCHAR(128) CHARSET utf8mb4 PATH '$.xid',
+        branch_id VARCHAR(64) CHARSET utf8mb4 PATH '$.branch_id')) c
+    ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at + 1, now_us),
+      reason = IF(status = 'REFUSED', reason, ''),
+      status = CASE status WHEN 'TRY_PENDING' THEN 'TRIED' WHEN 'CONFIRM_PENDING' THEN 'CONFIRMED'
+        WHEN 'CANCEL_PENDING' THEN 'CANCELLED' WHEN 'DELIVER_PENDING' THEN 'DELIVERED'
+        ELSE status END;
+  IF NOT (ROW_COUNT() <=> 2 * @trypact_batch_count) THEN
+    -- A temporary table of the handler may hide the fence, so the next call reads the id again.
+    SET @trypact_checked_fence = NULL;
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the rows that trypact_enter_all has claimed are missing';
+  END IF;
+  CALL _trypact_return(answers);
+END $$
+
+-- Marks the rows of a batch as running. Its caller must undo that unless `is_claimed` is set.
+-- A Confirm or Cancel also inserts, because the update of a missing row would lock its gap.
+DROP PROCEDURE IF EXISTS _trypact_claim_all $$
+CREATE PROCEDURE _trypact_claim_all(
+  calls LONGTEXT CHARSET utf8mb4, call_count BIGINT, call_action TEXT CHARSET utf8mb4,
+  call_kind TEXT CHARSET utf8mb4, pending TEXT CHARSET utf8mb4, OUT is_claimed BOOLEAN
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE running TEXT CHARSET utf8mb4 DEFAULT CONCAT('running in ', CONNECTION_ID());
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE needs_new_rows BOOLEAN DEFAULT pending IN ('TRY_PENDING', 'DELIVER_PENDING');
+  -- A new row counts as 1, a changed row as 2, and an unchanged row as 0 or 1. So a Try or Deliver
+  -- changes each existing row, and a Confirm or Cancel only the rows that it claims.
+  INSERT INTO trypact_fence
+    (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+    SELECT c.xid, c.branch_id, call_action, call_kind, pending, '', running, now_us, now_us,
+        COALESCE(TIMESTAMPDIFF(MICROSECOND, '1970-01-01',
+          CAST(LEFT(REPLACE(c.not_after, 'Z', ''), 26) AS DATETIME(6))), 0)
+      FROM JSON_TABLE(calls, '$[*]' COLUMNS (
+        xid VARCHAR(128) CHARSET utf8mb4 PATH '$.xid',
+        branch_id VARCHAR(64) CHARSET utf8mb4 PATH '$.branch_id',
+        not_after VARCHAR(255) CHARSET utf8mb4 PATH '$.not_after')) c
+      ORDER BY CAST(c.xid AS BINARY), CAST(c.branch_id AS BINARY)
+    ON DUPLICATE KEY UPDATE updated_at = updated_at + needs_new_rows,
+      reason = IF(action = call_action AND kind = call_kind
+        AND status = 'TRIED' AND reason NOT LIKE 'skipped: %', running, reason),
+      status = IF(status = 'TRIED' AND reason = running, pending, status);
+  SET is_claimed = ROW_COUNT() = IF(needs_new_rows, 1, 2) * call_count;
+END $$
+
+DROP PROCEDURE IF EXISTS _trypact_store_outcomes $$
+CREATE PROCEDURE _trypact_store_outcomes(
+  outcomes LONGTEXT CHARSET utf8mb4, INOUT answers MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, kind, operation, expires_at TEXT CHARSET utf8mb4;
+  DECLARE result, refused, answer LONGTEXT CHARSET utf8mb4;
+  DECLARE failed BOOLEAN;
+  DECLARE encoded MEDIUMBLOB;
+  DECLARE listed CURSOR FOR
+    SELECT o.xid, o.branch_id, o.kind, o.operation, o.result, o.expires_at, o.refused,
+      o.failed IN ('true', '1')
+    FROM JSON_TABLE(outcomes, '$[*]' COLUMNS (
+      xid TEXT CHARSET utf8mb4 PATH '$.xid', branch_id TEXT CHARSET utf8mb4 PATH '$.branch_id',
+      kind TEXT CHARSET utf8mb4 PATH '$.kind', operation TEXT CHARSET utf8mb4 PATH '$.operation',
+      result LONGTEXT CHARSET utf8mb4 PATH '$.result' ERROR ON ERROR,
+      expires_at TEXT CHARSET utf8mb4 PATH '$.expires_at' ERROR ON ERROR,
+      refused LONGTEXT CHARSET utf8mb4 PATH '$.refused' ERROR ON ERROR,
+      failed TEXT CHARSET utf8mb4 PATH '$.failed')) o;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+  OPEN listed;
+  LOOP
+    FETCH listed INTO xid, branch_id, kind, operation, result, expires_at, refused, failed;
+    CALL _trypact_running_result(xid, branch_id, CONCAT(UPPER(operation), '_PENDING'), encoded);
+    IF encoded IS NULL THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'trypact: an outcome belongs to no claimed call';
+    ELSEIF refused IS NULL THEN
+      CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
+    ELSEIF operation = 'try' THEN
+      CALL _trypact_shorten(refused);
+      CALL _trypact_update(xid, branch_id, 'REFUSED', IF(failed, 'failed', ''), refused);
+      CALL _trypact_refusal(refused, failed, answer);
+    ELSE
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+        'trypact: a batch can refuse only a Try; run each call alone';
+    END IF;
+    SET answers = CONCAT(answers, CHAR(30 USING utf8mb4), answer);
+  END LOOP;
 END $$
 
 -- ---------------------------------------------------------------- the rules

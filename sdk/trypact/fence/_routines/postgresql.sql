@@ -65,7 +65,7 @@ BEGIN
   IF c.operation IN ('confirm', 'cancel') THEN
     UPDATE trypact_fence SET status = done, updated_at = _trypact_now()
       WHERE (xid, branch_id, action, kind) = (c.xid, c.branch_id, c.action, c.kind)
-        AND status = 'TRIED' AND reason NOT LIKE 'skipped: %';
+        AND _trypact_is_tried(status, reason);
   END IF;
   IF FOUND THEN
     NULL;
@@ -75,28 +75,20 @@ BEGIN
       RETURN _trypact_without_handler(answer);
     END IF;
     PERFORM _trypact_update(c.xid, c.branch_id, done, NULL, '');
-  ELSIF c.operation = 'try' THEN
-    -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
-    -- the insert may have waited for a lock.
-    IF c.not_after <> 0 AND _trypact_now() > c.not_after THEN
-      PERFORM _trypact_delete(c.xid, c.branch_id);
-      RETURN _trypact_without_handler('{"error": "try_too_late"}');
-    END IF;
+  ELSIF _trypact_is_late(c.operation, c.not_after) THEN
+    PERFORM _trypact_delete(c.xid, c.branch_id);
+    RETURN _trypact_without_handler('{"error": "try_too_late"}');
   ELSIF c.operation = 'cancel' AND fields -> 'tried' IS DISTINCT FROM 'true' THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     RETURN _trypact_without_handler('{"ok": null}');
-  ELSIF c.operation <> 'deliver' THEN
+  ELSIF c.operation IN ('confirm', 'cancel') THEN
     PERFORM _trypact_delete(c.xid, c.branch_id);
     answer := _trypact_refusal('NOT_TRIED: the fence refused ' || c.operation
       || ': there is no Try to ' || c.operation || ' in this database; a failover or a restore has '
       'lost it, or the participant''s instances use different databases', false);
     RETURN _trypact_without_handler(answer);
   END IF;
-  ignored := set_config('trypact.entered', _trypact_mark(c.xid, c.branch_id, c.operation), true);
-  -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
-  -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
-  EXECUTE 'DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT _trypact_reject_commit()';
-  RETURN NULL;
+  RETURN _trypact_begin_handler(_trypact_mark(c.xid, c.branch_id, c.operation));
 END $$;
 
 -- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
@@ -226,10 +218,102 @@ END $$;
 -- Fails as a missing routine does, if a library needs a later version of this script.
 CREATE OR REPLACE FUNCTION trypact_require(version text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  IF version::integer > 5 THEN
+  IF version::integer > 6 THEN
     RAISE undefined_function USING MESSAGE = 'trypact: the routines are outdated';
   END IF;
   RETURN NULL;
+END $$;
+
+-- ---------------------------------------------------------------- batches
+
+-- Takes a JSON array of calls of one handler, without their payloads. Returns a 1 for each call
+-- that it has claimed: a first Try or Deliver, or a Confirm or Cancel of a TRIED row. The other
+-- calls get a 0, and need trypact_enter in a transaction of their own.
+CREATE OR REPLACE FUNCTION trypact_enter_all(calls text) RETURNS text LANGUAGE plpgsql
+-- Plans each statement once, and with the index even if the table is still small.
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$
+DECLARE
+  batch jsonb := calls;
+  head jsonb := batch -> 0;
+  c record := _trypact_call_of(head);
+  done text := _trypact_success_status(c.operation);
+  ignored text := _trypact_set_limits(head || '{"lock_wait": "short"}');
+  now_us bigint := _trypact_now();
+  b record;
+  claimed text[];
+  earliest_us bigint;
+BEGIN
+  SELECT array_agg(xid) AS xids, array_agg(branch_id) AS branch_ids, array_agg(mark) AS marks,
+      array_agg(coalesce(_trypact_microseconds(not_after), 0)) AS not_afters,
+      count(DISTINCT mark COLLATE "C") = count(*) AND every(
+        num_nonnulls(rehearsal, replay, slow_commit) = 0 AND (action, kind, operation, fence_id)
+          IS NOT DISTINCT FROM (c.action, c.kind, c.operation, head ->> 'fence_id')) AS is_usual
+    INTO b
+    FROM (SELECT *, _trypact_mark(xid, branch_id, operation) AS mark
+      FROM jsonb_to_recordset(batch) AS (xid text, branch_id text, action text, kind text,
+        operation text, not_after text, fence_id text, rehearsal text, replay text,
+        slow_commit text)) listed;
+  IF NOT b.is_usual OR _trypact_check_fence(head ->> 'fence_id') IS NOT NULL THEN
+    NULL;
+  ELSIF c.operation IN ('confirm', 'cancel') THEN
+    WITH updated AS (
+      UPDATE trypact_fence SET status = done, updated_at = now_us
+        WHERE xid = ANY (b.xids) AND _trypact_mark(xid, branch_id, c.operation) = ANY (b.marks)
+          AND (action, kind) = (c.action, c.kind) AND _trypact_is_tried(status, reason)
+        RETURNING xid, branch_id)
+    SELECT array_agg(_trypact_mark(xid, branch_id, c.operation)) INTO claimed FROM updated;
+  ELSE
+    WITH inserted AS (
+      INSERT INTO trypact_fence
+        (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+        SELECT xid, branch_id, c.action, c.kind, done, '', '', now_us, now_us, not_after
+          FROM unnest(b.xids, b.branch_ids, b.not_afters) AS listed (xid, branch_id, not_after)
+          WHERE NOT _trypact_is_late(c.operation, not_after) ORDER BY xid, branch_id
+        ON CONFLICT DO NOTHING RETURNING xid, branch_id, not_after)
+    SELECT array_agg(_trypact_mark(xid, branch_id, c.operation)), min(nullif(not_after, 0))
+      INTO claimed, earliest_us FROM inserted;
+  END IF;
+  IF claimed IS NULL THEN
+    RETURN _trypact_without_handler(repeat('0', cardinality(b.marks)));
+  ELSIF _trypact_is_late(c.operation, earliest_us) THEN
+    RAISE 'trypact: a Try has become too late while its batch was claimed; run each call alone';
+  END IF;
+  ignored := _trypact_begin_handler(array_to_string(claimed, ' '));
+  RETURN (SELECT string_agg((mark = ANY (claimed))::integer::text, '') FROM unnest(b.marks) mark);
+END $$;
+
+-- Ends the handler of a batch. Takes a JSON array with the claimed calls that have a result or a
+-- refusal, and returns their answers, each after the character 1E. The other calls have succeeded.
+CREATE OR REPLACE FUNCTION trypact_end_all(outcomes text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  handler refcursor := 'trypact_handler';
+  answers text := '';
+  answer text;
+  o record;
+BEGIN
+  IF NOT EXISTS (SELECT FROM pg_cursors WHERE name = 'trypact_handler') THEN
+    RAISE 'trypact: trypact_enter_all has claimed no call in this transaction; '
+      'do not commit or roll back in the handler';
+  END IF;
+  FOR o IN SELECT * FROM json_to_recordset(outcomes::json) AS (xid text, branch_id text, kind text,
+    operation text, result text, expires_at text, refused text, failed boolean)
+  LOOP
+    IF NOT _trypact_is_marked(o.xid, o.branch_id, o.operation) THEN
+      RAISE 'trypact: an outcome belongs to no claimed call';
+    ELSIF o.refused IS NULL THEN
+      answer := _trypact_succeed(o.xid, o.branch_id, o.kind, o.operation, o.result, o.expires_at);
+    ELSIF o.operation = 'try' THEN
+      o.refused := _trypact_shorten(o.refused);
+      PERFORM _trypact_update(o.xid, o.branch_id, 'REFUSED',
+        CASE WHEN o.failed THEN 'failed'::bytea ELSE '' END, o.refused);
+      answer := _trypact_refusal(o.refused, o.failed);
+    ELSE
+      RAISE 'trypact: a batch can refuse only a Try; run each call alone';
+    END IF;
+    answers := answers || chr(30) || answer;
+  END LOOP;
+  CLOSE handler;
+  RETURN answers;
 END $$;
 
 -- ---------------------------------------------------------------- the rules
@@ -392,6 +476,23 @@ CREATE OR REPLACE FUNCTION _trypact_success_status(operation text) RETURNS text 
     "deliver": "DELIVERED"}'::jsonb ->> operation
 $$;
 
+-- Returns whether a row waits for its Confirm or Cancel.
+CREATE OR REPLACE FUNCTION _trypact_is_tried(status text, reason text) RETURNS boolean
+LANGUAGE sql AS $$
+  SELECT status = 'TRIED' AND reason NOT LIKE 'skipped: %'
+$$;
+
+CREATE OR REPLACE FUNCTION _trypact_now() RETURNS bigint LANGUAGE sql AS $$
+  SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint
+$$;
+
+-- Returns whether a Try is so late that the row of its Cancel may have been cleaned up. This must
+-- be checked after the insert, because the insert may have waited for a lock.
+CREATE OR REPLACE FUNCTION _trypact_is_late(operation text, not_after bigint) RETURNS boolean
+LANGUAGE sql AS $$
+  SELECT operation = 'try' AND not_after <> 0 AND _trypact_now() > not_after
+$$;
+
 -- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
 -- that the rollback undoes the handler's writes. A coordinator never sends this field.
 CREATE OR REPLACE FUNCTION _trypact_fail_rehearsal(body text) RETURNS void LANGUAGE plpgsql AS $$
@@ -437,6 +538,17 @@ BEGIN
       RAISE 'trypact: the first run returned %, but the replay %', first, result;
     END IF;
   END IF;
+END $$;
+
+-- Notes the operations whose handler runs next. Returns NULL.
+CREATE OR REPLACE FUNCTION _trypact_begin_handler(marks text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  ignored text := set_config('trypact.entered', marks, true);
+BEGIN
+  -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
+  -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
+  EXECUTE 'DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT _trypact_reject_commit()';
+  RETURN NULL;
 END $$;
 
 CREATE OR REPLACE FUNCTION _trypact_reject_commit() RETURNS void LANGUAGE plpgsql AS $$
@@ -530,13 +642,20 @@ LANGUAGE sql AS $$
   SELECT ARRAY['trypact_fence'::regclass::oid::text, xid, branch_id, operation]::text
 $$;
 
+-- Returns whether that setting names the operation, or has been reset.
+CREATE OR REPLACE FUNCTION _trypact_is_marked(xid text, branch_id text, operation text)
+RETURNS boolean LANGUAGE sql AS $$
+  SELECT current_setting('trypact.entered', true) = '' OR
+    strpos(current_setting('trypact.entered', true), _trypact_mark(xid, branch_id, operation)) > 0
+$$;
+
 -- Returns whether this transaction runs the operation's handler. If the handler has reset all
 -- settings, the cursor still shows that the transaction is that of trypact_enter.
 CREATE OR REPLACE FUNCTION _trypact_is_running(xid text, branch_id text, operation text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   RETURN EXISTS (SELECT FROM pg_cursors WHERE name = 'trypact_handler'
-    AND current_setting('trypact.entered', true) IN ('', _trypact_mark(xid, branch_id, operation)));
+    AND _trypact_is_marked(xid, branch_id, operation));
 END $$;
 
 -- Returns the stored result, or raises an error unless the operation's handler is running.
@@ -851,10 +970,6 @@ BEGIN
     * 1000000;
 END $$;
 
-CREATE OR REPLACE FUNCTION _trypact_now() RETURNS bigint LANGUAGE sql AS $$
-  SELECT (date_part('epoch', clock_timestamp()) * 1000000)::bigint
-$$;
-
 -- Binds the routines to the table of this schema, so that the search_path of a caller cannot select
 -- another fence.
 DO $$
@@ -862,7 +977,8 @@ DECLARE
   routine text;
 BEGIN
   FOREACH routine IN ARRAY
-    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'skip']
+    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'skip',
+      'enter_all', 'end_all']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);
