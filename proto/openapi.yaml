@@ -359,7 +359,10 @@ webhooks:
     post:
       operationId: callParticipant
       summary: A Try, Confirm, Cancel or Deliver, sent to the URL of a participant
-      description: Signed as Standard Webhooks specifies.
+      description: >-
+        Signed as Standard Webhooks specifies. After a response with the header `trypact-batch`,
+        a request may have several calls of that handler as `application/json-seq`; see
+        docs/reference/http.md#batches.
       security: []
       parameters:
         - {name: webhook-id, in: header, required: true, schema: {type: string}}
@@ -381,6 +384,10 @@ webhooks:
       responses:
         "200":
           description: Done, refused without an effect, or assigned to a database.
+          headers:
+            trypact-batch:
+              description: The handler of this call accepts batches.
+              schema: {enum: [any, same-metadata]}
           content:
             application/json:
               schema:
@@ -899,6 +906,9 @@ components:
             properties:
               branch_id: {type: string}
               result: {type: string, description: The JSON text of the result.}
+        trace_parent:
+          type: string
+          description: In a batch, instead of the header `traceparent`.
         rehearsal:
           type: boolean
           description: >-

@@ -127,6 +127,10 @@ LIMIT_DESCRIPTIONS = {
     "a longer one is cut",
     "EXCEPTION_MESSAGE_BYTES_MAX": "The message of a handler's exception; a longer one is cut",
     "LATE_HTTP_CALLS_MAX": "Calls to one URL whose answers are still accepted after their timeout",
+    "HTTP_BATCH_CALLS_MAX": "Calls in one batch over HTTP; further calls form another batch",
+    "HTTP_BATCH_BYTES_MAX": "The body of one batch over HTTP; a larger call is sent alone",
+    "HTTP_BATCH_MS_MAX": "The time after which the calls of a batch over HTTP are sent alone",
+    "HTTP_BATCH_WAIT_MS_MAX": "The wait of a call for the previous request to its batch handler",
     "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token, and the longest overlap",
 }
 

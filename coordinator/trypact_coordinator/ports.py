@@ -916,7 +916,8 @@ class Transport(Protocol):
 
         `done` is called with an Answer exactly once, after this method has returned and within the
         call's timeout. Every failure (no connection, a timeout, an unreadable answer) is the
-        answer Unknown; this method raises nothing.
+        answer Unknown; this method raises nothing. If a batch has not answered the call, its
+        timeout starts again when it is sent alone.
 
         After a timeout, `done` may be called once more, with a LateAnswer. Its call may lack the
         payload.

@@ -186,7 +186,7 @@ def answer_of_response(
 
 def error_of_response(response: http_wire.Response, now_s: float) -> Unknown:
     """Convert an HTTP response that lacks the expected answer. Its errors are those of a call."""
-    answer = http_wire.answer_of(*response, now_s)
+    answer = response.answer(now_s)
     if isinstance(answer, Retry):
         return Unknown(answer.reason, Failure.PARTICIPANT_ERROR)
     if isinstance(answer, Unknown):

@@ -13,7 +13,7 @@ import random
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import aiohttp
@@ -40,6 +40,7 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.timers import TimerQueue
 from trypact_coordinator.transport import fence_wire, http_wire, wire
+from trypact_coordinator.transport.http_batches import Batches
 from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
@@ -65,6 +66,8 @@ _TIMED_OUT = Unknown(
     "connection",
     Failure.TIMED_OUT,
 )
+# The statuses with which a proxy rejects the type or the size of a body.
+_BATCH_REJECTIONS = (400, 403, 413, 415)
 _CLOSED = Unknown("the coordinator has closed the connection")
 # The results of X509_verify_cert in OpenSSL. Any other one stands for an unknown authority.
 _VERIFY_FAULTS = {
@@ -116,10 +119,14 @@ class HttpTransport:
             self._loop.call_soon(done, call, _CLOSED)
             return
         pool = self._current.get(endpoint) or self._add_pool(endpoint)
+        pool.batches.send(call, done)
+
+    def _send_alone(self, pool: "_Pool", call: Call, done: AnswerCallback) -> asyncio.Task[Answer]:
         request = self._loop.create_task(pool.call(call))
         pool.calls[request] = _PendingCall(call, done)
         self._timers.set((pool, request), call.timeout_ms / 1000)
         request.add_done_callback(partial(self._on_done, pool))
+        return request
 
     async def check_endpoint(self, address: str) -> None:
         """Raise InvalidArgument unless a URL is permitted, or has an unresolved host name."""
@@ -194,7 +201,7 @@ class HttpTransport:
         return _Host(endpoint, self._resolver, tls, self._now_s)
 
     def _add_pool(self, endpoint: Endpoint) -> "_Pool":
-        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint))
+        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint), self._send_alone)
         self._open[pool] = self._loop.create_task(self._replace_later(pool))
         return pool
 
@@ -271,15 +278,22 @@ class _PendingCall:
 class _Pool:
     """The connections to one endpoint."""
 
-    def __init__(self, endpoint: Endpoint, host: "_Host") -> None:
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        host: "_Host",
+        send_alone: Callable[["_Pool", Call, AnswerCallback], asyncio.Task[Answer]],
+    ) -> None:
         self.endpoint = endpoint
         self.host = host
         self.calls: dict[asyncio.Task[Answer], _PendingCall] = {}
+        self.batches = Batches(partial(send_alone, self), self._send_batch)
         # Set when new calls should use another pool.
         self.may_end = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._old_enough_at = self._loop.time() + POOL_AGE_MIN_S
         self._has_failed = False
+        self._has_rejected_batch = False
         self._keys = [key_of(secret) for secret in endpoint.call_keys]
         self._connector: LimitedConnector | None = None
 
@@ -292,11 +306,13 @@ class _Pool:
     def abort(self) -> None:
         """End all requests."""
         self.on_failure()
+        self.batches.abort(_CLOSED)
         for request in self.calls:
             request.cancel()
 
     async def close(self) -> None:
         """Close the connections when all requests have ended."""
+        await self.batches.join()
         if self.calls:
             await asyncio.wait(self.calls)
         if self._connector is not None:
@@ -311,7 +327,7 @@ class _Pool:
             self._connector = self._connector or host.connector()
             may_reuse = host.has_responded
             try:
-                return await host.post(self._connector, body, headers)
+                return await self._post(self._connector, call, body, headers)
             except aiohttp.ClientConnectionError as error:
                 if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
                     raise
@@ -319,12 +335,36 @@ class _Pool:
             # is harmless, and Unknown would delay the call and spend its budget of attempts.
             connector = host.connector()
             async with connector:
-                return await host.post(connector, body, headers)
+                return await self._post(connector, call, body, headers)
         except http_wire.NotJson as error:
             # The participant had no URL when the transaction was admitted.
             return Unknown(str(error), Failure.NO_HANDLER)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
+
+    async def _post(
+        self, connector: LimitedConnector, call: Call, body: bytes, headers: dict[str, str]
+    ) -> Answer:
+        response = await self.host.exchange(connector, body, headers)
+        self.batches.on_response(call, response)
+        return response.answer(self.host.now_s())
+
+    async def _send_batch(self, calls: Sequence[Call], body: bytes) -> list[Answer | None]:
+        headers = http_wire.batch_headers_of(body, self._keys, self.host.now_s())
+        try:
+            self._connector = self._connector or self.host.connector()
+            response = await self.host.exchange(self._connector, body, headers)
+        except Exception:  # if the fault lasts, the single calls report it
+            return [None] * len(calls)
+        if response.status in _BATCH_REJECTIONS and not self._has_rejected_batch:
+            self._has_rejected_batch = True
+            log.warning(
+                "a URL rejects batches, so their calls are sent alone",
+                url=self.endpoint.address,
+                status=response.status,
+                remedy=f"let its proxy pass bodies of the type {http_wire.JSON_SEQUENCE} unchanged",
+            )
+        return http_wire.batch_answers_of(calls, response)
 
 
 class _Host(AbstractResolver):
@@ -359,17 +399,13 @@ class _Host(AbstractResolver):
             limit=0,
         )
 
-    async def post(
-        self, connector: LimitedConnector, body: bytes, headers: dict[str, str]
-    ) -> Answer:
-        """Send a request and convert its response. Raises NoTarget and the errors of aiohttp."""
-        response = await self.exchange(connector, body, headers)
-        return http_wire.answer_of(*response, self.now_s())
-
     async def exchange(
         self, connector: LimitedConnector, body: bytes, headers: dict[str, str]
     ) -> http_wire.Response:
-        """Send a request, and read its response until it exceeds a size. Raises as `post` does."""
+        """Send a request, and read its response until it exceeds a size.
+
+        Raises NoTarget and the errors of aiohttp.
+        """
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
             await self.addresses()

@@ -56,10 +56,7 @@ class LimitedConnector(aiohttp.TCPConnector):
             # A server may answer without reading the whole request.
             if connection.transport and not connection.transport.get_write_buffer_size():
                 connection.release()
-        field = head.headers.get
-        return Response(
-            head.code, field("content-type", ""), field("retry-after", ""), bytes(content)
-        )
+        return Response.of(head.code, head.headers, bytes(content))
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         """Return a connection without unread data, for one request."""

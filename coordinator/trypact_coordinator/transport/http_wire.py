@@ -6,7 +6,7 @@ status, content type and body is an answer, and no error quotes the body of anot
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
@@ -38,6 +38,12 @@ from trypact_coordinator.transport.wire import (
 )
 
 JSON = "application/json"
+# The body of a batch and of its response, as in RFC 7464. The separator cannot occur in JSON.
+JSON_SEQUENCE = "application/json-seq"
+_RECORD_SEPARATOR = b"\x1e"
+# The values of the header `trypact-batch`.
+ANY_METADATA = "any"
+SAME_METADATA = "same-metadata"
 # The largest result, and room for the rest of its answer.
 ANSWER_BYTES_MAX = limits.RESULT_BYTES_MAX + 1024
 
@@ -91,12 +97,30 @@ class NotJson(ValueError):
 
 
 class Response(NamedTuple):
-    """The parts of a response that `answer_of` takes."""
+    """The parts of a response that have a meaning."""
 
     status: int
     content_type: str
     retry_after: str
     body: bytes
+    # The header `trypact-batch`, or "".
+    batch: str
+
+    @classmethod
+    def of(cls, status: int, headers: Mapping[str, str], body: bytes) -> "Response":
+        """Select the parts of a response."""
+        field = headers.get
+        batch = field("trypact-batch", "")
+        return cls(status, field("content-type", ""), field("retry-after", ""), body, batch)
+
+    @property
+    def accepts_batches(self) -> bool:
+        """Whether the handler of the call is a batch handler."""
+        return self.batch in (ANY_METADATA, SAME_METADATA)
+
+    def answer(self, now_s: float) -> Answer:
+        """Convert the response to a single request, as `answer_of` does."""
+        return answer_of(self.status, self.content_type, self.retry_after, self.body, now_s)
 
 
 class _Body(msgspec.Struct, gc=False):
@@ -118,6 +142,7 @@ class _Body(msgspec.Struct, gc=False):
     fence_id: str | msgspec.UnsetType
     replay: dict[str, str] | msgspec.UnsetType
     shared_results: list[dict[str, str]] | msgspec.UnsetType
+    trace_parent: str | msgspec.UnsetType
     metadata: dict[str, str]
     payload: msgspec.Raw
 
@@ -155,6 +180,15 @@ def body_of(call: Call) -> bytes:
 
     Raises NotJson, because other text in the place of the payload could replace the other fields.
     """
+    return _encode_call(call, call.timeout_ms, "")
+
+
+def batch_record_of(call: Call, limit_ms: int) -> bytes:
+    """Return a call's part of the body of a batch with this time limit. Raises NotJson."""
+    return _RECORD_SEPARATOR + _encode_call(call, limit_ms, _trace_parent(call)) + b"\n"
+
+
+def _encode_call(call: Call, timeout_ms: int, trace_parent: str) -> bytes:
     spec = call.branch
     if not is_json(spec.payload):
         raise NotJson(f"the payload is not JSON, which {spec.participant} needs over HTTP")
@@ -166,7 +200,7 @@ def body_of(call: Call) -> bytes:
             _KINDS[spec.kind],
             _OPERATIONS[call.operation],
             call.attempt,
-            call.timeout_ms,
+            timeout_ms,
             _instant(call.not_after) if call.not_after else None,
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
@@ -176,6 +210,7 @@ def body_of(call: Call) -> bytes:
             call.fence_id or msgspec.UNSET,
             _result_field(call.first_result) if call.is_replay else msgspec.UNSET,
             _shared_results(call) if call.shared_results else msgspec.UNSET,
+            trace_parent or msgspec.UNSET,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
         )
@@ -207,10 +242,37 @@ def headers_of(call: Call, body: bytes, keys: Iterable[bytes], now_s: float) -> 
     operation = f"{call.xid} {call.branch.id} {_OPERATIONS[call.operation]}".encode()
     headers = signed_headers(keys, hashlib.sha256(operation).hexdigest()[:32], int(now_s), body)
     headers["content-type"] = JSON
-    # The initiator's text is not validated, and must not make the request invalid.
-    if call.trace_parent and call.trace_parent.isascii() and call.trace_parent.isprintable():
-        headers["traceparent"] = call.trace_parent
+    if trace_parent := _trace_parent(call):
+        headers["traceparent"] = trace_parent
     return headers
+
+
+def batch_headers_of(body: bytes, keys: Iterable[bytes], now_s: float) -> dict[str, str]:
+    """Return the headers of a batch, whose `webhook-id` differs from those of its calls."""
+    headers = signed_headers(keys, hashlib.sha256(body).hexdigest()[:32], int(now_s), body)
+    headers["content-type"] = JSON_SEQUENCE
+    return headers
+
+
+def _trace_parent(call: Call) -> str:
+    # The initiator's text is not validated, and must not make the request invalid.
+    text = call.trace_parent
+    return text if text.isascii() and text.isprintable() else ""
+
+
+def batch_answers_of(calls: Sequence[Call], response: Response) -> list[Answer | None]:
+    """Return the success or the refusal of each call of a batch, or None to send it alone."""
+    before, *records = response.body.split(_RECORD_SEPARATOR)
+    is_sequence = response.status == 200 and _media_type(response.content_type) == JSON_SEQUENCE
+    if not is_sequence or before or len(records) != len(calls):
+        return [None] * len(calls)
+    # Most records are equal.
+    decoded = {record: answer_of(200, JSON, "", record, 0) for record in set(records)}
+    answers = (
+        keep_null(call, reject_false(call, decoded[record]))
+        for call, record in zip(calls, records, strict=True)
+    )
+    return [answer if isinstance(answer, Ok | Refused) else None for answer in answers]
 
 
 def answer_of(
@@ -288,7 +350,11 @@ def reject_false(call: Call, answer: Answer) -> Answer:
 
 def is_json_type(content_type: str) -> bool:
     """Return whether a header `Content-Type` is that of JSON."""
-    return content_type.partition(";")[0].strip().lower() == JSON
+    return _media_type(content_type) == JSON
+
+
+def _media_type(content_type: str) -> str:
+    return content_type.partition(";")[0].strip().lower()
 
 
 def _parse(content_type: str, body: bytes) -> _Answer | str:

@@ -145,4 +145,9 @@ SIGNING_KEY_BYTES_MAX = 64
 SECRET_HEADERS_BYTES_MAX = 8 * 1024
 # The calls to one URL that have timed out, and whose connections stay open for a late answer.
 LATE_HTTP_CALLS_MAX = 256
+# One request with several calls of a batch handler, and the wait for the request before it.
+HTTP_BATCH_CALLS_MAX = 32
+HTTP_BATCH_BYTES_MAX = 256 * 1024
+HTTP_BATCH_MS_MAX = 1000
+HTTP_BATCH_WAIT_MS_MAX = 100
 TOKEN_LIFETIME_MS_MAX = 10 * 365 * 24 * 3600 * 1000

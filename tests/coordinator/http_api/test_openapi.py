@@ -56,6 +56,7 @@ def validate(document: Any, name: str, value: object) -> None:
     jsonschema.validate(value, {**document, "$ref": f"#/components/schemas/{name}"})
     assert isinstance(value, dict)
     optional = {
+        "trace_parent",
         "rehearsal",
         "slow_commit",
         "slow_commit_ms",
