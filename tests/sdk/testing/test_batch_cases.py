@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from trypact import Call, Kind, Participant, Refuse, RetryLater, batch_handler
+from trypact._call import IncomingCall
 from trypact._protocol.signatures import key_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing._conformance_suite import run_cases
@@ -28,7 +29,7 @@ from tests.support.waiting import SECONDS_MAX
 Calls = Sequence[Call[int]]
 Handler = Callable[[Calls, sa.Connection], object]
 
-BATCH_CASES = [case for case in CASES if case.name.endswith("-in-batch")]
+HANDLER_CASES = ("refusals-in-batch", "results-in-batch")
 PASSED = CaseStatus.PASSED
 NOT_CHECKED = CaseStatus.NOT_CHECKED
 STOCK = 100_000
@@ -135,6 +136,7 @@ async def results_of(
     *,
     accepted: Callable[[int], object] = lambda number: number,
     refused: Callable[[int], object] = lambda number: 100 * STOCK,
+    names: Sequence[str] = HANDLER_CASES,
 ) -> Sequence[CaseResult]:
     async def probe() -> object:
         with engine.connect() as connection:
@@ -148,9 +150,10 @@ async def results_of(
         probe=probe,
         request_timeout=SECONDS_MAX,
     )
+    cases = [case for case in CASES if case.name in names]
     async with target_of(shop, front) as target:
         try:
-            return (await run_cases(target, subject, BATCH_CASES)).results
+            return (await run_cases(target, subject, cases)).results
         finally:
             await target.close()
 
@@ -225,3 +228,34 @@ async def test_cases_are_not_checked_over_http_and_omitted_without_batches(
 ) -> None:
     assert await verdicts(engine, with_savepoints, "http") == [NOT_CHECKED, NOT_CHECKED]
     assert await verdicts(engine, with_savepoints, size=1) == []
+
+
+@pytest.mark.parametrize(
+    ("fault", "failing"),
+    [
+        (lambda call: call, []),
+        (lambda call: call._replace(not_after_us=0), ["late-tries-in-batch"]),
+        (
+            lambda call: call._replace(branch_id=call.branch_id.upper()),
+            ["duplicates-in-batch", "late-tries-in-batch"],
+        ),
+    ],
+    ids=["correct", "ignores-deadlines", "claims-other-rows"],
+)
+async def test_cases_find_a_fence_that_is_wrong_only_in_batches(
+    engine: sa.Engine, fault: Callable[[IncomingCall], IncomingCall], failing: list[str]
+) -> None:
+    class BrokenFence(SqlAlchemyFence):
+        def run(self, calls: Sequence[IncomingCall], work: Any, /) -> Any:
+            return super().run([*map(fault, calls)] if len(calls) > 1 else calls, work)
+
+    fence = BrokenFence(engine)
+    fence.create_tables()
+    shop = Participant("shop", fence=fence)
+    shop.saga("buy")(SimpleNamespace(try_=batch_handler(with_savepoints), cancel=give_back))
+    names = ["duplicates-in-batch", "late-tries-in-batch"]
+
+    results = await results_of(shop, engine, "", Kind.SAGA, names=names)
+
+    expected = [CaseStatus.FAILED if name in failing else PASSED for name in names]
+    assert [one.status for one in results] == expected

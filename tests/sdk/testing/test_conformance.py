@@ -19,14 +19,15 @@ PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}
 WAITING = {"pieces": 1, "waits": True}
 INPUTS = ["probe", "refused-payload", "restart"]
-OF_HANDLERS = ("lost-update", "decimal-places", "refusals-in-batch", "results-in-batch")
+OF_HANDLERS = ("lost-update", "decimal-places")
 
 
 def test_every_conformance_case_has_a_broken_fence() -> None:
     failing = {fence.failing_case for fence in BROKEN_FENCES}
 
-    # test_lost_updates.py and test_batch_cases.py break the other cases, with handlers.
-    assert {case.name for case in CASES if not case.name.startswith(OF_HANDLERS)} == failing
+    # test_lost_updates.py and test_batch_cases.py break the other cases.
+    names = {case.name for case in CASES if not case.name.startswith(OF_HANDLERS)}
+    assert {name for name in names if not name.endswith("-in-batch")} == failing
 
 
 @pytest.mark.parametrize("broken", BROKEN_FENCES, ids=lambda fence: fence.__name__)

@@ -146,8 +146,9 @@ async def run_cases(
     results: list[CaseResult] = []
     obstacle = ""
     for case in cases:
-        if subject.kind in case.kinds and case.applies_to(description):
-            results.append(await _run(case, CaseRun(target, subject, findings), obstacle))
+        run = CaseRun(target, subject, findings)
+        if subject.kind in case.kinds and case.applies_to(run):
+            results.append(await _run(case, run, obstacle))
             if case.name in _PREREQUISITES and results[-1].status is CaseStatus.FAILED:
                 obstacle = f"repair the fault of {case.name} first"
     return Report(

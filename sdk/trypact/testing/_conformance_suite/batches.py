@@ -1,20 +1,22 @@
 """The cases that compare the calls of a batch handler in a batch with the same calls alone.
 
 Calls that reach a participant in one message form one batch, whatever the load. A case still passes
-only if Inspect shows two fence rows that have changed in the same microsecond, which one local
-transaction has written. It fails only for a difference that lone calls do not show in any order.
+only with evidence of a shared commit: two fence rows that have changed in the same microsecond, or
+over HTTP two answers of one batch. It fails only for a difference that lone calls do not show in
+any order.
 """
 
 # ruff: noqa: D401 - the docstring of a case is its description for the report
 
 import json
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 
 from trypact._enums import Kind, Operation
 from trypact.testing._conformance_suite.case_run import (
+    TRY_MUST,
+    Batch,
     Branch,
     CaseRun,
     Failed,
@@ -22,7 +24,6 @@ from trypact.testing._conformance_suite.case_run import (
     NotChecked,
 )
 from trypact.testing._conformance_suite.lost_updates import succeed_in_turn
-from trypact.testing._conformance_suite.target import BatchTarget
 
 # A batch that shows nothing, for example after a timeout, is sent this many times.
 ATTEMPTS_MAX = 3
@@ -50,26 +51,28 @@ def _first_operation(kind: Kind) -> Operation:
     return Operation.TRY if kind in (Kind.TCC, Kind.SAGA) else Operation.DELIVER
 
 
-class _Batch(NamedTuple):
-    """The answers to calls that were sent together."""
+def has_batch_handler(case: CaseRun) -> bool:
+    """Whether the Try or the delivery of the action has a batch handler."""
+    operation = _first_operation(case.subject.kind)
+    return case.can_send_batch(operation) or operation in case.findings.description.batch_operations
 
-    answers: Sequence[Answer]
-    # Whether one local transaction has written the rows of several calls.
-    has_shared_commit: bool
+
+def can_send_batch(case: CaseRun) -> bool:
+    """Whether the suite can send a batch of the action's Tries or deliveries."""
+    return case.can_send_batch(_first_operation(case.subject.kind))
 
 
 class _Sender:
     """Sends the Tries or the deliveries of a case. Raises NotChecked if they can form no batch."""
 
     def __init__(self, case: CaseRun, waiver: str) -> None:
-        if not isinstance(case.target, BatchTarget):
+        if not can_send_batch(case):
             raise NotChecked(
-                "calls over HTTP form a batch only by chance; run this case over gRPC, or with "
-                "`trypact.testing.conformance`",
+                "in Python, calls over HTTP form a batch only by chance; run this case over gRPC, "
+                "or with `trypact.testing.conformance`",
                 waiver,
             )
         self._case = case
-        self._target = case.target
         self.operation = _first_operation(case.subject.kind)
 
     async def alone(self, branches: Sequence[Branch]) -> Sequence[Answer]:
@@ -81,12 +84,11 @@ class _Sender:
         await self._finish(branches)
         return answers
 
-    async def together(self, branches: Sequence[Branch]) -> _Batch:
+    async def together(self, branches: Sequence[Branch]) -> Batch:
         """Send the calls in one message, and cancel the branches."""
-        answers = await self._case.call_together(self._target, self.operation, branches)
-        times = [row.changed_at for row in (await self._case.inspect(*branches)).rows]
+        batch = await self._case.call_together(self.operation, branches)
         await self._finish(branches)
-        return _Batch(answers, has_shared_commit=len(set(times)) < len(times))
+        return batch
 
     async def _finish(self, branches: Sequence[Branch]) -> None:
         """Leave no call that could change the business state later."""
@@ -95,6 +97,48 @@ class _Sender:
             return
         for branch in branches:
             await self._case.call_until_final(self.operation, branch)
+
+
+# ---------------------------------------------------------------- the fence
+
+
+async def duplicates_in_batch(case: CaseRun) -> None:
+    """Duplicates in a batch get their first answers, and have no further effect."""
+    operation = _first_operation(case.subject.kind)
+    branches = [case.branch("first"), case.branch("second")]
+    await _repeat_together(case, operation, branches)
+    if operation is Operation.TRY:
+        await _repeat_together(case, Operation.CANCEL, branches)
+    case.require_visible(operation)
+
+
+async def _repeat_together(case: CaseRun, operation: Operation, branches: list[Branch]) -> None:
+    first_answers = [await case.call_until_final(operation, branch) for branch in branches]
+    if not case.can_send_batch(operation):
+        return
+    before = await case.business_state()
+    batch = await case.call_together(operation, branches)
+    for branch, first, answer in zip(branches, first_answers, batch.answers, strict=True):
+        is_final = isinstance(answer, Ok | Refused)
+        if first != (answer if is_final else await case.call_until_final(operation, branch)):
+            raise Failed("A duplicate in a batch must get the answer of its first call.")
+    await case.expect_state(before, "A duplicate in a batch had an effect.")
+
+
+async def late_tries_in_batch(case: CaseRun) -> None:
+    """A Try after its Cancel or after its deadline fails in a batch too, and no other call does."""
+    cancelled, expired = case.branch("cancelled"), case.branch("expired")
+    await succeed_in_turn(case, Operation.CANCEL, [cancelled])
+    # In separate batches, because a fence may reject the whole batch for one of them.
+    for late in (cancelled, expired):
+        timely = case.branch("timely")
+        batch = await case.call_together(Operation.TRY, [late, timely], expired=expired)
+        try:
+            if isinstance(batch.answers[0], Ok | Pending):
+                raise Failed("A late Try has succeeded in a batch. No Cancel would undo it.")
+            await case.expect_ok(Operation.TRY, timely, TRY_MUST)
+        finally:
+            await succeed_in_turn(case, Operation.CANCEL, [late, timely])
 
 
 # ---------------------------------------------------------------- refusals
@@ -141,7 +185,7 @@ async def _is_restored_alone(
 
 async def _send_refused(
     case: CaseRun, sender: _Sender, accepted_at: int | None, size: int, *, leaves_nothing: bool
-) -> _Batch:
+) -> Batch:
     """Check a batch whose calls must all be refused, except for the call at `accepted_at`."""
     for _ in range(ATTEMPTS_MAX):
         case.trace.clear()

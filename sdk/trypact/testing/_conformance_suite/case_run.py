@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from trypact_coordinator.core import transaction as core
 from trypact_coordinator.core.events import (
@@ -36,6 +36,7 @@ from trypact.testing._conformance_suite.target import (
     BatchTarget,
     Description,
     Restart,
+    StreamTarget,
     Target,
     Unreachable,
 )
@@ -155,6 +156,14 @@ class Branch(NamedTuple):
     payload: bytes
 
 
+class Batch(NamedTuple):
+    """The answers to calls that were sent together."""
+
+    answers: list[Answer]
+    # Whether there is evidence that one local transaction has run several of the calls.
+    has_shared_commit: bool
+
+
 class CaseRun:
     """Calls the participant for one case, and records the calls."""
 
@@ -210,16 +219,42 @@ class CaseRun:
         self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer
 
+    def can_send_batch(self, operation: Operation) -> bool:
+        """Whether the operation has a batch handler, which `call_together` gives a batch."""
+        target, subject = self.target, self.subject
+        if isinstance(target, BatchTarget):
+            return target.has_announced_batches(subject.action, subject.kind, operation)
+        described = self.findings.description.batch_operations
+        return isinstance(target, StreamTarget) and operation in described
+
     async def call_together(
-        self, target: BatchTarget, operation: Operation, branches: Sequence[Branch]
-    ) -> list[Answer]:
-        """Send calls in one message, after a call has chosen the database."""
-        bodies = [self._body(operation, branch, 1, None) for branch in branches]
-        answers = await target.call_together(operation, bodies)
+        self, operation: Operation, branches: Sequence[Branch], *, expired: Branch | None = None
+    ) -> Batch:
+        """Send calls in one message, after a call has chosen the database.
+
+        Like a coordinator, this sends a call again alone if its batch has not answered it. The Try
+        of the branch `expired` is past its deadline.
+        """
+        deadlines = {expired: clock.now_us() - TRY_TIMEOUT_US}
+        bodies = [self._body(operation, each, 1, deadlines.get(each)) for each in branches]
+        received: Sequence[Answer | None]
+        if isinstance(self.target, BatchTarget):
+            received = await self.target.call_batch(operation, bodies)
+            has_shared_commit = sum(answer is not None for answer in received) > 1
+        else:
+            received = await cast("StreamTarget", self.target).call_together(operation, bodies)
+            times = [row.changed_at for row in (await self.inspect(*branches)).rows]
+            has_shared_commit = len(set(times)) < len(times)
         name = f"Batched {operation.value.capitalize()}"
-        for branch, answer in zip(branches, answers, strict=True):
-            self._record(TraceLine(name, branch.branch_id, describe_answer(answer), 1, 1))
-        return answers
+        answers = []
+        for branch, answer in zip(branches, received, strict=True):
+            if answer is None:
+                deadline_us = deadlines.get(branch)
+                answers.append(await self.call(operation, branch, not_after_us=deadline_us))
+            else:
+                answers.append(answer)
+                self._record(TraceLine(name, branch.branch_id, describe_answer(answer), 1, 1))
+        return Batch(answers, has_shared_commit)
 
     def _body(
         self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None

@@ -31,7 +31,6 @@ from trypact.testing._conformance_suite.case_run import (
     NotChecked,
 )
 from trypact.testing._conformance_suite.state_numbers import common_steps, rounded_changes
-from trypact.testing._conformance_suite.target import Description
 from trypact.testing._probes import NEVER_CHANGED
 
 TRY, CONFIRM, CANCEL, DELIVER = (
@@ -87,7 +86,7 @@ class Case(NamedTuple):
     # Raises NotChecked if the case cannot run, because an optional input is missing.
     require: Callable[[ActionUnderTest], None] = lambda subject: None
     # Whether the case concerns an action at all. Otherwise the report does not list it.
-    applies_to: Callable[[Description], bool] = lambda description: True
+    applies_to: Callable[[CaseRun], bool] = lambda case: True
     # The operation whose effects the probe must show, if even a participant without a fence would
     # give the right answers.
     observes: Operation | None = None
@@ -599,10 +598,6 @@ def _require_refused_payload(subject: ActionUnderTest) -> None:
         raise NotChecked("supply a payload that the action refuses", "refused-payload")
 
 
-def _has_batches(description: Description) -> bool:
-    return not {TRY, DELIVER}.isdisjoint(description.batch_operations)
-
-
 CASES: tuple[Case, ...] = (
     Case(atomicity, frozenset(Kind), _require_probe),
     Case(try_and_cancel, _WITH_TRY, observes=TRY),
@@ -634,8 +629,10 @@ CASES: tuple[Case, ...] = (
     Case(amounts.decimal_places, frozenset(Kind)),
     Case(lost_updates.lost_update_in_try, _WITH_TRY, _require_probe),
     Case(lost_updates.lost_update_in_cancel, _WITH_TRY, _require_probe),
-    Case(batches.refusals_in_batch, frozenset(Kind), applies_to=_has_batches),
-    Case(batches.results_in_batch, frozenset(Kind), applies_to=_has_batches),
+    Case(batches.duplicates_in_batch, frozenset(Kind), applies_to=batches.can_send_batch),
+    Case(batches.late_tries_in_batch, _WITH_TRY, applies_to=batches.can_send_batch),
+    Case(batches.refusals_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
+    Case(batches.results_in_batch, frozenset(Kind), applies_to=batches.has_batch_handler),
     # These come last, because they may use up most of a limited stock.
     Case(lost_updates.lost_update_in_confirm, _TCC, _require_probe),
     Case(lost_updates.lost_update_in_delivery, _DELIVERIES, _require_probe),

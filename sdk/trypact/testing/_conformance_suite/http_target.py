@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import aiohttp
@@ -49,6 +49,8 @@ class HttpTarget:
         self._url = URL(url)
         self.key = key
         self._signing = Signing([key])
+        # The action, kind and operation of each response with the header `trypact-batch`.
+        self._batch_handlers: set[tuple[str, int, Operation]] = set()
         self._session = aiohttp.ClientSession(
             # A connection from before a restart would fail the first call after it.
             connector=aiohttp.TCPConnector(force_close=True),
@@ -69,19 +71,7 @@ class HttpTarget:
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         """Send one call. Never raises: errors become Unknown."""
-        spec = BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload)
-        call = Call(
-            body.xid,
-            spec,
-            transaction.Operation[operation.name],
-            body.attempt,
-            transaction.Decision.CONFIRM,
-            timeout_ms=round(CALL_TIMEOUT_S * 1000),
-            not_after=body.not_after_us,
-            metadata=tuple(body.metadata.items()),
-            database=body.database,
-            shared_results=tuple(body.shared_results.items()),
-        )
+        call = _call_of(operation, body)
         data = http_wire.body_of(call)
         if body.rehearsal:
             # The coordinator's encoder lacks this field, so that no transaction can set it.
@@ -94,7 +84,25 @@ class HttpTarget:
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
             return response
-        return http_wire.reject_false(call, http_wire.answer_of(*response, now_us() / 1e6))
+        if response.accepts_batches:
+            self._batch_handlers.add((body.action, body.kind, operation))
+        return http_wire.reject_false(call, response.answer(now_us() / 1e6))
+
+    def has_announced_batches(self, action: str, kind: Kind, operation: Operation) -> bool:
+        """Whether the response to an earlier call has shown that its handler accepts batches."""
+        return (action, kind.wire, operation) in self._batch_handlers
+
+    async def call_batch(
+        self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
+    ) -> list[Answer | None]:
+        """Send a batch. Never raises: a call without a success or a refusal gets None."""
+        calls = [_call_of(operation, body) for body in bodies]
+        data = b"".join(http_wire.batch_record_of(call, call.timeout_ms) for call in calls)
+        headers = http_wire.batch_headers_of(data, [self.key], now_us() / 1e6)
+        response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return [None] * len(calls)
+        return http_wire.batch_answers_of(calls, response)
 
     async def call_fence(self, request: FenceRequest[AnswerT]) -> AnswerT | Unknown:
         """Send a request to the fence. Never raises: errors become Unknown."""
@@ -138,10 +146,7 @@ class HttpTarget:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
         except aiohttp.ClientError as error:
             return Unknown(f"{type(error).__name__}: {error}", Failure.UNREACHABLE)
-        content_type, retry_after = (
-            response.headers.get(name, "") for name in ("content-type", "retry-after")
-        )
-        return http_wire.Response(response.status, content_type, retry_after, content)
+        return http_wire.Response.of(response.status, response.headers, content)
 
     async def wait_ready(self, seconds: float) -> None:
         """Wait until the participant responds. Raises Unreachable.
@@ -170,3 +175,18 @@ class HttpTarget:
     async def close(self) -> None:
         """Close the connections."""
         await self._session.close()
+
+
+def _call_of(operation: Operation, body: participant_pb2.BranchCall) -> Call:
+    return Call(
+        body.xid,
+        BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload),
+        transaction.Operation[operation.name],
+        body.attempt,
+        transaction.Decision.CONFIRM,
+        timeout_ms=round(CALL_TIMEOUT_S * 1000),
+        not_after=body.not_after_us,
+        metadata=tuple(body.metadata.items()),
+        database=body.database,
+        shared_results=tuple(body.shared_results.items()),
+    )

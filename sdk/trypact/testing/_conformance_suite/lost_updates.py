@@ -5,7 +5,7 @@ depend on the handler's own locks, and a lock protects the row only if it lasts 
 
 Each case makes one operation concurrent and keeps the others sequential, because a lost Try and a
 lost Cancel would hide each other. It first sends pairs of calls that are made to overlap, and then
-a burst of ordinary calls, which may form a batch.
+a burst of ordinary calls, which a batch handler receives as one batch.
 """
 
 import asyncio
@@ -246,6 +246,8 @@ async def _open_at_least(case: CaseRun, needed: int, wanted: int) -> list[Branch
 
 
 async def _at_once(case: CaseRun, operation: Operation, branches: Sequence[Branch]) -> list[Answer]:
+    if len(branches) > 1 and case.can_send_batch(operation):
+        return (await case.call_together(operation, branches)).answers
     return await asyncio.gather(*(case.call(operation, branch) for branch in branches))
 
 

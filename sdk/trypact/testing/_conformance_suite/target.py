@@ -101,13 +101,28 @@ class Target(Protocol):
 
 
 @runtime_checkable
-class BatchTarget(Protocol):
-    """A participant that can receive several calls in one message."""
+class StreamTarget(Protocol):
+    """A participant that receives several calls in one message, and forms its own batches."""
 
     async def call_together(
         self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
     ) -> list[Answer]:
         """Send calls of different transactions. Never raises: errors become Unknown."""
+        ...
+
+
+@runtime_checkable
+class BatchTarget(Protocol):
+    """A participant whose batches are formed by its caller."""
+
+    def has_announced_batches(self, action: str, kind: Kind, operation: Operation) -> bool:
+        """Whether the response to an earlier call has shown that its handler accepts batches."""
+        ...
+
+    async def call_batch(
+        self, operation: Operation, bodies: Sequence[participant_pb2.BranchCall]
+    ) -> list[Answer | None]:
+        """Send a batch. Never raises: a call without a success or a refusal gets None."""
         ...
 
 
