@@ -29,12 +29,13 @@ type Participant[Tx any] struct {
 	// Client registers the instance, and reports completed operations.
 	Client *Client
 
-	databases *Databases[Tx]
-	database  func(context.Context, Envelope) (string, error) // nil with a single database
-	keys      keys
-	actions   map[string][]*declaration // by the name of their participant
-	handlers  map[route]TryHandler[Tx, json.RawMessage]
-	refusals  []refusalRule
+	databases   *Databases[Tx]
+	database    func(context.Context, Envelope) (string, error) // nil with a single database
+	keys        keys
+	actions     map[string][]*declaration // by the name of their participant
+	handlers    map[route]TryHandler[Tx, json.RawMessage]
+	batchRoutes map[route]*batchRoute[Tx]
+	refusals    []refusalRule
 
 	hasBegunToRegister atomic.Bool
 	registrations      atomic.Pointer[[]*registration]
@@ -70,12 +71,13 @@ func newParticipant[Tx any](databases *Databases[Tx], secret string) (*Participa
 		return nil, err
 	}
 	return &Participant[Tx]{
-		Logger:    slog.Default(),
-		Client:    NewClient(),
-		databases: databases,
-		keys:      keys{secret: key},
-		actions:   map[string][]*declaration{},
-		handlers:  map[route]TryHandler[Tx, json.RawMessage]{},
+		Logger:      slog.Default(),
+		Client:      NewClient(),
+		databases:   databases,
+		keys:        keys{secret: key},
+		actions:     map[string][]*declaration{},
+		handlers:    map[route]TryHandler[Tx, json.RawMessage]{},
+		batchRoutes: map[route]*batchRoute[Tx]{},
 	}, nil
 }
 
@@ -104,7 +106,8 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	// The call names the participant whose key must have signed it.
-	call, malformed := decodeIncoming(body)
+	calls, malformed := decodeCalls(body)
+	call := calls[0]
 	switch err := p.keys.verify(call.participant, r.Header, body); {
 	case errors.Is(err, errNoCallKey):
 		// Without Retry-After, so that the coordinator calls another instance.
@@ -113,7 +116,10 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		reject(http.StatusUnauthorized, fmt.Errorf("invalid_signature: %w", err))
 	case malformed != nil:
 		reject(http.StatusBadRequest, malformed)
+	case len(calls) > 1:
+		p.respondToBatch(r.Context(), w, calls)
 	default:
+		p.offerBatches(w.Header(), call.Envelope)
 		call.TraceParent = r.Header.Get(traceParentHeader)
 		answer, err := p.answer(r.Context(), call)
 		p.respond(w, call, answer, err)

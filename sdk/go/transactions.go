@@ -17,6 +17,7 @@ type Work[Tx any] func(tx Tx, conn Conn) error
 
 // Envelope is a call before its payload is decoded. For [Participant.Complete] it has only the Key,
 // and for an operation on the whole fence, such as [OperationInspect], only the Operation and the Database.
+// For a batch it has only the Action, the Kind, the Operation, the Database and the Metadata.
 type Envelope = Call[json.RawMessage]
 
 // Dialect is the kind of a participant's database.
@@ -63,6 +64,8 @@ func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
 				return err
 			}
 			defer restoreSession(ctx, conn)
+			stop := killAtLimit(ctx, db, conn)
+			defer stop()
 		}
 		tx, err := conn.BeginTx(ctx, nil)
 		if err != nil {

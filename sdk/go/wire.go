@@ -199,6 +199,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.Payload = call.take("payload")
 	metadata := call.take("metadata")
 	sharedResults := call.take("shared_results")
+	traceParent := call.take("trace_parent") // only in a batch
 	if call.argument, err = jsonOf(call.fields); err != nil {
 		return call, errNotACall
 	}
@@ -216,6 +217,7 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
 		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
+		traceParent != nil && json.Unmarshal(traceParent, &call.TraceParent) != nil ||
 		sharedResults != nil && json.Unmarshal(sharedResults, &call.sharedResults) != nil {
 		return call, errNotACall
 	}

@@ -213,6 +213,7 @@ func main() {
 	})
 	serveWrongWays(db, dialect)
 	serveLocks(db, dialect)
+	serveBatches(db, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))
 	log.Print("listening on ", listener.Addr())
 	log.Fatal(http.Serve(listener, nil))
