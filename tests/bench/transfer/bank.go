@@ -2,9 +2,12 @@
 //
 //	bank PORT PARTICIPANT DATABASE_URL TRY CONFIRM CANCEL    a bank with these statements
 //	bank PORT                                                the clients, as in clients.py
+//
+// Two further statements, TRY and CANCEL, add a saga step. BANK_HANDLERS selects the handlers' form.
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"encoding/json"
@@ -25,6 +28,20 @@ import (
 )
 
 type amount = map[string]int64
+
+// A statement changes an account, or fails with errNoMoney if it has changed no row.
+type statement func(context.Context, *sql.Tx, amount) error
+
+var errNoMoney = trypact.Refuse("no_money")
+
+var forms = map[string]func(*trypact.Participant[*sql.Tx], string, []statement, []statement){
+	"plain": func(bank *trypact.Participant[*sql.Tx], name string, tcc, saga []statement) {
+		trypact.TCC(bank, name+".move", trypact.TryOf(tcc[0]), trypact.HandlerOf(tcc[1]), trypact.HandlerOf(tcc[2]))
+		if len(saga) > 0 {
+			trypact.Saga(bank, name+".book", trypact.TryOf(saga[0]), trypact.HandlerOf(saga[1]))
+		}
+	},
+}
 
 func must[T any](value T, err error) T {
 	if err != nil {
@@ -49,7 +66,7 @@ func move(driver, statement string) func(context.Context, *sql.Tx, amount) error
 		}
 		result, err := tx.ExecContext(ctx, statement, values...)
 		if err == nil && must(result.RowsAffected()) == 0 {
-			return trypact.Refuse("no_money")
+			return errNoMoney
 		}
 		return err
 	}
@@ -65,8 +82,11 @@ func bank(name, source string, statements []string) http.Handler {
 	db.SetMaxOpenConns(16)
 	db.SetMaxIdleConns(16)
 	participant := must(trypact.NewParticipant(db, dialect, os.Getenv("TRYPACT_SIGNING_SECRET")))
-	trypact.TCC(participant, name+".move", trypact.TryOf(move(driver, statements[0])),
-		trypact.HandlerOf(move(driver, statements[1])), trypact.HandlerOf(move(driver, statements[2])))
+	var moves []statement
+	for _, text := range statements {
+		moves = append(moves, move(driver, text))
+	}
+	forms[cmp.Or(os.Getenv("BANK_HANDLERS"), "plain")](participant, name, moves[:3], moves[3:])
 	return participant
 }
 
