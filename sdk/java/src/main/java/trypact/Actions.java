@@ -12,7 +12,17 @@ import java.util.Set;
 /** The actions of a participant with their handlers, as calls find them and as they register. */
 final class Actions {
   /** A handler with the type of its payload. */
-  record Route<P>(Class<P> type, Handler<P> handler) {}
+  record Route<P>(Class<P> type, Handler<P> handler) {
+    /** Returns the handler if it accepts batches, or else null. */
+    BatchAdapter<P> batch() {
+      return handler instanceof BatchAdapter<P> adapter ? adapter : null;
+    }
+
+    /** Returns the class of the application's function. */
+    Class<?> applicationClass() {
+      return batch() == null ? handler.getClass() : batch().handler().getClass();
+    }
+  }
 
   private static final class Action {
     final Map<Kind, Map<Operation, Route<?>>> routes = new EnumMap<>(Kind.class);

@@ -2,6 +2,7 @@ package trypact;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Instant;
@@ -11,19 +12,35 @@ import trypact.internal.Routines;
 
 /** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
 public final class Call<P> {
-  /** The value with which a {@link Handler} states that it has not failed. */
-  public static final class Accepted {
-    private Accepted() {}
+  /** The success or the refusal of the call that has created it, for a {@link BatchHandler}. */
+  public static sealed class Answer {
+    final Call<?> call;
+
+    private Answer(Call<?> call) {
+      this.call = call;
+    }
   }
 
-  private final CallRequest request;
+  /** The value with which a handler states that a call has not failed. */
+  public static final class Accepted extends Answer {
+    private Accepted(Call<?> call) {
+      super(call);
+    }
+  }
+
+  final CallRequest request;
   private final P payload;
   private final Connection connection;
   private final Payloads payloads;
   Callbacks callbacks;
-  Object result;
+  boolean hasBatchHandler;
+  private Object result;
+  // Null unless a batch handler has set a result.
+  private String resultJson;
   Instant expiresAt;
   boolean isPending;
+  // The reason, or null unless the call is refused.
+  String refusal;
 
   Call(CallRequest request, P payload, Connection connection, Payloads payloads) {
     this.request = request;
@@ -149,13 +166,25 @@ public final class Call<P> {
 
   /** Returns the value of a handler that has succeeded. */
   public Accepted ok() {
-    return new Accepted();
+    return new Accepted(this);
   }
 
-  /** Sets the result, which is stored as JSON of at most 64 KiB. It must not be false. */
+  /**
+   * Sets the result, which is stored as JSON of at most 64 KiB. It must not be false. In a batch
+   * handler, the value is encoded at once, because a later call may change the same entity.
+   */
   public Accepted result(Object value) {
     result = value;
+    try {
+      resultJson = hasBatchHandler ? payloads.write(value) : null;
+    } catch (IOException error) {
+      throw new UncheckedIOException(error);
+    }
     return ok();
+  }
+
+  String resultJson() throws IOException {
+    return resultJson != null ? resultJson : payloads.write(result);
   }
 
   /** Sets the end of a tcc Try's reservation, before which the transaction is decided. */
@@ -167,5 +196,23 @@ public final class Call<P> {
   public Accepted pending() {
     isPending = true;
     return ok();
+  }
+
+  /**
+   * Refuses this call in a {@link BatchHandler}, which must return the answer. That rolls nothing
+   * back, because the other calls commit. A plain handler throws a {@link Refusal} instead.
+   */
+  public Answer refuse(String reason) {
+    refusal = Objects.requireNonNull(reason, "reason");
+    return new Answer(this);
+  }
+
+  /** Throws if the handler has dropped the value of {@link #refuse}, which Java permits. */
+  void requireUnrefused() {
+    if (refusal != null) {
+      throw new IllegalStateException(
+          "a handler has returned a success after call.refuse; return the refusal from a batch"
+              + " handler, or throw new Refusal(reason)");
+    }
   }
 }

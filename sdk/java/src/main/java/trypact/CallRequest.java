@@ -1,5 +1,6 @@
 package trypact;
 
+import static java.lang.System.Logger.Level.WARNING;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.core.JsonParser;
@@ -23,25 +24,43 @@ import java.util.Set;
  */
 final class CallRequest {
   // The routines do not read these, and a connection's character set may lack their characters.
-  private static final List<String> NOT_FOR_ROUTINES = List.of("metadata", "shared_results");
+  private static final List<String> NOT_FOR_ROUTINES =
+      List.of("metadata", "shared_results", "trace_parent");
+  private static final List<String> NOT_IN_BATCHES = List.of("replay", "rehearsal", "slow_commit");
   private static final Set<String> FOR_FENCE =
       Set.of("inspect", "list_expired", "delete_expired", "skip");
   private static final int VALUES_MAX = 200;
   private static final int VALUE_CHARS_MAX = 200;
 
-  final String body;
+  private final String body;
   final String traceParent;
   private final ObjectNode fields = Json.MAPPER.createObjectNode();
 
   CallRequest(byte[] bytes, String traceParent) throws IOException {
     this.body = new String(bytes, UTF_8);
-    this.traceParent = traceParent;
     try (var parser = Json.MAPPER.createParser(bytes)) {
       parser.nextToken();
       for (String name; (name = parser.nextFieldName()) != null && !name.equals("payload"); ) {
         parser.nextToken();
         fields.set(name, Json.MAPPER.readTree(parser));
       }
+    }
+    // A call in a batch has a field instead of the header.
+    this.traceParent = traceParent != null ? traceParent : field("trace_parent").textValue();
+  }
+
+  /** Decodes the payload. Throws a Refusal if it does not fit. */
+  <P> P payload(Payloads payloads, Class<P> type) throws IOException {
+    try {
+      P value = payloads.payload(body, type);
+      if (value == null && type != Void.class && type != Object.class) {
+        throw new Refusal("invalid payload: it is missing", true);
+      }
+      return value;
+    } catch (Payloads.Mismatch error) {
+      // Jackson's message is only logged, because it quotes values and class names.
+      Participant.LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
+      throw new Refusal("invalid payload: " + error.getMessage(), true);
     }
   }
 
@@ -66,6 +85,15 @@ final class CallRequest {
   /** Whether the routines answer the request without a handler. */
   boolean isForFence() {
     return FOR_FENCE.contains(text("operation"));
+  }
+
+  boolean mustRunAlone() {
+    return NOT_IN_BATCHES.stream().anyMatch(fields::has);
+  }
+
+  /** Returns a name for the log, such as "wallet.debit tcc try". */
+  String handlerName() {
+    return String.join(" ", text("action"), text("kind"), text("operation"));
   }
 
   boolean isSkip() {

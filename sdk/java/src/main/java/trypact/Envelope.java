@@ -7,6 +7,8 @@ import java.util.Map;
  * completion are empty, and {@link Operation#INSPECT} has no branch either. The database is null
  * unless the participant has several.
  *
+ * <p>For a batch, the xid and the branch id are empty, and the other values hold for all its calls.
+ *
  * @param isCancellable whether the call is a Try that a Cancel can follow; false for a pivot, for a
  *     step after it, and for a completion
  */

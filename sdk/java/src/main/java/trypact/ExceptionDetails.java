@@ -18,7 +18,7 @@ final class ExceptionDetails {
   private ExceptionDetails() {}
 
   /** Returns the field `exception_details` of an answer. */
-  static ObjectNode of(Throwable error, Handler<?> handler) {
+  static ObjectNode of(Throwable error, Class<?> handler) {
     String message = Objects.requireNonNullElse(error.getMessage(), "");
     ObjectNode details = Json.MAPPER.createObjectNode().put("host", HOST);
     details.put("message", message.substring(0, Math.min(message.length(), MESSAGE_CHARS_MAX)));
@@ -35,8 +35,8 @@ final class ExceptionDetails {
    * Returns the innermost frame whose package begins with the same two names as the handler's, such
    * as com.acme. A class's jar would not identify the application, which may be shaded or split.
    */
-  private static Optional<StackTraceElement> applicationFrame(Throwable error, Handler<?> handler) {
-    String root = handler.getClass().getPackageName().replaceFirst("^([^.]+\\.[^.]+)\\..*", "$1");
+  private static Optional<StackTraceElement> applicationFrame(Throwable error, Class<?> handler) {
+    String root = handler.getPackageName().replaceFirst("^([^.]+\\.[^.]+)\\..*", "$1");
     String entry = Participant.class.getName();
     return Failures.causes(error)
         .map(cause -> Arrays.stream(cause.getStackTrace()))

@@ -1,5 +1,7 @@
 package trypact;
 
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicReference;
 import trypact.internal.Failures;
 import trypact.internal.Routines;
@@ -9,7 +11,12 @@ final class Fence {
   private static final String SWALLOWED =
       "Transactions must run the work, and throw its exception unchanged after a rollback";
 
-  private record Success(String text) {}
+  private record Success<T>(T value) {}
+
+  /** The statements of a local transaction that runs a handler. */
+  interface HandlerWork<T> {
+    T run(Connection connection, Callbacks callbacks) throws Exception;
+  }
 
   final Transactions transactions;
   final LockWaits lockWaits = new LockWaits();
@@ -25,8 +32,8 @@ final class Fence {
   }
 
   /** Runs the work in a local transaction, and returns only if the work has succeeded. */
-  String transact(Envelope call, Transactions.Work<String> work) throws Exception {
-    var success = new AtomicReference<Success>();
+  <T> T transact(Envelope call, Transactions.Work<T> work) throws Exception {
+    var success = new AtomicReference<Success<T>>();
     transactions.run(
         call,
         db -> {
@@ -36,7 +43,7 @@ final class Fence {
                 "Transactions must begin a transaction, and pass its connection to the work");
           }
           try {
-            success.set(new Success(work.run(db)));
+            success.set(new Success<>(work.run(db)));
           } catch (Throwable error) {
             Routines.restoreLockWait(db, error);
             throw error;
@@ -46,7 +53,23 @@ final class Fence {
     if (success.get() == null) {
       throw new IllegalStateException(SWALLOWED);
     }
-    return success.get().text;
+    return success.get().value;
+  }
+
+  /** Runs the work in a local transaction, and then the callbacks of its handler. */
+  <T> T transactWithCallbacks(Envelope call, HandlerWork<T> work) throws Exception {
+    var callbacks = new AtomicReference<>(new Callbacks());
+    try {
+      return transact(
+          call,
+          db -> {
+            // Transactions may repeat its work, which needs the same locks.
+            callbacks.getAndSet(new Callbacks()).run();
+            return work.run(db, callbacks.get());
+          });
+    } finally {
+      callbacks.get().run();
+    }
   }
 
   /**
@@ -92,16 +115,16 @@ final class Fence {
    * this, because code that drops the commit's exception works until a commit fails.
    */
   String checkCommit(Envelope call, String routine, String... values) throws Exception {
-    return transact(
-        call,
-        db -> {
-          String stored = Routines.call(db, routine, values);
-          if (stored == null || stored.equals("completed") || stored.equals("cancel_follows")) {
-            throw new IllegalStateException(
-                "Transactions has returned without a commit; commit after the work,"
-                    + " and throw the exception of the commit");
-          }
-          return stored;
-        });
+    return transact(call, db -> requireStored(db, routine, values));
+  }
+
+  static String requireStored(Connection db, String routine, String... values) throws SQLException {
+    String stored = Routines.call(db, routine, values);
+    if (stored == null || stored.equals("completed") || stored.equals("cancel_follows")) {
+      throw new IllegalStateException(
+          "Transactions has returned without a commit; commit after the work,"
+              + " and throw the exception of the commit");
+    }
+    return stored;
   }
 }

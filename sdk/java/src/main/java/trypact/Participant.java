@@ -2,7 +2,6 @@ package trypact;
 
 import static java.lang.System.Logger.Level.ERROR;
 import static java.lang.System.Logger.Level.WARNING;
-import static java.nio.charset.StandardCharsets.UTF_8;
 import static trypact.Operation.CANCEL;
 import static trypact.Operation.CONFIRM;
 import static trypact.Operation.DELIVER;
@@ -10,7 +9,6 @@ import static trypact.Operation.TRY;
 
 import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.node.BooleanNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
@@ -31,6 +29,7 @@ import trypact.Actions.Route;
 import trypact.internal.Failures;
 import trypact.internal.Interruptions;
 import trypact.internal.Routines;
+import trypact.internal.Warnings;
 
 /**
  * Answers the coordinator's calls: verifies the signature, and runs a handler in one local
@@ -40,19 +39,10 @@ import trypact.internal.Routines;
  * ParticipantServlet}, and then {@link #register} it.
  */
 public final class Participant {
-  /** The HTTP response to a call. The body is JSON, to be sent in UTF-8. */
+  /** The HTTP response to a call or a batch. The body must be sent in UTF-8. */
   public record Response(int status, Map<String, String> headers, String body) {}
 
-  /** Has a class of its own, because the coordinator receives only the class of an exception. */
-  @SuppressWarnings("serial")
-  private static final class ResultTooLarge extends IllegalArgumentException {
-    ResultTooLarge(int bytes) {
-      super("the result has %d bytes; allowed: at most %d".formatted(bytes, RESULT_BYTES_MAX));
-    }
-  }
-
   static final int BODY_BYTES_MAX = 2 << 20;
-  private static final int RESULT_BYTES_MAX = 64 << 10;
   static final System.Logger LOG = System.getLogger("trypact");
   private static final String NOT_UNDONE =
       "the Try stays pending, because its refusal would keep its writes: no Cancel follows a pivot"
@@ -177,21 +167,6 @@ public final class Participant {
     return this;
   }
 
-  private static String requireStorable(String result) {
-    int bytes = result.getBytes(UTF_8).length;
-    if (bytes > RESULT_BYTES_MAX) {
-      throw new ResultTooLarge(bytes);
-    }
-    return result;
-  }
-
-  /** Throws if a result reads as a failure, because the operation would count as done. */
-  private static void rejectFalse(JsonNode json, String remedy) {
-    if (BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
-      throw new IllegalArgumentException("the result is false, which is no success; " + remedy);
-    }
-  }
-
   /**
    * Answers one POST request.
    *
@@ -207,10 +182,12 @@ public final class Participant {
     if (Arrays.equals(bytes, PING)) {
       return error(401, "invalid_signature");
     }
+    BatchRequest batch;
     CallRequest call;
     try {
       Predicate<String> mayCall = signatures.verify(headers, bytes);
-      call = new CallRequest(bytes, headers.apply("traceparent"));
+      batch = BatchRequest.isBatch(bytes) ? BatchRequest.parse(bytes) : null;
+      call = batch != null ? batch.first() : new CallRequest(bytes, headers.apply("traceparent"));
       if (!mayCall.test(call.participant())) {
         throw new SecurityException("the call key belongs to another participant");
       }
@@ -224,15 +201,32 @@ public final class Participant {
       return error(401, "invalid_signature");
     } catch (JsonProcessingException error) {
       return error(400, "invalid_json");
+    } catch (BatchRequest.Invalid error) {
+      Warnings.once(error.getMessage());
+      return error(400, "invalid_batch");
     }
-    return respond(call);
+    return batch != null ? batch.response(answersOf(batch)) : respond(call);
+  }
+
+  /** Returns no answers after a failure, so that the coordinator sends each call alone. */
+  private Map<CallRequest, String> answersOf(BatchRequest batch) {
+    CallRequest first = batch.first();
+    Route<?> route = actions.routeOf(first);
+    if (route == null || route.batch() == null) {
+      return Map.of(); // Another release of the service has offered batches.
+    }
+    try {
+      Fence fence = fenceOf(first.field("database").textValue());
+      return new BatchRun<>(batch, route, fence, payloads).answers();
+    } catch (Throwable error) {
+      Warnings.eachMinute(
+          "a batch of " + first.handlerName() + " failed, so its calls run alone", error);
+      return Map.of();
+    }
   }
 
   private Response respond(CallRequest call) {
-    String subject =
-        String.join(" ", call.text("action"), call.text("kind"), call.text("operation"))
-            + " of "
-            + call.text("xid");
+    String subject = call.handlerName() + " of " + call.text("xid");
     Route<?> route = actions.routeOf(call);
     // A request to the fence needs no route, because `trypact_enter` answers it.
     if (route == null && !(call.isForFence() && actions.serves(call.participant()))) {
@@ -240,6 +234,16 @@ public final class Participant {
       return error(500, "no_handler");
     }
     var run = new Run(call);
+    Response response = respond(run, route, subject);
+    if (run.batchOffer == null) {
+      return response;
+    }
+    var headers = new LinkedHashMap<>(response.headers());
+    headers.put("trypact-batch", run.batchOffer);
+    return new Response(response.status(), headers, response.body());
+  }
+
+  private Response respond(Run run, Route<?> route, String subject) {
     try {
       String text = run.answer(route);
       JsonNode answer = Json.MAPPER.readTree(text);
@@ -255,9 +259,7 @@ public final class Participant {
         return error(500, "outdated_routines");
       }
       String code = run.hasEntered ? Failures.code(error) : "database_unavailable";
-      return code.equals("database_unavailable")
-          ? error(500, code)
-          : failure(code, error, call, route);
+      return code.equals("database_unavailable") ? error(500, code) : failure(code, error, route);
     }
   }
 
@@ -272,8 +274,8 @@ public final class Participant {
    * @throws NotPending if the operation is already complete, or its branch was cancelled
    */
   public void complete(Key key, Object result, Effect effect) throws Exception {
-    JsonNode json = Json.MAPPER.readTree(requireStorable(payloads.write(result)));
-    rejectFalse(json, "call refuse instead of complete, or leave the operation pending");
+    JsonNode json = Json.MAPPER.readTree(Results.requireStorable(payloads.write(result)));
+    Results.rejectFalse(json, "call refuse instead of complete, or leave the operation pending");
     finish(key, Json.MAPPER.createObjectNode().set("ok", json), effect);
   }
 
@@ -381,34 +383,21 @@ public final class Participant {
     return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
   }
 
-  private static Response failure(String code, Throwable error, CallRequest call, Route<?> route) {
+  private static Response failure(String code, Throwable error, Route<?> route) {
     ObjectNode body = Json.MAPPER.createObjectNode();
     body.put("error", code).put("exception", Failures.classes(error));
     if (route != null) {
-      body.set("exception_details", ExceptionDetails.of(error, route.handler()));
+      body.set("exception_details", ExceptionDetails.of(error, route.applicationClass()));
     }
     return new Response(500, Map.of("content-type", JSON), body.toString());
-  }
-
-  private <P> P decode(String body, Class<P> type) throws IOException {
-    try {
-      P value = payloads.payload(body, type);
-      if (value == null && type != Void.class && type != Object.class) {
-        throw new Refusal("invalid payload: it is missing", true);
-      }
-      return value;
-    } catch (Payloads.Mismatch error) {
-      // Jackson's message is only logged, because it quotes values and class names.
-      LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
-      throw new Refusal("invalid payload: " + error.getMessage(), true);
-    }
   }
 
   /** The local transactions of one call. */
   private final class Run {
     private final CallRequest request;
     private boolean hasEntered;
-    private Callbacks callbacks = new Callbacks();
+    // The value of the header that offers batches to the coordinator, or null.
+    private String batchOffer;
 
     Run(CallRequest request) {
       this.request = request;
@@ -422,32 +411,24 @@ public final class Participant {
       }
       String body = request.forRoutines();
       Fence fence = fenceOf(call.database());
+      if (route != null && route.batch() != null) {
+        batchOffer = fence.transactions.readsMetadata() ? "same-metadata" : "any";
+      }
       try {
         fence.checkRollback(call);
         if (request.isSkip()) {
           fence.skip(request);
         }
-        String answer = fence.lockWaits.limit(request, wait -> transact(fence, call, route, wait));
+        String answer =
+            fence.lockWaits.limit(
+                request,
+                wait ->
+                    fence.transactWithCallbacks(
+                        call, (db, callbacks) -> fenced(fence, route, db, wait, callbacks)));
         return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
         return fence.transact(call, db -> Routines.call(db, routine, body, refusal.getMessage()));
-      }
-    }
-
-    /** Runs the call in a local transaction, and then the callbacks of its handler. */
-    private String transact(Fence fence, Envelope call, Route<?> route, LockWaits.Wait wait)
-        throws Exception {
-      try {
-        return fence.transact(
-            call,
-            db -> {
-              callbacks.run(); // Transactions may repeat its work, which needs the same locks.
-              callbacks = new Callbacks();
-              return fenced(fence, route, db, wait);
-            });
-      } finally {
-        callbacks.run();
       }
     }
 
@@ -458,7 +439,7 @@ public final class Participant {
       hasEntered = true; // The function fails as a handler does.
       ObjectNode answer = Json.MAPPER.createObjectNode();
       try {
-        var call = new Call<>(request, decode(request.body, route.type()), null, payloads);
+        var call = new Call<>(request, request.payload(payloads, route.type()), null, payloads);
         String name = Objects.requireNonNullElse(chooser.apply(call), "");
         if (name.isEmpty() || databases.get(name) == null) {
           throw new Refusal("UNKNOWN_DATABASE: no database is named \"" + name + "\"");
@@ -486,7 +467,8 @@ public final class Participant {
       return error;
     }
 
-    private <P> String fenced(Fence fence, Route<P> route, Connection db, LockWaits.Wait wait)
+    private <P> String fenced(
+        Fence fence, Route<P> route, Connection db, LockWaits.Wait wait, Callbacks callbacks)
         throws Exception {
       if (request.isForFence()) {
         Routines.call(db, "require", Routines.VERSION); // so that a ping reports outdated routines
@@ -496,13 +478,14 @@ public final class Participant {
         return answer;
       }
       hasEntered = true;
-      P payload = decode(request.body, route.type());
+      P payload = request.payload(payloads, route.type());
       var interruptions = new Interruptions(db);
       Connection lent = Routines.withoutCommit(interruptions.watched());
       var call = new Call<>(request, payload, lent, payloads);
       call.callbacks = callbacks;
       try (var bound = new ThreadScope(null, true, request.traceParent).bind()) {
         Objects.requireNonNull(route.handler().run(call), "a handler returned null, not call.ok()");
+        call.requireUnrefused();
         interruptions.checkSuccess();
         fence.transactions.flush();
       } catch (Exception error) {
@@ -512,31 +495,11 @@ public final class Participant {
         }
         throw ending;
       }
-      String result = resultOf(call);
+      String result = Results.encode(call);
       String body = request.forRoutines();
       return call.isPending
           ? Routines.call(db, "pending", body)
           : Routines.call(db, "ok_until", body, result, Objects.toString(call.expiresAt, null));
-    }
-
-    /** Encodes the result of a handler. Throws if it is false, or too large to be stored. */
-    private String resultOf(Call<?> call) throws IOException {
-      String result = payloads.write(call.result);
-      rejectFalse(
-          Json.MAPPER.readTree(result),
-          request.is(TRY)
-              ? "to refuse, throw new Refusal(reason)"
-              : "to be called again, throw new RetryLater(delay)");
-      if (call.isPending || request.is(CONFIRM) || request.is(CANCEL)) {
-        return null; // The fence stores no result for them.
-      }
-      try {
-        return requireStorable(result);
-      } catch (ResultTooLarge error) {
-        // A repeated Try would return the same result, so its initiator gets the reason at once.
-        // But the fence keeps a refusal, which would block a step after the pivot for good.
-        throw request.isCancellable() ? new Refusal(error.getMessage(), true) : error;
-      }
     }
   }
 }

@@ -21,6 +21,15 @@ public interface Transactions {
   /** Sends the writes that an ORM has buffered in this thread's transaction. */
   default void flush() {}
 
+  /**
+   * Whether {@link #run} may depend on the call's metadata, as when it selects a tenant. If so,
+   * only calls with equal metadata share a batch. Otherwise the envelope of a batch has no
+   * metadata.
+   */
+  default boolean readsMetadata() {
+    return true;
+  }
+
   /** Throws if the configuration is wrong, so that the service does not start. Must not connect. */
   default void validate() {}
 
@@ -44,6 +53,11 @@ public interface Transactions {
           "a routing DataSource would use its default for all calls; pass the pool of each database, or use SpringTransactions");
     }
     return new Transactions() {
+      @Override
+      public boolean readsMetadata() {
+        return false;
+      }
+
       @Override
       public DataSource dataSource() {
         return database;

@@ -96,6 +96,7 @@ public final class Shop {
       var sessions = new SqlSessionFactoryBean();
       sessions.setDataSource(pool());
       sessions.getObject().getConfiguration().addMapper(Stocks.Mapper.class);
+      sessions.getObject().getConfiguration().addMapper(Batches.StockMapper.class);
       return new SqlSessionTemplate(sessions.getObject());
     }
   }
@@ -122,6 +123,7 @@ public final class Shop {
     var address = new InetSocketAddress("127.0.0.1", Integer.parseInt(System.getenv("PORT")));
     var shop = new Shop(HttpServer.create(address, 0));
     shop.serveRecipes();
+    shop.serveBatches();
     shop.serveIsolation();
     shop.serveAttributes();
     shop.serveDecisions();
@@ -147,6 +149,13 @@ public final class Shop {
     serve("mybatis", stocks::mybatis);
     serve(
         "handler-on-pool", new Participant(CLIENT, Transactions.jdbc(db)), (c, m) -> stocks.jpa(m));
+  }
+
+  private void serveBatches() {
+    var participant = new Participant(CLIENT, new SpringTransactions(tm, db));
+    var stock = beans.getBean(SqlSessionTemplate.class).getMapper(Batches.StockMapper.class);
+    new Batches(stock).addActions(participant);
+    mount(server, "batches", participant);
   }
 
   private void serveIsolation() {

@@ -19,7 +19,7 @@ import java.util.UUID;
 final class Database {
   static final String VARIABLE = "TRYPACT_TEST_DATABASES";
   static final String SECRET = "whsec_dGhlIHNlY3JldCBvZiB0aGUgdGVzdHM=";
-  private static final Client UNREACHABLE =
+  static final Client UNREACHABLE =
       Client.builder().url("http://127.0.0.1:1").deadline(Duration.ZERO).build();
   private static List<Database> all;
   final HikariDataSource pool = new HikariDataSource();
@@ -110,11 +110,13 @@ final class Database {
   }
 
   static Participant.Response send(Participant participant, byte[] body) throws IOException {
+    return participant.handle(signedHeaders(body)::get, new ByteArrayInputStream(body));
+  }
+
+  static Map<String, String> signedHeaders(byte[] body) {
     String now = Long.toString(Instant.now().getEpochSecond());
     String signature = "v1,b2xk " + Signatures.sign(Signatures.keyOf(SECRET), "id", now, body);
-    var headers =
-        Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
-    return participant.handle(headers::get, new ByteArrayInputStream(body));
+    return Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
   }
 
   /** Sends a signed call of a tcc branch; returns status and body, without spaces and exception. */

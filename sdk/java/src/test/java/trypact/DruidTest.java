@@ -86,6 +86,10 @@ class DruidTest {
       assertEquals("500", call(participant, xid, "confirm", "\"break\"").substring(0, 3));
       assertEquals(OK, call(participant, xid, "confirm", "\"\""));
       assertEquals("3 CONFIRMED", database.state(xid));
+
+      var batching = Batch.serve(new SpringTransactions(manager, pool), Batch.loop(handler::run));
+      assertEquals("null null", new Batch("", "break").send(batching));
+      assertEquals(Batch.OK + " " + Batch.OK, new Batch("", "").send(batching));
     }
   }
 

@@ -27,9 +27,14 @@ class HandlerTest {
       }""";
 
   @ParameterizedTest
-  @CsvSource({"call -> call.ok(), 0", "call -> freeze(call), 6", "this::freeze, 6"})
-  void handlerThatReturnsABooleanDoesNotCompile(String handler, int errors, @TempDir Path folder)
-      throws Exception {
+  @CsvSource({
+    "call -> call.ok(), 0",
+    "call -> freeze(call), 6",
+    "this::freeze, 6",
+    "call -> call.refuse(null), 6"
+  })
+  void handlerThatReturnsABooleanOrARefusalDoesNotCompile(
+      String handler, int errors, @TempDir Path folder) throws Exception {
     Path source = Files.writeString(folder.resolve("Service.java"), SERVICE.formatted(handler));
     var output = new ByteArrayOutputStream();
     ToolProvider.getSystemJavaCompiler().run(null, output, output, "-proc:none", source.toString());

@@ -40,9 +40,9 @@ final class CharacterSets {
       // Only a reason can have a NUL, which PostgreSQL rejects.
       String text = values[i].replace('\0', '?');
       boolean fits = text.chars().allMatch(unit -> unit < 0x80) || isUnicode(connection);
-      // `trypact_finish` decodes a reason, which must stay escaped.
-      sent[i] =
-          fits ? text : escaped(text, isFinish && text.startsWith(REFUSAL) ? DOUBLED : ESCAPE);
+      // These routines decode a reason or a result, which must stay escaped.
+      boolean isDecoded = routine.equals("end_all") || (isFinish && text.startsWith(REFUSAL));
+      sent[i] = fits ? text : escaped(text, isDecoded ? DOUBLED : ESCAPE);
     }
     return sent;
   }

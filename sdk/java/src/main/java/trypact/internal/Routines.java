@@ -7,7 +7,9 @@ import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
+import java.util.ArrayList;
 import java.util.Collections;
+import java.util.List;
 
 /** Calls the fence's routines, and keeps business code inside of their local transaction. */
 public final class Routines {
@@ -46,6 +48,16 @@ public final class Routines {
       throw Failures.isMissing(error) ? new Outdated(error) : error;
     }
     return CharacterSets.withReason(connection, name, answer);
+  }
+
+  /** Calls `trypact_end_all`, and returns the answer for each outcome. */
+  public static List<String> endAll(Connection connection, String outcomes) throws SQLException {
+    String[] records = call(connection, "end_all", outcomes).split("\u001e");
+    var answers = new ArrayList<String>();
+    for (int i = 1; i < records.length; i++) {
+      answers.add(CharacterSets.withReason(connection, "end_all", records[i]));
+    }
+    return answers;
   }
 
   /** Sets the savepoint for {@link #requireUnbroken}. Druid's filter `wall` forbids that in SQL. */

@@ -86,6 +86,11 @@ final class SpringTenants<K> extends AbstractMap<String, Transactions> {
     }
 
     @Override
+    public boolean readsMetadata() {
+      return transactions.readsMetadata();
+    }
+
+    @Override
     public DataSource dataSource() {
       return transactions.dataSource();
     }

@@ -23,6 +23,8 @@ import trypact.internal.Router;
  * {@code @Transactional} methods join. Every exception rolls back, even a checked one.
  */
 public final class SpringTransactions implements Transactions {
+  private static final Function<Envelope, TransactionDefinition> DEFAULTS = call -> null;
+
   private final PlatformTransactionManager manager;
   private final DataSource database;
   private final Function<Envelope, TransactionDefinition> definitions;
@@ -32,7 +34,7 @@ public final class SpringTransactions implements Transactions {
 
   /** Throws IllegalArgumentException unless the application has the {@link TransactionGuard}. */
   public SpringTransactions(PlatformTransactionManager manager, DataSource database) {
-    this(manager, database, call -> null);
+    this(manager, database, DEFAULTS);
   }
 
   /** The function returns the isolation level and the timeout of a call, or null for defaults. */
@@ -70,6 +72,11 @@ public final class SpringTransactions implements Transactions {
   public SpringTransactions withReplicas() {
     hasReplicas = true;
     return this;
+  }
+
+  @Override
+  public boolean readsMetadata() {
+    return definitions != DEFAULTS;
   }
 
   @Override
