@@ -13,6 +13,13 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Function;
+import javax.sql.DataSource;
+import org.apache.ibatis.mapping.MappedStatement;
+import org.apache.ibatis.mapping.SqlCommandType;
+import org.apache.ibatis.scripting.defaults.RawSqlSource;
+import org.mybatis.spring.SqlSessionFactoryBean;
+import org.mybatis.spring.SqlSessionTemplate;
 import org.springframework.boot.ApplicationArguments;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
@@ -39,6 +46,9 @@ import trypact.spring.TrypactAutoConfiguration;
  * SpringBank PARTICIPANT TRY CONFIRM CANCEL --spring.datasource.url=URL    a bank
  * SpringBank PORT                                       the clients, as in clients.py
  * </pre>
+ *
+ * <p>Two further statements, TRY and CANCEL, add a saga step. BANK_HANDLERS=batch selects batch
+ * handlers. A bank uses MyBatis on MySQL, and JdbcClient on PostgreSQL.
  */
 public final class SpringBank {
   public record Move(int id, long n) {}
@@ -52,6 +62,16 @@ public final class SpringBank {
       int clients,
       double seconds,
       String form) {}
+
+  /** Changes an account, and returns the number of changed rows. */
+  interface Statement {
+    int update(Move move);
+  }
+
+  /** A form of handlers. */
+  interface Handlers {
+    Handler<Move> of(Statement statement);
+  }
 
   static final class NoMoney extends RuntimeException {}
 
@@ -71,23 +91,50 @@ public final class SpringBank {
   })
   static class Bank {
     @Bean
-    ParticipantConfigurer actions(JdbcClient jdbc, ApplicationArguments arguments) {
+    ParticipantConfigurer actions(DataSource pool, JdbcClient jdbc, ApplicationArguments arguments)
+        throws Exception {
       List<String> words = arguments.getNonOptionArgs();
+      String url = arguments.getOptionValues("spring.datasource.url").get(0);
+      var layer = url.startsWith("jdbc:postgresql") ? jdbcClient(jdbc) : myBatis(pool);
+      List<Handler<Move>> handlers = words.stream().skip(1).map(layer).map(form()::of).toList();
       return participant -> {
         participant.refuseOn(NoMoney.class, "no_money");
         participant.tcc(
-            words.get(0) + ".move",
-            Move.class,
-            handler(jdbc, words.get(1)),
-            handler(jdbc, words.get(2)),
-            handler(jdbc, words.get(3)));
+            words.get(0) + ".move", Move.class, handlers.get(0), handlers.get(1), handlers.get(2));
+        if (handlers.size() > 3) {
+          participant.saga(words.get(0) + ".book", Move.class, handlers.get(3), handlers.get(4));
+        }
       };
     }
 
-    private static Handler<Move> handler(JdbcClient jdbc, String statement) {
+    private static Function<String, Statement> jdbcClient(JdbcClient jdbc) {
+      return sql -> move -> jdbc.sql(sql).param("id", move.id()).param("n", move.n()).update();
+    }
+
+    /** Registers each statement as the annotation of a mapper's method does. */
+    private static Function<String, Statement> myBatis(DataSource pool) throws Exception {
+      var sessions = new SqlSessionFactoryBean();
+      sessions.setDataSource(pool);
+      var session = new SqlSessionTemplate(sessions.getObject());
+      var settings = session.getConfiguration();
+      return sql -> {
+        String id = "update" + settings.getMappedStatementNames().size();
+        var source = new RawSqlSource(settings, sql.replaceAll(":(\\w+)", "#{$1}"), Move.class);
+        settings.addMappedStatement(
+            new MappedStatement.Builder(settings, id, source, SqlCommandType.UPDATE).build());
+        return move -> session.update(id, move);
+      };
+    }
+
+    private static Handlers form() throws ReflectiveOperationException {
+      return "batch".equals(System.getenv("BANK_HANDLERS"))
+          ? (Handlers) Class.forName("bank.BatchHandlers").getDeclaredConstructor().newInstance()
+          : Bank::plain;
+    }
+
+    private static Handler<Move> plain(Statement statement) {
       return call -> {
-        Move move = call.payload();
-        if (jdbc.sql(statement).param("id", move.id()).param("n", move.n()).update() == 0) {
+        if (statement.update(call.payload()) == 0) {
           throw new NoMoney();
         }
         return call.ok();
