@@ -198,6 +198,28 @@ def check_decision_inside_transaction_warns_once(shop: Service) -> None:
     assert [part.count("docs/how-to/own-rows.md") for part in parts] == [0, 1]
 
 
+async def check_java_batches_pass_conformance(shop: Service) -> None:
+    stock = action(shop, "batches")
+    plenty, scarce = stock.add_item(1_000_000), stock.add_item()
+    subject = ActionUnderTest(
+        stock.name,
+        Kind.TCC,
+        lambda number: json.dumps({"sku": plenty, "n": 1 + number % 2}).encode(),
+        refused_payload=lambda _: json.dumps({"sku": scarce, "n": 11}).encode(),
+        probe=lambda: asyncio.to_thread(lambda: [stock.row(plenty), stock.row(scarce)]),
+        request_timeout=SECONDS_MAX,
+    )
+    target = HttpTarget(stock.route, key_of(shop.secret))
+    try:
+        results = (await run_cases(target, subject, CASES)).results
+    finally:
+        await target.close()
+    assert [one for one in results if one.status is CaseStatus.FAILED] == []
+    passed = {one.name for one in results if one.status is CaseStatus.PASSED}
+    for name in ("duplicates", "late-tries", "refusals", "results"):
+        assert f"{name}-in-batch" in passed, results
+
+
 @pytest.mark.maven
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 async def test_java_handler_joins_the_transaction_or_fails(
@@ -215,5 +237,6 @@ async def test_java_handler_joins_the_transaction_or_fails(
         check_serializable_loses_no_update(shop)
         check_separate_writes(shop)
         check_decision_inside_transaction_warns_once(shop)
+        await check_java_batches_pass_conformance(shop)
         assert await atomicity(shop, "jpa") is CaseStatus.PASSED
         assert await atomicity(shop, "handler-on-pool") is CaseStatus.FAILED
