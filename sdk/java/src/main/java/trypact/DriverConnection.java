@@ -30,14 +30,21 @@ final class DriverConnection implements AutoCloseable {
     canceller = isMySql ? connection.createStatement() : null;
   }
 
-  /** Closes the connection and cancels its statement, so that the server rolls back. */
+  /**
+   * Closes the connection and then cancels its statement, so that the server rolls back. In the
+   * other order, the handler could begin a further statement in between.
+   */
   void abort() throws SQLException {
+    Object executor = null;
     if (POSTGRESQL != null && POSTGRESQL.isInstance(connection)) {
-      invoke(connection, "cancelQuery"); // The driver rejects this after the abort.
+      executor = invoke(connection, "getQueryExecutor");
+      // Also beforehand, because PgBouncer cancels only for a client that is still connected.
+      invoke(connection, "cancelQuery");
     }
     connection.abort(Runnable::run);
-    if (canceller != null) {
-      // After the abort, because MySQL would go on with the handler's next statement.
+    if (executor != null) {
+      invoke(executor, "sendQueryCancel");
+    } else if (canceller != null) {
       invoke(canceller, "statementBegins");
       invoke(canceller, "cancel");
     }
@@ -51,12 +58,14 @@ final class DriverConnection implements AutoCloseable {
     }
   }
 
-  private static void invoke(Object target, String method) {
+  /** Returns null after a failure. */
+  private static Object invoke(Object target, String method) {
     try {
-      target.getClass().getMethod(method).invoke(target);
+      return target.getClass().getMethod(method).invoke(target);
     } catch (ReflectiveOperationException error) {
       // Usually the session has already ended, because it ran no statement.
       Participant.LOG.log(DEBUG, "no statement was cancelled", error);
+      return null;
     }
   }
 
