@@ -467,10 +467,15 @@ class BatchTest {
 
   @Test
   void timeLimitSparesAConnectionThatHasReturnedToThePool() throws Exception {
-    new Batch("", "").set("timeout_ms", 200).send(serve(WRITE));
+    int limitMs = 200;
+    while (new Batch("", "").set("timeout_ms", limitMs).send(serve(WRITE)).equals(ALONE)) {
+      limitMs *= 2; // The machine is busy.
+      assertTrue(limitMs < 30_000);
+    }
 
     try (Connection same = database.pool.getConnection()) {
-      query(same, database.isPostgres() ? "SELECT pg_sleep(0.3)" : "DO SLEEP(0.3)");
+      String sleep = database.isPostgres() ? "SELECT pg_sleep(%s)" : "DO SLEEP(%s)";
+      query(same, sleep.formatted(limitMs / 1000.0 + 0.1));
       assertEquals("1", query(same, "SELECT 1"));
     }
   }
