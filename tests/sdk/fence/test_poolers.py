@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import psycopg
@@ -19,6 +20,7 @@ from trypact.errors import ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, SqlAlchemyFence
 
 from tests.support.calls import run_call, run_call_async
+from tests.support.routines import OK, Session, body
 from tests.support.servers.pgbouncer import PgBouncer
 from tests.support.servers.postgres import PostgresServer
 
@@ -62,6 +64,24 @@ def assert_written_once(postgres_url: str) -> None:
         (str(n), operation) for n in range(TRANSACTIONS) for operation in ("try", "confirm")
     ]
     assert sorted(written) == sorted(expected)
+
+
+def test_routines_answer_calls_and_batches_behind_a_pooler(
+    pooler: PgBouncer, postgres_url: str
+) -> None:
+    with closing(Session(postgres_url)) as direct:
+        direct.install()
+
+    def run(number: int) -> list[str | None]:
+        answers = []
+        with closing(Session(pooler.url(postgres_url), prepare_threshold=None)) as session:
+            for operation in ("try", "confirm"):
+                alone, *batch = (body(operation, f"{number}-{place}") for place in range(3))
+                answers += [session.answer(alone), *session.answer_all(batch)]
+        return answers
+
+    # Each client takes over a session of the server from the client before it.
+    assert [run(number) for number in range(3)] == [[OK] * 6] * 3
 
 
 @pytest.mark.parametrize("make_fence", [sqlalchemy_fence, psycopg_fence])

@@ -79,6 +79,10 @@ def test_mysql_routines_lower_the_lock_wait_until_they_answer(
                 answer = session.call(str(routine), call, *arguments)
                 assert session.execute(query) == [(own,)]
                 assert (session.answer(call), session.execute(query)) == (answer, [(own,)])
+            batch = [body("try", f"{own}-batch")]
+            assert (session.enter_all(batch), session.execute(query)) == ("1", [(1,)])
+            assert (session.call("end_all", "[]"), session.execute(query)) == ("", [(own,)])
+            assert (session.enter_all(batch), session.execute(query)) == ("0", [(own,)])
 
 
 def settings_of(session: Session) -> dict[str, Any]:

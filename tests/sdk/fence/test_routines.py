@@ -401,6 +401,22 @@ def test_invalid_calls_raise(session: Session) -> None:
     assert session.execute("SELECT xid FROM trypact_fence") == []
 
 
+@pytest.mark.parametrize("missing", [None, ""])
+def test_enter_fields_needs_only_its_first_five_fields(
+    session: Session, missing: str | None
+) -> None:
+    fields = ["x", "b", "inventory.reserve", "tcc", "try", *[missing] * 5]
+    for place in range(5):
+        with pytest.raises(DatabaseError, match="trypact: "), session.transaction():
+            session.call("enter_fields", *fields[:place], missing, *fields[place + 1 :])
+
+    with session.transaction():
+        assert session.call("enter_fields", *fields) is None
+        assert session.call("ok_fields", "x", "b", "try") == OK
+    session.answer(body("try", "y"))
+    assert session.rows("x") == session.rows("y")
+
+
 def test_finish_accepts_the_optional_fields_in_any_order(session: Session) -> None:
     expiring = '{"ok": {"a": 1}, "expires_at": "2030-01-01T00:00:00.123456Z"}'
     for xid, answer, expected in [
@@ -768,6 +784,16 @@ def test_batch_locks_neither_gaps_nor_other_rows(connect: Connect, level: str) -
             around = [body(neighbour, xid, branch_id=operation) for xid in "abcde"]
             assert other.answer_all(around) == [OK] * 5
         session.commit()
+
+
+def test_batch_handler_sees_rows_that_are_committed_after_its_claim(connect: Connect) -> None:
+    session, other = connect(), connect()
+    fence_id = json.loads(other.answer(body("try", fence_id="?")))["fence_id"]
+    assert session.enter_all([body("try", xid, fence_id=fence_id) for xid in "xy"]) == "11"
+    with other.transaction():
+        other.execute("INSERT INTO effects VALUES ('z', 'try')")
+
+    assert session.execute("SELECT xid FROM effects") == [("z",)]
 
 
 def test_batch_waits_briefly_for_a_running_duplicate(connect: Connect) -> None:

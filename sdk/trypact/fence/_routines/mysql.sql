@@ -57,20 +57,55 @@ DELIMITER $$
 DROP PROCEDURE IF EXISTS trypact_enter $$
 CREATE PROCEDURE trypact_enter(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
 BEGIN
-  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE head, operation, answer LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  SET operation = JSON_VALUE(head, '$.operation');
+  IF (operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe')) IS NOT TRUE
+  THEN
+    CALL trypact_enter_fields(
+      JSON_VALUE(head, '$.xid'), JSON_VALUE(head, '$.branch_id'), JSON_VALUE(head, '$.action'),
+      COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc')), operation,
+      JSON_VALUE(head, '$.not_after'), JSON_EXTRACT(head, '$.tried'),
+      JSON_VALUE(head, '$.fence_id'), JSON_VALUE(head, '$.timeout_ms'),
+      JSON_VALUE(head, '$.lock_wait'));
+  ELSE
+    CALL _trypact_require_transaction(NOT @@autocommit);
+    CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), TRUE, answer);
+    IF answer IS NULL THEN
+      CALL _trypact_answer_request(body, answer);
+    END IF;
+    CALL _trypact_restore_lock_wait();
+    CALL _trypact_return(answer);
+  END IF;
+END $$
+
+-- Does the same for a call that its caller has decoded. The last five may be NULL or empty.
+DROP PROCEDURE IF EXISTS trypact_enter_fields $$
+CREATE PROCEDURE trypact_enter_fields(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, action TEXT CHARSET utf8mb4,
+  kind TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4, not_after TEXT CHARSET utf8mb4,
+  tried TEXT CHARSET utf8mb4, fence_id TEXT CHARSET utf8mb4, timeout_ms TEXT CHARSET utf8mb4,
+  lock_wait TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE pending, answer MEDIUMTEXT CHARSET utf8mb4;
   DECLARE running TEXT CHARSET utf8mb4 DEFAULT CONCAT('running in ', CONNECTION_ID());
-  DECLARE not_after BIGINT;
+  DECLARE until_us BIGINT DEFAULT 0;
   DECLARE inserted, was_tried BOOLEAN DEFAULT FALSE;
-  DECLARE head LONGTEXT CHARSET utf8mb4;
   IF @@autocommit THEN
     CALL _trypact_require_transaction(FALSE);
   END IF;
-  CALL _trypact_fields(body, head);
-  CALL _trypact_read_call(head, xid, branch_id, action, kind, operation, pending, not_after);
-  CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), pending IS NULL, answer);
-  IF answer IS NULL AND pending IS NOT NULL THEN
-    CALL _trypact_limit_lock_wait(head);
-    CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
+  IF ('' IN (xid, branch_id, action, kind)) IS NOT FALSE THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the call lacks xid, branch_id, action or kind; pass the body unchanged';
+  ELSEIF not_after <> '' THEN
+    CALL _trypact_microseconds(not_after, until_us);
+  END IF;
+  CALL _trypact_pending_status(operation, pending);
+  CALL _trypact_check_fence(fence_id, FALSE, answer);
+  IF answer IS NULL THEN
+    CALL _trypact_limit_wait(NULLIF(timeout_ms, ''), lock_wait);
+    CALL _trypact_insert(xid, branch_id, action, kind, until_us, pending, '', running, inserted);
     IF operation IN ('confirm', 'cancel') THEN
       UPDATE trypact_fence f SET f.status = pending, f.reason = running
         WHERE f.xid = xid AND f.branch_id = branch_id AND f.action = action AND f.kind = kind
@@ -80,14 +115,12 @@ BEGIN
   END IF;
   IF answer IS NOT NULL OR was_tried THEN
     BEGIN END;
-  ELSEIF pending IS NULL THEN
-    CALL _trypact_answer_request(body, answer);
   ELSEIF NOT inserted THEN
     CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
     IF answer IS NULL THEN
       CALL _trypact_update(xid, branch_id, pending, NULL, running);
     END IF;
-  ELSEIF operation = 'cancel' AND JSON_CONTAINS(head, 'true', '$.tried') IS NOT TRUE THEN
+  ELSEIF operation = 'cancel' AND NOT (tried <=> 'true') THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     CALL _trypact_update(xid, branch_id, 'CANCELLED', NULL, '');
     SET answer = '{"ok": null}';
@@ -97,8 +130,8 @@ BEGIN
     CALL _trypact_refusal(CONCAT('NOT_TRIED: the fence refused ', operation,
       ': there is no Try to ', operation, ' in this database; a failover or a restore has lost ',
       'it, or the participant''s instances use different databases'), FALSE, answer);
-  ELSEIF operation = 'try' AND not_after <> 0
-    AND TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) > not_after
+  ELSEIF operation = 'try' AND until_us <> 0
+    AND TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) > until_us
   THEN
     -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
     -- the insert may have waited for a lock.
@@ -142,34 +175,42 @@ CREATE PROCEDURE trypact_ok_until(
   body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4
 ) SQL SECURITY INVOKER
 BEGIN
-  DECLARE head, xid, branch_id, operation LONGTEXT CHARSET utf8mb4;
-  DECLARE is_stored BOOLEAN DEFAULT FALSE;
-  CALL _trypact_end_handler();
+  DECLARE head LONGTEXT CHARSET utf8mb4;
   CALL _trypact_fields(body, head);
-  -- The usual call has no result, and needs only one statement.
   IF CAST(COALESCE(result, 'null') AS BINARY) = 'null' AND expires_at IS NULL
     AND NOT JSON_CONTAINS_PATH(head, 'one', '$.rehearsal', '$.replay', '$.slow_commit')
   THEN
-    SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
-      operation = JSON_VALUE(head, '$.operation');
-    UPDATE trypact_fence f
-      SET f.status = ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
-          'TRIED', 'CONFIRMED', 'CANCELLED', 'DELIVERED'),
-        f.reason = '', f.updated_at = TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))
-      WHERE f.xid = xid AND f.branch_id = branch_id
-        AND f.status = CONCAT(UPPER(operation), '_PENDING')
-        AND f.reason = CONCAT('running in ', CONNECTION_ID());
-    SET is_stored = ROW_COUNT();
-  END IF;
-  IF is_stored THEN
-    SELECT '{"ok": null}' AS answer;
+    CALL trypact_ok_fields(
+      JSON_VALUE(head, '$.xid'), JSON_VALUE(head, '$.branch_id'), JSON_VALUE(head, '$.operation'));
   ELSE
+    CALL _trypact_end_handler();
     -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
     IF JSON_CONTAINS(head, 'true', '$.slow_commit') THEN
       DO SLEEP(LEAST(GREATEST(COALESCE(JSON_VALUE(head, '$.slow_commit_ms') / 1000, 0), 0.15), 2));
     END IF;
     CALL _trypact_store_result(head, result, expires_at);
   END IF;
+END $$
+
+-- Does the same as trypact_ok without a result, unless the call has the field "replay", "rehearsal"
+-- or "slow_commit".
+DROP PROCEDURE IF EXISTS trypact_ok_fields $$
+CREATE PROCEDURE trypact_ok_fields(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  CALL _trypact_end_handler();
+  UPDATE trypact_fence f
+    SET f.status = ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
+        'TRIED', 'CONFIRMED', 'CANCELLED', 'DELIVERED'),
+      f.reason = '', f.updated_at = TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))
+    WHERE f.xid = xid AND f.branch_id = branch_id
+      AND f.status = CONCAT(UPPER(operation), '_PENDING')
+      AND f.reason = CONCAT('running in ', CONNECTION_ID());
+  IF ROW_COUNT() <> 1 THEN
+    CALL _trypact_fail_not_running();
+  END IF;
+  SELECT '{"ok": null}' AS answer;
 END $$
 
 -- Stores that trypact_finish will complete the operation later. Returns the answer.
@@ -249,7 +290,7 @@ BEGIN
   DECLARE inserted BOOLEAN;
   CALL _trypact_require_transaction(NOT @@autocommit);
   CALL _trypact_read_skip(body, xid, branch_id, action, kind, operation);
-  CALL _trypact_limit_lock_wait(body);
+  CALL _trypact_limit_wait(JSON_VALUE(body, '$.timeout_ms'), JSON_VALUE(body, '$.lock_wait'));
   CALL _trypact_check_fence(JSON_VALUE(body, '$.fence_id'), TRUE, other_fence);
   IF other_fence IS NULL THEN
     SET done = ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
@@ -309,7 +350,7 @@ BEGIN
       operation VARCHAR(255) CHARSET utf8mb4 PATH '$.operation',
       fence_id VARCHAR(255) CHARSET utf8mb4 PATH '$.fence_id',
       not_after VARCHAR(255) CHARSET utf8mb4 PATH '$.not_after')) c;
-  CALL _trypact_limit_lock_wait('{"lock_wait": "short"}');
+  CALL _trypact_limit_wait(NULL, 'short');
   CALL _trypact_check_fence(fence_id, FALSE, other_fence);
   SAVEPOINT trypact_batch;
   IF usual_count = call_count AND other_fence IS NULL
@@ -359,10 +400,7 @@ BEGIN
         WHEN 'CANCEL_PENDING' THEN 'CANCELLED' WHEN 'DELIVER_PENDING' THEN 'DELIVERED'
         ELSE status END;
   IF NOT (ROW_COUNT() <=> 2 * @trypact_batch_count) THEN
-    -- A temporary table of the handler may hide the fence, so the next call reads the id again.
-    SET @trypact_checked_fence = NULL;
-    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the rows that trypact_enter_all has claimed are missing';
+    CALL _trypact_fail_not_running();
   END IF;
   CALL _trypact_return(answers);
 END $$
@@ -793,11 +831,17 @@ BEGIN
   CALL _trypact_require_transaction(FALSE);
   CALL _trypact_running_result(xid, branch_id, pending, encoded);
   IF encoded IS NULL THEN
-    -- A temporary table of the handler may hide the fence, so the next call reads the id again.
-    SET @trypact_checked_fence = NULL;
-    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: trypact_enter has not returned NULL in this transaction, or it was rolled back';
+    CALL _trypact_fail_not_running();
   END IF;
+END $$
+
+DROP PROCEDURE IF EXISTS _trypact_fail_not_running $$
+CREATE PROCEDURE _trypact_fail_not_running() SQL SECURITY INVOKER
+BEGIN
+  -- A temporary table of the handler may hide the fence, so the next call reads the id again.
+  SET @trypact_checked_fence = NULL;
+  SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+    'trypact: trypact_enter has not returned NULL in this transaction, or it was rolled back';
 END $$
 
 -- Raises an error unless the transaction of trypact_enter is still open. The row does not show
@@ -819,12 +863,12 @@ END $$
 
 -- A library adds the field "lock_wait", so that the calls for a locked row do not take its whole
 -- pool. The limit outlasts a rollback, so the library restores it unless a routine has answered.
-DROP PROCEDURE IF EXISTS _trypact_limit_lock_wait $$
-CREATE PROCEDURE _trypact_limit_lock_wait(head LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+DROP PROCEDURE IF EXISTS _trypact_limit_wait $$
+CREATE PROCEDURE _trypact_limit_wait(call_ms BIGINT, lock_wait TEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
 BEGIN
-  DECLARE call_ms BIGINT DEFAULT COALESCE(JSON_VALUE(head, '$.timeout_ms'), 0);
-  DECLARE limit_s BIGINT DEFAULT CASE JSON_VALUE(head, '$.lock_wait') WHEN 'short' THEN 1
-    WHEN 'long' THEN LEAST(GREATEST(call_ms * 45 DIV 100000, 1), 4) END;
+  DECLARE limit_s BIGINT DEFAULT CASE lock_wait WHEN 'short' THEN 1
+    WHEN 'long' THEN LEAST(GREATEST(COALESCE(call_ms, 0) * 45 DIV 100000, 1), 4) END;
   IF limit_s < @@innodb_lock_wait_timeout THEN
     SET @trypact_lock_wait = COALESCE(@trypact_lock_wait, @@innodb_lock_wait_timeout),
       innodb_lock_wait_timeout = limit_s;
@@ -1124,15 +1168,11 @@ BEGIN
   SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
     action = JSON_VALUE(head, '$.action'), operation = JSON_VALUE(head, '$.operation');
   SET kind = COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc'));
-  -- `pending` stays NULL for an operation without a handler.
-  IF (operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe')) IS NOT TRUE
-  THEN
-    IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
-      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-        'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
-    END IF;
-    CALL _trypact_pending_status(operation, pending);
+  IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
   END IF;
+  CALL _trypact_pending_status(operation, pending);
   CALL _trypact_microseconds(JSON_VALUE(head, '$.not_after'), not_after);
 END $$
 
@@ -1261,5 +1301,6 @@ END $$
 DROP PROCEDURE IF EXISTS trypact_complete $$
 DROP PROCEDURE IF EXISTS _trypact_clean $$
 DROP PROCEDURE IF EXISTS _trypact_inspect_skip $$
+DROP PROCEDURE IF EXISTS _trypact_limit_lock_wait $$
 
 DELIMITER ;

@@ -51,44 +51,65 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
 CREATE OR REPLACE FUNCTION trypact_enter(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   fields jsonb := _trypact_fields(body);
-  c record := _trypact_call_of(fields);
-  answer text := _trypact_check_fence(fields ->> 'fence_id');
-  done text := _trypact_success_status(c.operation);
+  operation text := fields ->> 'operation';
+  answer text;
+BEGIN
+  IF operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe') IS NOT TRUE THEN
+    RETURN trypact_enter_fields(fields ->> 'xid', fields ->> 'branch_id', fields ->> 'action',
+      _trypact_kind(fields), operation, fields ->> 'not_after', fields ->> 'tried',
+      fields ->> 'fence_id', fields ->> 'timeout_ms', fields ->> 'lock_wait');
+  END IF;
+  answer := _trypact_check_fence(fields ->> 'fence_id');
+  RETURN CASE WHEN answer IS NULL THEN _trypact_answer_request(body::jsonb)
+    ELSE _trypact_without_handler(answer) END;
+END $$;
+
+-- Does the same for a call that its caller has decoded. The last five may be NULL or empty.
+CREATE OR REPLACE FUNCTION trypact_enter_fields(
+  xid text, branch_id text, action text, kind text, operation text, not_after text, tried text,
+  fence_id text, timeout_ms text, lock_wait text
+) RETURNS text LANGUAGE plpgsql AS $$
+#variable_conflict use_variable
+DECLARE
+  answer text := _trypact_check_fence(fence_id);
+  done text := _trypact_success_status(operation);
+  until_us bigint := CASE WHEN not_after <> '' THEN _trypact_microseconds(not_after) ELSE 0 END;
   ignored text;
 BEGIN
   IF answer IS NOT NULL THEN
     RETURN _trypact_without_handler(answer);
-  ELSIF done IS NULL THEN
-    RETURN _trypact_answer_request(body::jsonb);
+  ELSIF '' IN (xid, branch_id, action, kind, done) IS NOT FALSE THEN
+    RAISE 'trypact: the call lacks xid, branch_id, action, kind or a valid operation; '
+      'pass the body unchanged';
   END IF;
-  ignored := _trypact_set_limits(fields);
-  IF c.operation IN ('confirm', 'cancel') THEN
-    UPDATE trypact_fence SET status = done, updated_at = _trypact_now()
-      WHERE (xid, branch_id, action, kind) = (c.xid, c.branch_id, c.action, c.kind)
+  ignored := _trypact_limit(nullif(timeout_ms, '')::bigint, lock_wait);
+  IF operation IN ('confirm', 'cancel') THEN
+    UPDATE trypact_fence f SET status = done, updated_at = _trypact_now()
+      WHERE (f.xid, f.branch_id, f.action, f.kind) = (xid, branch_id, action, kind)
         AND _trypact_is_tried(status, reason);
   END IF;
   IF FOUND THEN
     NULL;
-  ELSIF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, done, '', '') THEN
-    answer := _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
+  ELSIF NOT _trypact_insert(xid, branch_id, action, kind, until_us, done, '', '') THEN
+    answer := _trypact_stored_answer(xid, branch_id, action, kind, operation);
     IF answer IS NOT NULL THEN
       RETURN _trypact_without_handler(answer);
     END IF;
-    PERFORM _trypact_update(c.xid, c.branch_id, done, NULL, '');
-  ELSIF _trypact_is_late(c.operation, c.not_after) THEN
-    PERFORM _trypact_delete(c.xid, c.branch_id);
+    PERFORM _trypact_update(xid, branch_id, done, NULL, '');
+  ELSIF _trypact_is_late(operation, until_us) THEN
+    PERFORM _trypact_delete(xid, branch_id);
     RETURN _trypact_without_handler('{"error": "try_too_late"}');
-  ELSIF c.operation = 'cancel' AND fields -> 'tried' IS DISTINCT FROM 'true' THEN
+  ELSIF operation = 'cancel' AND tried IS DISTINCT FROM 'true' THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     RETURN _trypact_without_handler('{"ok": null}');
-  ELSIF c.operation IN ('confirm', 'cancel') THEN
-    PERFORM _trypact_delete(c.xid, c.branch_id);
-    answer := _trypact_refusal('NOT_TRIED: the fence refused ' || c.operation
-      || ': there is no Try to ' || c.operation || ' in this database; a failover or a restore has '
+  ELSIF operation IN ('confirm', 'cancel') THEN
+    PERFORM _trypact_delete(xid, branch_id);
+    answer := _trypact_refusal('NOT_TRIED: the fence refused ' || operation
+      || ': there is no Try to ' || operation || ' in this database; a failover or a restore has '
       'lost it, or the participant''s instances use different databases', false);
     RETURN _trypact_without_handler(answer);
   END IF;
-  RETURN _trypact_begin_handler(_trypact_mark(c.xid, c.branch_id, c.operation));
+  RETURN _trypact_begin_handler(_trypact_mark(xid, branch_id, operation));
 END $$;
 
 -- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
@@ -116,24 +137,37 @@ DECLARE
 BEGIN
   IF coalesce(result, 'null') = 'null' AND expires_at IS NULL
     AND NOT jsonb_exists_any(fields, '{rehearsal,replay,slow_commit}')
-    AND current_setting('trypact.entered', true)
-      = _trypact_mark(fields ->> 'xid', fields ->> 'branch_id', fields ->> 'operation')
   THEN
-    answer := '{"ok": null}';
-  ELSE
-    c := _trypact_call_of(fields);
-    PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation),
-      _trypact_fail_rehearsal(body),
-      _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
-    answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
-    -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
-    IF fields -> 'slow_commit' = 'true' THEN
-      PERFORM pg_sleep(least(greatest((fields ->> 'slow_commit_ms')::int, 150), 2000) / 1000.0);
-    END IF;
+    RETURN trypact_ok_fields(fields ->> 'xid', fields ->> 'branch_id', fields ->> 'operation');
+  END IF;
+  c := _trypact_call_of(fields);
+  PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation),
+    _trypact_fail_rehearsal(body),
+    _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
+  answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  -- Only `trypact conformance` sends this field, to find a lock that ends before the commit.
+  IF fields -> 'slow_commit' = 'true' THEN
+    PERFORM pg_sleep(least(greatest((fields ->> 'slow_commit_ms')::int, 150), 2000) / 1000.0);
   END IF;
   -- Last, because a rollback to a savepoint does not open the cursor again.
   CLOSE handler;
   RETURN answer;
+END $$;
+
+-- Does the same as trypact_ok without a result, unless the call has the field "replay", "rehearsal"
+-- or "slow_commit".
+CREATE OR REPLACE FUNCTION trypact_ok_fields(xid text, branch_id text, operation text) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  handler refcursor := 'trypact_handler';
+BEGIN
+  IF current_setting('trypact.entered', true)
+    IS DISTINCT FROM _trypact_mark(xid, branch_id, operation)
+  THEN
+    PERFORM _trypact_require_running(xid, branch_id, operation);
+  END IF;
+  CLOSE handler;
+  RETURN '{"ok": null}';
 END $$;
 
 -- Stores that trypact_finish will complete the operation later. Returns the answer.
@@ -237,7 +271,7 @@ DECLARE
   head jsonb := batch -> 0;
   c record := _trypact_call_of(head);
   done text := _trypact_success_status(c.operation);
-  ignored text := _trypact_set_limits(head || '{"lock_wait": "short"}');
+  ignored text := _trypact_limit((head ->> 'timeout_ms')::bigint, 'short');
   now_us bigint := _trypact_now();
   b record;
   claimed text[];
@@ -511,8 +545,10 @@ BEGIN
   IF coalesce(expected, '') = '' THEN
     RETURN NULL;
   END IF;
-  SELECT nullif(reason, '') INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '';
-  IF id IS NULL THEN
+  SELECT reason INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '';
+  IF id = expected THEN
+    RETURN NULL;
+  ELSIF coalesce(id, '') = '' THEN
     INSERT INTO trypact_fence AS f
       (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
       VALUES ('', '', '', '', 'CANCELLED', '', replace(gen_random_uuid()::text, '-', ''), 0, 0, 0)
@@ -561,24 +597,31 @@ END $$;
 
 -- Makes the server release the locks of a lost or frozen client after four timeouts of the call,
 -- and at least 60 s. Lock waits end sooner, because the client's other sessions would otherwise
--- take over a lock in turn, and each keep it for that time. `fields` is NULL outside of a call.
-CREATE OR REPLACE FUNCTION _trypact_set_limits(fields jsonb) RETURNS text LANGUAGE plpgsql AS $$
+-- take over a lock in turn, and each keep it for that time.
+CREATE OR REPLACE FUNCTION _trypact_limit(call_ms bigint, lock_wait text) RETURNS text
+LANGUAGE plpgsql AS $$
 DECLARE
-  call_ms bigint := fields ->> 'timeout_ms';
   timeout_ms bigint := greatest(call_ms, 15000);
   -- A library adds this field, so that the calls for a locked row do not take its whole pool. A
   -- long wait is less than half of the timeout, because PostgreSQL can wait twice for one row.
-  lock_ms bigint := CASE fields ->> 'lock_wait' WHEN 'short' THEN 100
+  lock_ms bigint := CASE lock_wait WHEN 'short' THEN 100
     WHEN 'long' THEN least(greatest(call_ms * 45 / 100, 1000), 4000) ELSE timeout_ms END;
+  ignored text[];
 BEGIN
-  RETURN concat(
+  ignored := ARRAY[
     _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
     _trypact_lower_timeout('lock_timeout', lock_ms),
     -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
     _trypact_lower_number('tcp_keepalives_idle', 5),
     _trypact_lower_number('tcp_keepalives_interval', 2),
-    _trypact_lower_number('tcp_keepalives_count', 5));
+    _trypact_lower_number('tcp_keepalives_count', 5)];
+  RETURN NULL;
 END $$;
+
+-- Does the same with the fields of a request, which are NULL outside of a call.
+CREATE OR REPLACE FUNCTION _trypact_set_limits(fields jsonb) RETURNS text LANGUAGE sql AS $$
+  SELECT _trypact_limit((fields ->> 'timeout_ms')::bigint, fields ->> 'lock_wait')
+$$;
 
 CREATE OR REPLACE FUNCTION _trypact_lower_number(setting text, most integer) RETURNS text
 LANGUAGE sql AS $$
@@ -874,6 +917,11 @@ BEGIN
   RETURN CASE head WHEN body THEN body ELSE head || '"payload": null}' END;
 END $$;
 
+CREATE OR REPLACE FUNCTION _trypact_kind(fields jsonb) RETURNS text LANGUAGE sql AS $$
+  SELECT coalesce(fields ->> 'kind',
+    CASE fields ->> 'operation' WHEN 'deliver' THEN 'message' ELSE 'tcc' END)
+$$;
+
 CREATE OR REPLACE FUNCTION _trypact_call_of(
   fields jsonb, OUT xid text, OUT branch_id text, OUT action text, OUT kind text,
   OUT operation text, OUT not_after bigint
@@ -883,11 +931,9 @@ BEGIN
   branch_id := fields ->> 'branch_id';
   action := fields ->> 'action';
   operation := fields ->> 'operation';
-  kind := coalesce(fields ->> 'kind', CASE operation WHEN 'deliver' THEN 'message' ELSE 'tcc' END);
+  kind := _trypact_kind(fields);
   not_after := coalesce(_trypact_microseconds(fields ->> 'not_after'), 0);
-  IF num_nulls(xid, branch_id, action, _trypact_success_status(operation)) > 0
-    AND (operation IN ('inspect', 'list_expired', 'delete_expired', 'skip', 'describe')) IS NOT TRUE
-  THEN
+  IF num_nulls(xid, branch_id, action, _trypact_success_status(operation)) > 0 THEN
     RAISE 'trypact: the call lacks xid, branch_id, action or a valid operation; '
       'pass the body unchanged';
   END IF;
@@ -961,8 +1007,9 @@ END $$;
 CREATE OR REPLACE FUNCTION _trypact_microseconds(instant text) RETURNS bigint
 LANGUAGE plpgsql AS $$
 BEGIN
-  IF instant IS NULL THEN
-    RETURN NULL;
+  -- The coordinator's form needs no regular expression.
+  IF instant LIKE '____-__-__T__:__:__.______Z' IS NOT FALSE THEN
+    RETURN extract(epoch FROM instant::timestamp) * 1000000;
   ELSIF instant !~ '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
     RAISE 'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
   END IF;
@@ -978,7 +1025,7 @@ DECLARE
 BEGIN
   FOREACH routine IN ARRAY
     ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'finish', 'skip',
-      'enter_all', 'end_all']
+      'enter_fields', 'ok_fields', 'enter_all', 'end_all']
   LOOP
     EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
       current_schema(), routine);
