@@ -56,7 +56,7 @@ func decodeCalls(body []byte) ([]incomingCall, error) {
 
 func mayShareBatch(a, b incomingCall) bool {
 	return routeOf(a.Envelope) == routeOf(b.Envelope) && a.Database == b.Database &&
-		a.timeout == b.timeout && bytes.Equal(a.fields["fence_id"], b.fields["fence_id"])
+		a.timeout == b.timeout && a.fenceID == b.fenceID
 }
 
 // offerBatches adds the header after which the coordinator batches the calls of this handler.

@@ -5,12 +5,13 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"sync/atomic"
 )
 
 // The oldest version of the routines with which all features of this library work.
-const routinesVersion = "5"
+const routinesVersion = "6"
 
 var (
 	errDatabase  = errors.New("the database is unavailable")
@@ -24,10 +25,10 @@ var (
 // call returns the text that a routine of the fence returns, or "" for NULL.
 func (c Conn) call(ctx context.Context, routine string, args ...any) (string, error) {
 	verb := "SELECT"
-	marks := []string{"$1", "$2", "$3", "$4"}
+	marks := []string{"$1", "$2", "$3", "$4", "$5", "$6", "$7", "$8", "$9", "$10"}
 	if c.dialect == MySQL {
 		verb = "CALL"
-		marks = []string{"?", "?", "?", "?"}
+		marks = []string{"?", "?", "?", "?", "?", "?", "?", "?", "?", "?"}
 	}
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
 	sent := make([]any, len(args))
@@ -48,6 +49,20 @@ func (c Conn) call(ctx context.Context, routine string, args ...any) (string, er
 		return text, nil
 	}
 	return c.withReason(ctx, text)
+}
+
+// enter returns the fence's answer, or "" if the handler must run.
+func (c Conn) enter(ctx context.Context, call incomingCall, wait lockWait) (string, error) {
+	if call.Operation != OperationInspect {
+		return c.call(ctx, "trypact_enter_fields", call.Xid, call.BranchID, call.Action,
+			string(call.Kind), string(call.Operation), call.notAfter, strconv.FormatBool(call.isTried),
+			call.fenceID, strconv.FormatInt(call.timeout.Milliseconds(), 10), string(wait))
+	}
+	// So that a ping reports outdated routines.
+	if _, err := c.call(ctx, "trypact_require", routinesVersion); err != nil {
+		return "", err
+	}
+	return c.call(ctx, "trypact_enter", call.argument)
 }
 
 func (c Conn) exec(ctx context.Context, statement string) error {

@@ -190,21 +190,12 @@ type execution[Tx any] struct {
 
 // attempt opens a local transaction, and runs the handler unless the fence has the answer.
 func (e *execution[Tx]) attempt(ctx context.Context, wait lockWait) error {
-	argument, err := e.call.argumentWith(wait)
-	if err != nil {
-		return err
-	}
 	logger := e.participant.Logger
 	defer func() { e.call.callbacks.run(logger) }()
 	return e.fence.transact(ctx, e.call.Envelope, func(tx Tx, conn Conn) (err error) {
 		e.call.callbacks.run(logger) // of an earlier run, whose locks this one needs
 		e.call.callbacks = &callbacks{}
-		if e.call.Operation == OperationInspect { // so that a ping reports outdated routines
-			if _, err := conn.call(ctx, "trypact_require", routinesVersion); err != nil {
-				return err
-			}
-		}
-		if e.answer, err = conn.call(ctx, "trypact_enter", argument); e.answer != "" || err != nil {
+		if e.answer, err = conn.enter(ctx, e.call, wait); e.answer != "" || err != nil {
 			return err
 		}
 		if !e.hasRun && !e.detach() {
@@ -232,7 +223,7 @@ func (e *execution[Tx]) runHandler(ctx context.Context, tx Tx, conn Conn) (strin
 	if misplaced, isError := result.(error); isError && err == nil {
 		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
 	}
-	answer, err := store(ctx, conn, e.call.argument, result, e.runs.check(ctx, conn, err))
+	answer, err := store(ctx, conn, e.call, result, e.runs.check(ctx, conn, err))
 	// Only a Try has a result. Its repetition would have the same size, so this is a refusal.
 	// But the fence keeps a refusal, which would block a step after the pivot for good.
 	if tooLarge, isTooLarge := err.(resultTooLarge); isTooLarge && !e.call.hasNoCancel {

@@ -21,9 +21,9 @@ func (size resultTooLarge) Error() string {
 }
 
 // store writes what a handler has returned to the fence, and returns the answer.
-func store(ctx context.Context, conn Conn, call string, result any, err error) (string, error) {
+func store(ctx context.Context, conn Conn, call incomingCall, result any, err error) (string, error) {
 	if errors.Is(err, ErrPending) {
-		return conn.call(ctx, "trypact_pending", call)
+		return conn.call(ctx, "trypact_pending", call.argument)
 	}
 	if err != nil {
 		return "", err
@@ -34,9 +34,12 @@ func store(ctx context.Context, conn Conn, call string, result any, err error) (
 		return "", err
 	}
 	if expiresAt != "" {
-		return conn.call(ctx, "trypact_ok_until", call, encoded, expiresAt)
+		return conn.call(ctx, "trypact_ok_until", call.argument, encoded, expiresAt)
 	}
-	return conn.call(ctx, "trypact_ok", call, encoded)
+	if string(encoded) == "null" && call.isOrdinary() {
+		return conn.call(ctx, "trypact_ok_fields", call.Xid, call.BranchID, string(call.Operation))
+	}
+	return conn.call(ctx, "trypact_ok", call.argument, encoded)
 }
 
 func encodeResult(result any) (json.RawMessage, error) {

@@ -182,6 +182,8 @@ type incomingCall struct {
 	hasNoCancel bool // of the Try of a pivot, or of a step after it
 	isSkip      bool
 	timeout     time.Duration
+	notAfter    string
+	fenceID     string
 	// The fields that the routines may read, including those of later releases. Each value keeps
 	// its JSON, so that numbers stay exact.
 	fields map[string]json.RawMessage
@@ -214,6 +216,8 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 		Tried       bool     `json:"tried"`
 		NoCancel    bool     `json:"no_cancel"`
 		TimeoutMs   int64    `json:"timeout_ms"`
+		NotAfter    string   `json:"not_after"`
+		FenceID     string   `json:"fence_id"`
 	}
 	if json.Unmarshal([]byte(call.argument), &head) != nil ||
 		metadata != nil && json.Unmarshal(metadata, &call.Metadata) != nil ||
@@ -230,6 +234,8 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	call.isTried = head.Tried
 	call.hasNoCancel = head.NoCancel
 	call.timeout = time.Duration(head.TimeoutMs) * time.Millisecond
+	call.notAfter = head.NotAfter
+	call.fenceID = head.FenceID
 	call.participant, _, _ = strings.Cut(head.Action, ".")
 	switch head.Operation {
 	case "", OperationTry, OperationConfirm, OperationCancel, OperationDeliver:
@@ -244,6 +250,12 @@ func decodeIncoming(body []byte) (call incomingCall, err error) {
 	return call, nil
 }
 
+// isOrdinary reports whether the call lacks the fields that trypact_ok reads and trypact_ok_fields
+// does not receive.
+func (c *incomingCall) isOrdinary() bool {
+	return c.fields["replay"] == nil && c.fields["rehearsal"] == nil && c.fields["slow_commit"] == nil
+}
+
 // take removes a field that the routines do not read, and returns its JSON.
 func (c *incomingCall) take(name string) json.RawMessage {
 	value := c.fields[name]
@@ -251,7 +263,7 @@ func (c *incomingCall) take(name string) json.RawMessage {
 	return value
 }
 
-// argumentWith returns the argument of trypact_enter or trypact_skip, with the limit for lock waits.
+// argumentWith returns the argument CALL of the routines, with the limit for lock waits.
 func (c *incomingCall) argumentWith(wait lockWait) (string, error) {
 	encoded, err := json.Marshal(wait)
 	if err != nil {

@@ -84,6 +84,8 @@ interface WireFields {
   initiator: string;
   database?: string;
   participant?: string;
+  not_after?: string | null;
+  fence_id?: string;
   tried?: boolean;
   no_cancel?: boolean;
 }
@@ -104,6 +106,8 @@ export class CallRequest {
   readonly wasTried: boolean;
   /** Whether this is the Try of a pivot, or of a step after it. */
   readonly hasNoCancel: boolean;
+  /** Whether the call lacks the fields that trypact_ok reads, unlike trypact_ok_fields. */
+  readonly isOrdinary: boolean;
   readonly #fields: WireFields;
 
   /** Throws if the body is not a JSON object. */
@@ -115,6 +119,7 @@ export class CallRequest {
     this.participant = this.isForFence ? `${fields.participant}` : participantOf(fields.action);
     this.wasTried = fields.tried === true;
     this.hasNoCancel = fields.no_cancel === true;
+    this.isOrdinary = !["replay", "rehearsal", "slow_commit"].some((name) => name in fields);
     const results = new Map(shared_results.map((shared) => [shared.branch_id, shared.result]));
     this.call = {
       xid: fields.xid,
@@ -148,6 +153,14 @@ export class CallRequest {
    */
   forRoutines(lockWait?: LockWait): string {
     return stringify({ ...this.#fields, lock_wait: lockWait, payload: null });
+  }
+
+  /** Returns the arguments of trypact_enter_fields. */
+  enteringFields(lockWait: LockWait): string[] {
+    const { xid, branch_id, action, kind, operation } = this.#fields;
+    const { not_after, tried, fence_id, timeout_ms } = this.#fields;
+    const optional = [not_after, tried, fence_id, timeout_ms, lockWait];
+    return [xid, branch_id, action, kind, operation, ...optional].map((it) => `${it ?? ""}`);
   }
 }
 

@@ -13,7 +13,12 @@ const NON_ASCII = /[\u0080-\uffff]/g;
 // An escaped character in a stored reason: a surrogate pair, or any other code unit.
 const STORED_ESCAPE = /\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|\\u(?!d[89a-f])[0-9a-f]{4}/g;
 // The routines whose answer can be a stored refusal.
-const REFUSING_ROUTINES = ["trypact_enter", "trypact_refuse", "trypact_fail"];
+const REFUSING_ROUTINES = [
+  "trypact_enter",
+  "trypact_enter_fields",
+  "trypact_refuse",
+  "trypact_fail",
+];
 
 type IsUnicode = () => Promise<boolean>;
 

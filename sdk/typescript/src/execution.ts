@@ -112,7 +112,9 @@ export class Execution<C> {
     const work = async (session: Session<C>) => {
       // So that a ping reports outdated routines.
       if (request.isForFence) await session.call("trypact_require", ROUTINES_VERSION);
-      const answer = await session.call("trypact_enter", request.forRoutines(run.wait));
+      const answer = request.isForFence
+        ? await this.#enter(session)
+        : await session.call("trypact_enter_fields", ...request.enteringFields(run.wait));
       if (answer !== null) return answer;
       const result = await this.#runHandler(session, callbacks, run);
       return this.#store(session, result);
@@ -164,15 +166,20 @@ export class Execution<C> {
   }
 
   async #store(session: Session<C>, result: unknown): Promise<string | null> {
-    const isTry = this.request.call.operation === "try";
+    const { xid, branchId, operation } = this.request.call;
+    const isTry = operation === "try";
     // A Refuse that is returned instead of thrown must not become a success.
     if (result instanceof Error) throw result;
     rejectFalse(result, isTry ? REFUSE_INSTEAD : RETRY_INSTEAD);
     if (result === PENDING) return session.call("trypact_pending", this.#call);
     const json = await session.storable(stringifyResult(isTry ? valueOf(result) : null));
     checkResultSize(json);
-    if (!(result instanceof Expiring)) return session.call("trypact_ok", this.#call, json);
-    return session.call("trypact_ok_until", this.#call, json, result.at.toISOString());
+    if (result instanceof Expiring) {
+      return session.call("trypact_ok_until", this.#call, json, result.at.toISOString());
+    }
+    return json === "null" && this.request.isOrdinary
+      ? session.call("trypact_ok_fields", xid, branchId, operation)
+      : session.call("trypact_ok", this.#call, json);
   }
 }
 

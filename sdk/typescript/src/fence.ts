@@ -56,7 +56,7 @@ class OutdatedRoutines extends Error {
 }
 
 /** The oldest version of the routines with which all features of this library work. */
-export const ROUTINES_VERSION = "5";
+export const ROUTINES_VERSION = "6";
 // A routine or a table does not exist. MySQL reports 1370 without the right to call.
 const MISSING_CODES = ["42883", "42P01", "1305", "1146", "1370"];
 
@@ -288,8 +288,8 @@ export class Fence<C> {
       const value = (statement: string) => send(statement).then(onlyValue);
       const session = { transaction, isMySql: this.#isMySql, send, value, call };
       const result = await body({ ...session, storable: (text) => storable(text, isUnicode) });
-      // On PostgreSQL, trypact_ok has proved the same.
-      const isProved = !this.#isMySql && lastRoutine === "trypact_ok";
+      // On PostgreSQL, trypact_ok and its variants have proved the same.
+      const isProved = !this.#isMySql && lastRoutine.startsWith("trypact_ok");
       if (!isProved) await query(["RELEASE SAVEPOINT trypact_work"]);
       return result;
     } catch (error) {

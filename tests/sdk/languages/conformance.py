@@ -41,10 +41,13 @@ class _Gate:
 _GATES = {
     "postgresql": _Gate(
         # Not a trigger, because the row is written before the handler.
-        "ALTER FUNCTION trypact_ok_until RENAME TO before_gate; "
-        "CREATE FUNCTION trypact_ok_until(text, text, text) RETURNS text SET lock_timeout = 0 "
-        "LANGUAGE plpgsql AS 'DECLARE answer text := before_gate($1, $2, $3); BEGIN "
-        f"PERFORM pg_sleep({_PAUSE_S}), pg_advisory_xact_lock_shared(1); RETURN answer; END'",
+        "; ".join(
+            f"ALTER FUNCTION trypact_{name} RENAME TO gated_{name}; "
+            f"CREATE FUNCTION trypact_{name}(text, text, text) RETURNS text SET lock_timeout = 0 "
+            f"LANGUAGE plpgsql AS 'DECLARE answer text := gated_{name}($1, $2, $3); BEGIN "
+            f"PERFORM pg_sleep({_PAUSE_S}), pg_advisory_xact_lock_shared(1); RETURN answer; END'"
+            for name in ("ok_until", "ok_fields")
+        ),
         "SELECT pg_advisory_lock(1)",
         "SELECT pid FROM pg_stat_activity WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))",
         "SELECT pg_terminate_backend({})",

@@ -643,7 +643,7 @@ async def test_ping_and_cause_name_the_command_that_installs_the_routines(
         assert not library.query(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
         assert library.effects(await run(client, tcc(WORK, work()))) == CONFIRMED
 
-        library.query(f"DROP {routine} trypact_enter")
+        library.query(f"DROP {routine} trypact_enter_fields")
         xid = (await client.execute("scenario", [message(WORK, work())])).xid
         (cause,) = await stuck_causes(library, 1)
         assert "`trypact fence sql`" in cause["reason"]

@@ -88,7 +88,7 @@ final class BatchRun<P> {
   private List<Call<P>> decode(Connection lent) throws IOException {
     var calls = new ArrayList<Call<P>>();
     for (CallRequest request : batch.calls()) {
-      if (request.mustRunAlone() || !envelopeOf(request).equals(envelope)) {
+      if (!request.isOrdinary() || !envelopeOf(request).equals(envelope)) {
         continue;
       }
       try {

@@ -26,7 +26,7 @@ final class CallRequest {
   // The routines do not read these, and a connection's character set may lack their characters.
   private static final List<String> NOT_FOR_ROUTINES =
       List.of("metadata", "shared_results", "trace_parent");
-  private static final List<String> NOT_IN_BATCHES = List.of("replay", "rehearsal", "slow_commit");
+  private static final List<String> UNUSUAL_FIELDS = List.of("replay", "rehearsal", "slow_commit");
   private static final Set<String> FOR_FENCE =
       Set.of("inspect", "list_expired", "delete_expired", "skip");
   private static final int VALUES_MAX = 200;
@@ -87,8 +87,9 @@ final class CallRequest {
     return FOR_FENCE.contains(text("operation"));
   }
 
-  boolean mustRunAlone() {
-    return NOT_IN_BATCHES.stream().anyMatch(fields::has);
+  /** Whether the call lacks the fields that exclude it from batches and `trypact_ok_fields`. */
+  boolean isOrdinary() {
+    return UNUSUAL_FIELDS.stream().noneMatch(fields::has);
   }
 
   /** Returns a name for the log, such as "wallet.debit tcc try". */
@@ -132,6 +133,22 @@ final class CallRequest {
   /** Returns the argument of `trypact_enter` or `trypact_skip`, with the limit for lock waits. */
   String forEntering(LockWaits.Wait wait) {
     return readByRoutines().put("lock_wait", wait.wireName).toString();
+  }
+
+  /** Returns the arguments of `trypact_enter_fields`. */
+  String[] enteringFields(LockWaits.Wait wait) {
+    return new String[] {
+      text("xid"),
+      text("branch_id"),
+      text("action"),
+      text("kind"),
+      text("operation"),
+      text("not_after"),
+      text("tried"),
+      text("fence_id"),
+      text("timeout_ms"),
+      wait.wireName
+    };
   }
 
   private ObjectNode readByRoutines() {

@@ -472,8 +472,9 @@ public final class Participant {
         throws Exception {
       if (request.isForFence()) {
         Routines.call(db, "require", Routines.VERSION); // so that a ping reports outdated routines
+        return Routines.call(db, "enter", request.forRoutines());
       }
-      String answer = Routines.call(db, "enter", request.forEntering(wait));
+      String answer = Routines.call(db, "enter_fields", request.enteringFields(wait));
       if (answer != null) {
         return answer;
       }
@@ -496,6 +497,11 @@ public final class Participant {
         throw ending;
       }
       String result = Results.encode(call);
+      boolean hasResult = result != null && !result.equals("null") || call.expiresAt != null;
+      if (!hasResult && !call.isPending && request.isOrdinary()) {
+        String[] key = {request.text("xid"), request.text("branch_id"), request.text("operation")};
+        return Routines.call(db, "ok_fields", key);
+      }
       String body = request.forRoutines();
       return call.isPending
           ? Routines.call(db, "pending", body)
