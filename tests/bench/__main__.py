@@ -39,6 +39,7 @@ from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.blocks import blocks
 from tests.bench.transfer.case import transfer
 from tests.bench.transfer.handlers import handlers
+from tests.bench.transfer.libraries import libraries
 from tests.support.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
@@ -46,6 +47,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "handlers": handlers,
     "basket": basket,
     "checkout": checkout,
+    "libraries": libraries,
     "blocks": blocks,
     "release": release,
     "tcc": tcc,
@@ -66,6 +68,7 @@ PUBLISHED = {
     "handlers": ["handlers", "ratios"],
     "basket": ["baskets"],
     "checkout": ["checkouts"],
+    "libraries": ["libraries"],
     "blocks": ["blocks", "block_ratios"],
     "release": ["comparisons", "last_release"],
     "tcc": ["loads"],

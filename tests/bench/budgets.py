@@ -39,6 +39,12 @@ CHECKOUT_RATIOS_MIN = {
     "64 clients, sold out": {"DBOS": 3.0, "unprotected": 0.9},
     "1 client": {"DBOS": 1.2, "unprotected": 0.5},
 }
+# The rates of Go and Spring on PostgreSQL, as multiples of those of plain handlers in 0.5.0.
+PLAIN_RATIO_MIN = 1.15
+BATCH_RATIOS_MIN = {"": 2.3, "hot": 3.0, "saga": 1.8}
+SINGLE_CLIENT_RATIO_MIN = 1.0
+# Below this multiple of today's plain handlers, batches on MySQL would not be worth their code.
+MYSQL_BATCH_RATIO_MIN = 1.5
 # The rate of an interactive block in Spring, as a multiple of that of a one-shot transaction.
 BLOCK_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
@@ -206,6 +212,23 @@ def _checkouts(results: BenchmarkResults) -> Iterator[Budget]:
                 yield at_least(f"checkout, {load}: rate / {system}", ratio, least, "{:.2f} x")
 
 
+def _libraries(results: BenchmarkResults) -> Iterator[Budget]:
+    for one in results.libraries:
+        load = one.plain.load
+        # The figure, its value, and its limit for each form that has a budget.
+        figures: list[tuple[str, float, dict[str, float]]] = []
+        if load.database == USUAL.database:
+            single = {"": SINGLE_CLIENT_RATIO_MIN} if load.clients == 1 else None
+            figures.append(("plain / 0.5.0", one.plain_ratio, single or {"": PLAIN_RATIO_MIN}))
+            figures.append(("batch / 0.5.0", one.batch_ratio, single or BATCH_RATIOS_MIN))
+        elif load.clients > 1:
+            figures.append(("batch / plain", one.batch_to_plain, {"": MYSQL_BATCH_RATIO_MIN}))
+        for figure, ratio, limits in figures:
+            if load.form in limits:
+                name = f"{title(load)}, {describe(load)}: {figure}"
+                yield at_least(name, ratio, limits[load.form], "{:.2f} x")
+
+
 def _blocks(results: BenchmarkResults) -> Iterator[Budget]:
     for ratio in results.block_ratios:
         if ratio.load.handler == "spring":
@@ -297,6 +320,7 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _handlers,
     _baskets,
     _checkouts,
+    _libraries,
     _blocks,
     _records,
     _tail,

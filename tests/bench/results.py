@@ -29,8 +29,10 @@ class TransferLoad(msgspec.Struct, frozen=True):
     journal: str = "postgresql"
     database: str = "postgresql"
     # One of FORMS, or "" for one TCC request that succeeds and waits until it is settled. The
-    # comparison with other systems adds "saga" and "restate".
+    # comparison with other systems adds "restate".
     form: str = ""
+    # Whether the banks in Go or Spring have batch handlers.
+    batches: bool = False
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -43,6 +45,19 @@ class Transfer(msgspec.Struct, frozen=True):
     p99_ms: float
     # Process -> milliseconds of CPU per transfer.
     cpu_ms: dict[str, float]
+
+
+class LibraryTransfer(msgspec.Struct, frozen=True):
+    """The results of a load in Go or Spring, with the median ratios of the rates of a round."""
+
+    released: Transfer
+    plain: Transfer
+    batch: Transfer
+    # To the plain handlers of the release.
+    plain_ratio: float
+    batch_ratio: float
+    # To the plain handlers of the working tree.
+    batch_to_plain: float
 
 
 class CountedTransfer(msgspec.Struct, frozen=True):
@@ -279,6 +294,7 @@ class BenchmarkResults(msgspec.Struct):
     transfers: list[Transfer] = []
     handlers: list[Transfer] = []
     ratios: list[Ratio] = []
+    libraries: list[LibraryTransfer] = []
     blocks: list[CountedTransfer] = []
     block_ratios: list[Ratio] = []
     baskets: list[Basket] = []

@@ -49,7 +49,7 @@ from tests.bench.results import BenchmarkResults
 from tests.bench.shop import shop
 from tests.bench.soak import soak
 from tests.bench.tcc import tcc
-from tests.bench.transfer import accounts, blocks, handlers
+from tests.bench.transfer import accounts, blocks, handlers, libraries
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.loads import (
@@ -264,6 +264,44 @@ def test_checkout_budgets_compare_the_def_views_of_one_round() -> None:
         ("checkout, 64 clients: rate / unprotected", "met"),
     ]
     assert "| 64 clients | async | 60 | 20 | 60 | 1.50 x | 1.00 x |" in report.page(run)
+
+
+@pytest.mark.linux
+@pytest.mark.postgres
+@pytest.mark.mysql
+@pytest.mark.go
+@pytest.mark.maven
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_libraries_measures_and_audits_every_load(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    for step in libraries.libraries(replace(TINY, seconds=0.0)):
+        step.run(processes, collected)
+
+    assert len(collected.libraries) == 24
+    assert _budgets_without_rounds(collected) == []
+
+
+@pytest.mark.parametrize(
+    ("database", "expected"),
+    [
+        ("postgresql", {"plain / 0.5.0": "met", "batch / 0.5.0": "missed"}),
+        ("mysql", {"batch / plain": "missed"}),
+    ],
+)
+def test_library_budgets_compare_the_turns_of_one_round(
+    database: str, expected: dict[str, str]
+) -> None:
+    load = msgspec.structs.replace(USUAL, handler="go", database=database)
+    rates = [(100, 150, 200), (200, 300, 400), (100, 300, 400)]
+    rounds = [[results.Transfer(load, rate, 2.0, 4.0, {}) for rate in each] for each in rates]
+
+    run = BenchmarkResults(libraries=[libraries.compare(rounds)])
+
+    assert {one.name.partition(": ")[2]: one.verdict for one in budgets(run)} == expected
+    assert "| 100 | 300 | 400 | 1.50 x | 2.00 x |" in report.page(run)
 
 
 def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:

@@ -17,7 +17,7 @@ import trypact
 from aiohttp import web
 from trypact import new_xid
 
-from tests.bench.transfer.loads import MONEY
+from tests.bench.transfer.loads import MONEY, ORDERED_FORMS, REFUSED_OF_TEN
 
 
 class Clients:
@@ -31,7 +31,7 @@ class Clients:
 
         async def transfer(form: str) -> None:
             sender, receiver = random.randint(1, turn.senders), random.randint(1, turn.receivers)
-            is_refused = form == "refusals" and next(numbers) % 10 == 9
+            is_refused = next(numbers) % 10 >= 10 - REFUSED_OF_TEN.get(form, 0)
             n, began = MONEY + 1 if is_refused else turn.amount, time.perf_counter()
             moves = {turn.debit: {"id": sender, "n": n}, turn.credit: {"id": receiver, "n": n}}
             try:
@@ -68,6 +68,10 @@ class Clients:
         elif form == "saga":
             debit, credit = moves.items()
             steps = [trypact.saga(*debit, id="debit"), trypact.saga(*credit, after=["debit"])]
+            await self._client.execute("transfer", steps)
+        elif form in ORDERED_FORMS:
+            debit, credit = moves.items()
+            steps = [trypact.tcc(*debit, id="debit"), trypact.tcc(*credit, after=["debit"])]
             await self._client.execute("transfer", steps)
         elif form == "interactive":
             async with self._client.transaction("transfer") as transaction:

@@ -40,7 +40,16 @@ FORMS = {
     "interactive": "interactive",
     "decided": '`wait_until="decided"`',
     "refusals": "10 % refused",
+    "saga": "saga",
+    "ordered": "with `after`",
+    "hot": "hot row",
+    "sold_out": "sold out",
+    "sold_out_ordered": "sold out, with `after`",
 }
+# The forms whose transfers all debit one account, and those whose credit waits for the debit.
+HOT_FORMS = ("hot", "sold_out", "sold_out_ordered")
+ORDERED_FORMS = ("ordered", "sold_out_ordered")
+REFUSED_OF_TEN = {"refusals": 1, "sold_out": 9, "sold_out_ordered": 9}
 DATABASES = {"postgresql": "PostgreSQL", "mysql": "MySQL", "mariadb": "MariaDB"}
 # With so few receiving accounts, concurrent transfers often lock the same row.
 FEW_ACCOUNTS = 100
@@ -62,6 +71,12 @@ BLOCK_LOADS = [
     for handler in ("spring", "plain")
     for form in ("", "interactive")
 ]
+# The banks of the case `libraries`.
+LIBRARY_BANKS = [
+    replace(USUAL, handler=handler, database=database)
+    for database in ("postgresql", "mysql")
+    for handler in ("go", "spring")
+]
 # The loads that also run with the code of the last release.
 RELEASE_LOADS = [
     replace(USUAL, database="mysql"),
@@ -77,7 +92,7 @@ def _further() -> Iterator[TransferLoad]:
     for database in ("mysql", "mariadb"):
         for handler in ("counter", "statement", "batch", "plain", "go"):
             yield replace(USUAL, handler=handler, database=database)
-    yield from (replace(USUAL, form=form) for form in FORMS)
+    yield from (replace(USUAL, form=form) for form in ("interactive", "decided", "refusals"))
     yield from (replace(USUAL, form=form, clients=1) for form in ("interactive", "decided"))
     yield replace(USUAL, handler="plain", form="refusals")
     # With the fastest handler, the journal's share is largest.
@@ -92,6 +107,15 @@ def _further() -> Iterator[TransferLoad]:
 
 
 LOADS = [*MAIN, *_further()]
+
+
+def library_loads(banks: TransferLoad) -> list[TransferLoad]:
+    """Return the loads for one of LIBRARY_BANKS."""
+    loads = [replace(banks, form=form) for form in ("", "hot", "saga", "sold_out")]
+    if banks.database == USUAL.database:
+        loads.append(replace(banks, form="sold_out_ordered"))
+        loads.append(replace(banks, form="ordered", clients=1))
+    return [*loads, replace(banks, clients=1)]
 
 
 def installed(loads: Iterable[TransferLoad]) -> list[TransferLoad]:

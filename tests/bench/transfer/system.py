@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -18,10 +19,11 @@ from trypact._protocol.signatures import SECRET_VARIABLE
 
 from tests.bench.closed_loop_client import quantile, register
 from tests.bench.host_info import children_of, cpu_ms
+from tests.bench.peers.saga import SAGA_SQL
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import PROCESSES, Transfer, TransferLoad
 from tests.bench.transfer import accounts, counters, spring_bank
-from tests.bench.transfer.loads import ACCOUNTS, AMOUNT, SQL
+from tests.bench.transfer.loads import ACCOUNTS, AMOUNT, HOT_FORMS, SQL
 from tests.sdk.languages.builds import go
 from tests.sdk.languages.wallet import jdbc_url
 from tests.support.repository import ROOT
@@ -53,7 +55,7 @@ class Deployment:
         processes: provides the database servers.
         stack: stops all processes.
         journal: the server of the journal.
-        tree: the files from which the coordinator, the SDK and the library for Go come.
+        tree: the files from which the coordinator, the SDK and the libraries come.
         counted: whether calls, round trips and commits are counted, which is much slower.
     """
 
@@ -124,15 +126,18 @@ class Deployment:
         assert ran.returncode == 0, ran.stderr
         return ran.stdout.strip()
 
-    def _start(self, *command: str, secret: str = "") -> ServerProcess:
-        variables = self._environment | ({SECRET_VARIABLE: secret} if secret else {})
+    def _start(self, *command: str, secret: str = "", **variables: str) -> ServerProcess:
+        variables |= self._environment | ({SECRET_VARIABLE: secret} if secret else {})
         process = ServerProcess(command, variables, ROOT)
         self._stack.callback(process.kill)
         return process
 
 
 class System(Deployment):
-    """A coordinator, with the banks and the clients of the loads that were prepared."""
+    """A coordinator, with the banks and the clients of the loads that were prepared.
+
+    The clients use the library of the banks, or with `python_clients` always that of Python.
+    """
 
     def __init__(
         self,
@@ -141,8 +146,10 @@ class System(Deployment):
         journal: str = "postgresql",
         tree: Path = ROOT,
         counted: bool = False,
+        python_clients: bool = False,
     ) -> None:
         super().__init__(processes, stack, journal, tree, counted)
+        self._python_clients = python_clients
         self._banks: dict[TransferLoad, list[Bank]] = {}
         # Library -> the process of its clients, and its port.
         self._clients: dict[str, tuple[ServerProcess, str]] = {}
@@ -151,7 +158,7 @@ class System(Deployment):
         """Start and warm up the processes of a load, unless an earlier load has the same."""
         if _setup(load) in self._banks:
             return
-        if (library := _library(load)) not in self._clients:
+        if (library := self._library(load)) not in self._clients:
             self._clients[library] = self._start_clients(library)
         debit, credit = self._banks[_setup(load)] = [self._start_bank(load, side) for side in SQL]
         for process in (*debit.instances, *credit.instances, self._clients[library][0]):
@@ -190,7 +197,7 @@ class System(Deployment):
             accounts.audit(bank.url, bank.moved)
 
     def _run(self, load: TransferLoad, seconds: float) -> tuple[float, list[float]]:
-        clients, port = self._clients[_library(load)]
+        clients, port = self._clients[self._library(load)]
         try:
             return run_turn([port], self._banks[_setup(load)], load, seconds)
         except httpx.HTTPError as error:
@@ -199,7 +206,7 @@ class System(Deployment):
 
     def _cpu_ms(self, load: TransferLoad) -> CpuTimes:
         instances = [one for bank in self._banks[_setup(load)] for one in bank.instances]
-        client = self._clients[_library(load)][0]
+        client = self._clients[self._library(load)][0]
         return self._cpu_times({load.journal, load.database}, client.pid, instances)
 
     def _counts(self, load: TransferLoad) -> Counter[str]:
@@ -210,14 +217,24 @@ class System(Deployment):
                 counts[f"{owner} {counters.NAMES[number]}"] += value
         return counts
 
+    def _library(self, load: TransferLoad) -> str:
+        has_own_clients = load.handler in ("go", "spring") and not self._python_clients
+        return load.handler if has_own_clients else "python"
+
+    @cached_property
+    def _go_program(self) -> str:
+        program = f"{self._folder}/bank"
+        names = ["bank.go", "bank_batches.go"] if self._tree == ROOT else ["bank.go"]
+        sources = [str(Path(__file__).with_name(name)) for name in names]
+        go(self._tree / "sdk/go/integration", "build", "-o", program, *sources)
+        return program
+
     def _start_clients(self, library: str) -> tuple[ServerProcess, str]:
         port = str(free_port())
         if library == "go":
-            command = [f"{self._folder}/bank", port]
-            source = str(Path(__file__).with_name("bank.go"))
-            go(self._tree / "sdk/go/integration", "build", "-o", command[0], source)
+            command = [self._go_program, port]
         elif library == "spring":
-            command = [*spring_bank.command(), port]
+            command = [*spring_bank.command(self._tree), port]
         else:
             command = [*self._python(f"{__package__}.clients"), port, self._address]
         return self._start(*command), port
@@ -231,19 +248,22 @@ class System(Deployment):
         port = secret = ""
         if load.http or load.handler == "go":
             port = str(free_port())
-            route = ("--url", f"http://127.0.0.1:{port}/", "--action", "move:tcc")
+            route = (f"--url=http://127.0.0.1:{port}/", "--action=move:tcc", "--action=book:saga")
             secret = self._cli("participant", "add", name, "--server", self._address, *route)
+        statements = [*SQL[side].values(), *SAGA_SQL[side].values()]
         if load.handler == "go":
-            command = [f"{self._folder}/bank", port, name, url, *SQL[side].values()]
+            command = [self._go_program, port, name, url, *statements]
         elif load.handler == "spring":
-            command = [*spring_bank.command(), name, *SQL[side].values()]
+            command = [*spring_bank.command(self._tree), name, *statements]
             command.append(f"--spring.datasource.url={jdbc_url(load.database, url)}")
         elif load.reference:
             command = [*self._python(f"{__package__}.reference_bank"), load.handler, side, url]
         else:
             command = self._python(f"{__package__}.bank", name)
             command += [load.handler, side, name, url, self._address, port]
-        bank.instances += [self._start(*command, secret=secret) for _ in range(load.instances)]
+        form = "batch" if load.batches else "plain"
+        for _ in range(load.instances):
+            bank.instances.append(self._start(*command, secret=secret, BANK_HANDLERS=form))
         if load.reference:
             register(self._address, _address_of(bank.instances[0]), [name], verb="move")
         return bank
@@ -269,7 +289,7 @@ def run_turn(
     def post(number: int) -> list[Any]:
         turn = {
             "debit": f"{debit.name}.{verb}",
-            "senders": ACCOUNTS,
+            "senders": 1 if load.form in HOT_FORMS else ACCOUNTS,
             "amount": AMOUNT,
             "credit": f"{credit.name}.{verb}",
             "receivers": load.receivers,
@@ -294,10 +314,6 @@ def run_turn(
 def _setup(load: TransferLoad) -> TransferLoad:
     """Return the load that stands for all with the same banks, and opens all their connections."""
     return replace(load, clients=64, receivers=ACCOUNTS, form="")
-
-
-def _library(load: TransferLoad) -> str:
-    return load.handler if load.handler in ("go", "spring") else "python"
 
 
 def _address_of(process: ServerProcess) -> str:

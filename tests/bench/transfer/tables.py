@@ -81,6 +81,26 @@ def ratios(results: BenchmarkResults) -> Table:
     return Table("Forms of handlers", about, columns, rows)
 
 
+def libraries(results: BenchmarkResults) -> Table:
+    """Return a row for each load of the case `libraries`."""
+    rows = [
+        [
+            title(one.plain.load),
+            describe(one.plain.load),
+            *(f"{each.rate:,.0f}" for each in (one.released, one.plain, one.batch)),
+            *(f"{ratio:.2f} x" for ratio in (one.plain_ratio, one.batch_ratio)),
+        ]
+        for one in results.libraries
+    ]
+    about = (
+        "[Transfers per second](../how-to/benchmark.md#go-and-java) with the plain handlers of "
+        "0.5.0, and with today's plain handlers and batch handlers.\nA refused transfer counts "
+        "too. The ratios are the medians of those within a round."
+    )
+    columns = ["handler", "load", "0.5.0", "plain", "batch", "plain / 0.5.0", "batch / 0.5.0"]
+    return Table("Go and Java", about, columns, rows)
+
+
 def interactive_blocks(results: BenchmarkResults) -> Table:
     """Return a row for each load of the case `blocks`."""
     found = {one.load: f"{one.rate:.2f} x" for one in results.block_ratios}

@@ -47,12 +47,12 @@ def last_release(repository: Path = ROOT) -> Release:
     return release
 
 
-def extract_release(folder: Path, repository: Path = ROOT) -> None:
-    """Write the files of the last release into a folder.
+def extract_release(folder: Path, repository: Path = ROOT, release: Release | None = None) -> None:
+    """Write the files of a release, by default of the last one, into a folder.
 
     Raises ReleaseUnavailable, or ValueError if the record is wrong.
     """
-    version, commit = last_release(repository)
+    version, commit = release or last_release(repository)
     if not commit:
         raise ReleaseUnavailable(f"{RECORD} names no commit")
     # A branch or a tag could move.
