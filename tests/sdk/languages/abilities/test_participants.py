@@ -530,17 +530,19 @@ async def test_participant_continues_when_its_connections_are_lost(
 
 
 async def stuck_causes(library: Participants, transactions: int) -> list[Any]:
-    """Return the rows of `trypact tx causes` when so many transactions are stuck."""
+    """Return the rows of `trypact tx causes` when so many transactions are stuck.
 
-    async def causes() -> list[Any]:
-        shown = await cli.run("tx", "causes", "-o", "json", server=library.fronts.grpc)
-        return list(json.loads(shown.out))
+    They may not stay stuck, because the first check of a fixed URL retries its branches.
+    """
+    causes: list[Any] = []
 
     async def are_stuck() -> bool:
-        return sum(int(cause["transactions"]) for cause in await causes()) == transactions
+        shown = await cli.run("tx", "causes", "-o", "json", server=library.fronts.grpc)
+        causes[:] = json.loads(shown.out)
+        return sum(int(cause["transactions"]) for cause in causes) == transactions
 
     await until(are_stuck, period_s=0.1)
-    return await causes()
+    return causes
 
 
 @ability("the class of an exception separates the causes of stuck transactions", on_mysql=True)
@@ -557,9 +559,13 @@ async def test_causes_differ_by_the_class_of_an_exception_and_lack_its_text(
     for xid, fault in zip(xids, faults, strict=True):
         await client.execute("scenario", [message(WORK, work(on="deliver", **fault))], xid=xid)
 
+    async def skip_all() -> bool:
+        skip = ("tx", "bulk", "skip-branch", "--filter", "stuck=true", "--reason", "test", "--yes")
+        await cli.run(*skip, server=library.fronts.grpc)
+        return all([(await client.decision(xid)).closed for xid in xids])
+
     causes = await stuck_causes(library, len(faults))
-    skip = ("tx", "bulk", "skip-branch", "--filter", "stuck=true", "--reason", "test", "--yes")
-    assert (await cli.run(*skip, server=library.fronts.grpc)).code == 0
+    await until(skip_all, period_s=0.1)
 
     assert sorted(int(cause["transactions"]) for cause in causes) == [1, 1, 2], causes
     assert "the handler raised" in causes[0]["reason"]
