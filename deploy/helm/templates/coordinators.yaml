@@ -24,7 +24,7 @@ spec:
       {{- with include "trypact.serviceAccount" . }}
       serviceAccountName: {{ quote . }}
       {{- end }}
-      # Longer than shutdown-grace, so that calls in flight can end.
+      # Longer than preStop and shutdown-grace together, so that calls in flight can end.
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
@@ -87,6 +87,10 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 4
+          # The Service sends connections to a deleted pod until each node has updated its rules.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: admin, mountPath: /run/trypact/admin, readOnly: true}
