@@ -14,6 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     BranchState,
@@ -34,6 +35,8 @@ _STATE = 0
 _DATABASE = 15
 _NEVER_STARTED = (BranchState.REGISTERED, BranchState.NOT_NEEDED)
 _EXCEPTIONS_PREFIX = "! "
+# Longer than a heartbeat timeout and the difference between two clocks.
+_LAPSED_FOR_US = 3_600 * SECOND
 
 
 def convert_progress(encoded: memoryview, specs: Sequence[BranchSpec]) -> bytes:
@@ -89,11 +92,13 @@ def _with_skip_result(entry: Entry) -> Entry:
     return entry
 
 
-def convert_object(kind: str, content: bytes) -> bytes:
+def convert_object(kind: str, content: bytes, now: int) -> bytes:
     """Return the content of a row of the table `objects` in the current encoding."""
     if kind == "instance":
         instance = msgpack.decode(content, type=Instance)
-        if instance.is_fixed_url and instance.process_id:
+        if not instance.is_fixed_url:
+            instance = _lapsed(instance, now)
+        elif instance.process_id:
             instance = replace(instance, process_id="", header_lines=instance.process_id)
         return msgpack.encode(instance)
     if kind == "fence":
@@ -101,3 +106,13 @@ def convert_object(kind: str, content: bytes) -> bytes:
         fields["source"] = fields.get("source") or "an unknown instance"
         return msgpack.encode(msgspec.convert(fields, KnownFence))
     return content
+
+
+def _lapsed(instance: Instance, now: int) -> Instance:
+    """Return a process of 0.5 as lapsed, so that it gets no call but keeps its subscriptions.
+
+    All heartbeats move back by the same time, because their distances decide which instances define
+    the participant. The row of a live instance lacks its last heartbeat.
+    """
+    renewed_at = instance.renewed_at if instance.draining or instance.has_lapsed else now
+    return replace(instance, has_lapsed=True, renewed_at=renewed_at - _LAPSED_FOR_US)

@@ -14,6 +14,7 @@ import msgspec
 
 from trypact_coordinator.core.errors import NotAJournal, SchemaMismatch
 from trypact_coordinator.journal import release_0_5
+from trypact_coordinator.journal.wall_clock import wall_clock_us
 
 ResultT = TypeVar("ResultT")
 # A named parameter of SQLite.
@@ -59,10 +60,11 @@ class Upgrade(msgspec.Struct, frozen=True):
         """Return the parameters of `save_object` for each row of `all_objects` that changes."""
         if self.version_before != release_0_5.SCHEMA_VERSION:
             return []
+        now = wall_clock_us()
         return [
             {"kind": kind, "key": key, "content": converted}
             for kind, key, content in rows
-            if (converted := release_0_5.convert_object(kind, content)) != content
+            if (converted := release_0_5.convert_object(kind, content, now)) != content
         ]
 
 

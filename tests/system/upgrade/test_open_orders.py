@@ -90,6 +90,8 @@ class Installation:
                 for order in ORDERS:
                     decision = (await client.decision(order.key)).decision
                     assert decision == ("confirm" if order.stage is Stage.SETTLED else "undecided")
+            listed = run_command(ROOT, f"participant ping bank --server {self._address}", 1)
+            assert "lapsed" in listed
             async with Services(self._address, self._urls, timeout_s) as services:
                 yield services
 

@@ -102,7 +102,7 @@ def test_codec_reads_the_database_of_a_local_commit_of_release_0_5_from_its_payl
 def test_migration_completes_a_known_fence_without_a_source() -> None:
     stored = msgpack.encode({"participant": "bank", "id": "0f", "since": 7})
 
-    fence = msgpack.decode(release_0_5.convert_object("fence", stored), type=KnownFence)
+    fence = msgpack.decode(release_0_5.convert_object("fence", stored, 0), type=KnownFence)
 
     assert fence == KnownFence("bank", "0f", "an unknown instance", since=7)
 
