@@ -44,6 +44,10 @@ def test_http_status_follows_the_error_class(
     assert "secret" not in answer.detail
 
 
+def test_http_answer_to_a_rejection_does_not_call_the_outcome_unknown() -> None:
+    assert status_of(errors.ParticipantUnavailable()).detail.startswith("a service is unavailable")
+
+
 def test_http_answer_to_a_refusal_has_its_reason() -> None:
     refused = errors.BranchRefused("17", "stock", "stock.hold", "sold_out")
 

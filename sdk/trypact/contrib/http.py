@@ -90,7 +90,10 @@ def _answer(error: TrypactError) -> HttpAnswer:
         case Overloaded():
             wait = max(1, math.ceil(error.retry_after))
             return HttpAnswer(429, "overloaded; retry later", {"Retry-After": str(wait)})
-        case OutcomeUnknown() | CoordinatorUnavailable() | ParticipantUnavailable():
+        case ParticipantUnavailable():
+            headers = {"Retry-After": str(_RETRY_AFTER_S)}
+            return HttpAnswer(503, "a service is unavailable; retry with the same id", headers)
+        case OutcomeUnknown() | CoordinatorUnavailable():
             headers = {"Retry-After": str(_RETRY_AFTER_S)}
             return HttpAnswer(503, "outcome unknown; retry with the same id", headers)
         case AlreadyConfirmed():
