@@ -147,6 +147,7 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
     try:
         owner, advertised = _identity(settings, server.address)
         await coordinator.start(owner, advertised)
+        coordinator.first_responses.check_permitted()
         if settings.admin_token_file:
             await _create_first_admin(coordinator, Path(settings.admin_token_file))
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:

@@ -311,8 +311,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     has_lapsed: bool = False
     # The secret headers of a fixed URL, with one "NAME: VALUE" on each line.
     header_lines: str = ""
-    # Whether it has responded neither to the ping of its registration nor to a later one.
-    has_never_responded: bool = False
+    # Whether a coordinator must get a response from it before it gets new transactions.
+    is_unverified: bool = False
     # The self-signed certificate of its process, in PEM; "" if it has none, or one of an authority.
     certificate: str = ""
     # The host name for which its certificate is verified instead of its IP address, or "".

@@ -10,12 +10,12 @@ import grpc
 import pytest
 import trypact
 from cryptography import x509
+from trypact._participant.grpc.addresses import Addresses
 from trypact._participant.grpc.certificates import EphemeralCertificate, server_name_of
 from trypact._participant.grpc.server import ParticipantServer, ParticipantServicer
-from trypact._protocol import health
 from trypact._protocol.certificate import ServerCertificate
 from trypact._protocol.metadata import CALL_KEY
-from trypact.errors import ParticipantError
+from trypact.errors import ParticipantError, ParticipantUnavailable
 from trypact.fence import sqlite_engine
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.cli import certificates
@@ -126,15 +126,51 @@ async def test_calls_are_unreadable_when_the_participant_has_no_certificate(
     assert "unknown authority" not in caplog.text
 
 
-async def test_server_with_services_stays_open_to_their_clients(site: Site) -> None:
-    server = await site.coordinator()
-    instance = await site.instance(server, services=lambda _: None)
+@pytest.mark.parametrize("advertise", ["", "localhost", "dns:///localhost:{}"])
+async def test_server_with_services_has_a_second_port_with_tls(site: Site, advertise: str) -> None:
+    def add_echo(server: grpc.aio.Server) -> None:
+        echo: Any = grpc.unary_unary_rpc_method_handler(lambda request, _: request)
+        server.add_generic_rpc_handlers(
+            [grpc.method_handlers_generic_handler("own", {"Echo": echo})]
+        )
+
+    server, port = await site.coordinator(), free_port()
+    async with site.bank.participant.serve(
+        f"127.0.0.1:{port}",
+        coordinator=server.address,
+        advertise=advertise.format(port) or None,
+        grace=0,
+        services=add_echo,
+    ) as instance:
+        await instance.wait_registered()
+
+        await order(server)
+
+        [called] = server.coordinator.registry.live_endpoints("bank")
+        assert called.address.startswith("tls:localhost:" if advertise else "tls:127.0.0.1:")
+        assert called.pinned
+        assert instance.endpoint.endswith(f":{port}")
+        async with grpc.aio.insecure_channel(instance.endpoint) as channel:
+            assert await channel.unary_unary("/own/Echo")(b"7") == b"7"
+
+
+@pytest.mark.parametrize(
+    ("listen", "second"),
+    [("[::]:7100", "[::]:0"), ("h:7100-7101", "h:7100-7101"), ("unix:/a", "unix:/a.tls")],
+)
+def test_second_port_is_beside_the_first(listen: str, second: str) -> None:
+    assert Addresses(listen, None).with_other_port().listen == second
+
+
+async def test_capture_reveals_calls_without_tls(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TRYPACT_CA")
+    server = await site.coordinator(tls_cert="", tls_key="")
+    await site.instance(server)
 
     await order(server)
-    async with grpc.aio.insecure_channel(instance.endpoint) as channel:
-        await channel.unary_unary(health.CHECK)(b"")
 
-    # This also shows that a capture reveals plain calls.
     assert site.readable() == [CARD, CALL_KEY, "Health"]
 
 
@@ -179,6 +215,7 @@ async def test_each_instance_is_accepted_when_they_share_an_address(site: Site) 
     for name in ("one", "two", "three"):
         await site.instance(server, instance=name)
         ports.append(site.proxy.target)
+    await server.coordinator.registry.deregister("bank", "one")
 
     for port in ports:
         site.lead_to(port)
@@ -299,7 +336,10 @@ async def test_plain_calls_beyond_loopback_need_the_setting_insecure(site: Site,
 
     server = await site.coordinator(journal=journal)
 
-    found = {await failed_try(server), *await failures(server)}
-    assert found == {Failure.ENDPOINT_NOT_PERMITTED}
+    assert await failures(server) == {Failure.ENDPOINT_NOT_PERMITTED}
+    await until(server.coordinator.registry.awaiting_response)
+    async with trypact.Client(server.address) as client:
+        with pytest.raises(ParticipantUnavailable, match="cannot call 'bank'"):
+            await client.execute("order", [trypact.tcc("bank.freeze", {})], timeout=0.1)
     with pytest.raises(InvalidArgument, match=r"has no TLS.*--insecure"):
         await server.coordinator.registration.register(instance)

@@ -23,6 +23,7 @@ from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.settings import Settings
 
+from tests.support.harness import assume_responses
 from tests.support.servers.process import free_address, free_port
 from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Bank
@@ -212,6 +213,7 @@ async def test_coordinator_verifies_the_certificate_of_a_participant(
             trypact.Client(running_server.address) as client,
         ):
             await server.wait_registered()
+            await assume_responses(running_server.coordinator)
             with contextlib.suppress(trypact.TransactionFailed):
                 await client.execute("order", [branch], xid="x")
             assert (await client.decision("x")).decision == decision

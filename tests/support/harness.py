@@ -72,6 +72,7 @@ class Harness:
         self, endpoint: str, participant: str = "inventory", call_timeout_ms: int = 0
     ) -> None:
         await self.registry.Register(registration(endpoint, participant, call_timeout_ms))
+        await assume_responses(self.coordinator)
 
     async def shorten_call_timeout(self) -> None:
         """Make calls of `inventory.reserve` time out soon. On a busy machine, any of them may."""
@@ -100,6 +101,12 @@ class Harness:
     ) -> transaction_pb2.BranchOutcome:
         request = initiator_pb2.TransactionServiceTryRequest(xid=xid, branch=branch)
         return (await self.transactions.Try(request)).branch
+
+
+async def assume_responses(coordinator: Coordinator) -> None:
+    """Let each instance count as if it had responded once, so that it gets transactions."""
+    for instance, _ in coordinator.registry.awaiting_response().values():
+        await coordinator.registry.save_unverified(instance, False)
 
 
 def registration(

@@ -127,6 +127,11 @@ class ParticipantUnavailable(CallerError):
     status = "UNAVAILABLE"
     reason = "PARTICIPANT_UNAVAILABLE"
 
+    def __init__(self, message: str = "", *, wait_ms: int = 0) -> None:
+        super().__init__(message)
+        # How long admission may delay this rejection, because an instance may still be starting.
+        self.wait_ms = wait_ms
+
 
 class ParticipantInUse(CallerError):
     """The participant has live instances, or open or scheduled transactions."""

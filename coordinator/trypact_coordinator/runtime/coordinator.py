@@ -77,6 +77,7 @@ class Coordinator:
     Attributes:
         initiators, operators, registration: serve the requests.
         starter: starts transactions.
+        first_responses: verifies new instances; call its `check_permitted` after `start`.
         asynchronous_standbys: of the journal, as last read; see `DatabaseStatus`.
         readiness: whether requests may be served; the server of the requests starts it.
         jobs: runs all periodic work of this term, including that of the server.
@@ -114,7 +115,7 @@ class Coordinator:
         self.fence_ids = FenceIds(transport, journal.objects, self.registry, clock)
         self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._url_probe = self._create_url_probe(settings)
-        self._first_responses = FirstResponses(transport, self.registry, settings)
+        self.first_responses = FirstResponses(transport, self.registry, settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
@@ -341,7 +342,7 @@ class Coordinator:
                     await self._driver.wait_until_empty()
         self._driver.fail_all(ShuttingDown())
         await self._url_probe.close()
-        await self._first_responses.close()
+        await self.first_responses.close()
         await self._retry_on_reconnect.close()
         await self.starter.close()
         await self.registration.close()
@@ -394,7 +395,7 @@ class Coordinator:
 
     def _on_exchanged(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
-        self._first_responses.check()
+        self.first_responses.check()
         if not self._settings.any_fence:
             self.fence_ids.learn()
 

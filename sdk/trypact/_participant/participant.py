@@ -450,8 +450,8 @@ class Participant(Generic[HandleT]):
                 addresses: the address from which this machine reaches the coordinator.
             grace: seconds to wait for running calls when the server stops.
             services: adds the service's own gRPC services to the same server. Their clients could
-                not verify a certificate that the server creates, so it then serves TLS only with
-                `TRYPACT_PARTICIPANT_CERT`.
+                not verify a certificate that the server creates, so the coordinators then call a
+                second port: the next free port of a range in `listen`, or else any free port.
 
         Raises ValueError for a participant without actions, InvalidRequest for an invalid address,
         and, inside `async with`, EndpointTaken if the address cannot be listened on.

@@ -100,6 +100,7 @@ TRAFFIC_ACTIONS_MAX = 200
 
 ENDPOINT_BYTES_MAX = 256
 CERTIFICATE_BYTES_MAX = 4_096
+WAITING_STARTS_MAX = 1_000
 # gRPC opens a connection for each address, and a participant may control the DNS record.
 ENDPOINT_ADDRESSES_MAX = 16
 # Calls carry so many earlier keys too, because an instance may have missed several rotations.

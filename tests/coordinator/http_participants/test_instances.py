@@ -12,6 +12,7 @@ import pytest
 import trypact
 from trypact.v1 import registry_pb2
 
+from tests.support.harness import assume_responses
 from tests.support.http_participant import USE, Deployment, Service, deployed, response
 from tests.support.servers.process import free_address, free_port
 from tests.support.waiting import SECONDS_MAX, until
@@ -160,6 +161,7 @@ async def test_ping_and_explanation_name_a_remedy_for_http(site: Deployment) -> 
     remedy = "give it a certificate, or correct the port in its URL"
     async with Service() as plain:
         await send(site, "PUT", "1-a", url=plain.url.replace("http:", "https:"), actions=ACTIONS)
+        await assume_responses(site.server.coordinator)
         await site.client.execute("pay", USE, xid="t", wait_until="begun")
 
         async def explains_the_remedy() -> bool:

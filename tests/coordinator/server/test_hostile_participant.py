@@ -22,7 +22,7 @@ from trypact_coordinator.core.sentences import CONCEALED
 from trypact_coordinator.core.transaction import AnswerKind, Failure
 from trypact_coordinator.ports import Instance
 
-from tests.support.harness import TCC, Harness, branch, refused, run_harness
+from tests.support.harness import TCC, Harness, assume_responses, branch, refused, run_harness
 from tests.support.scripted_participant import (
     ScriptedParticipant,
     aborts,
@@ -67,6 +67,7 @@ class Attacker:
         return await self.harness.admin.ShowTransaction(admin_pb2.ShowTransactionRequest(xid=xid))
 
     async def execute(self, xid: str = "x", attempts: int = 1) -> Any:
+        await assume_responses(self.harness.coordinator)
         request = initiator_pb2.ExecuteRequest(
             begin=initiator_pb2.Begin(xid=xid, name="test", timeout_ms=600_000),
             branches=[branch(action="sms.do", attempts_max=attempts)],
@@ -265,7 +266,7 @@ async def test_forged_position_declares_no_lost_history(attacker: Attacker) -> N
 
 
 async def observe(attacker: Attacker, endpoint: str, xid: str) -> list[Any]:
-    """Return all that the attacker learns about an endpoint."""
+    """Return all that the attacker learns about an endpoint, except whether it is admitted."""
     replies = [await attacker.register(endpoint, process_id=f"{xid}-1")]
     outcome = await attacker.execute(xid)
     request = initiator_pb2.TransactionServiceTryRequest(

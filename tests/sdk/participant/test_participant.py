@@ -483,7 +483,6 @@ async def test_order_is_rejected_until_the_registered_address_first_responds(
         trypact.Client(world.endpoint) as client,
     ):
         await server.wait_registered()
-        await until(lambda: bool(known["inventory"].uncallable))
         with pytest.raises(errors.ParticipantUnavailable, match="cannot call 'inventory'"):
             await client.execute("order", reserve, xid="1")
         assert (await client.decision("1")).decision is trypact.Decision.UNKNOWN

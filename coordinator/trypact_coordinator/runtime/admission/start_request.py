@@ -28,6 +28,7 @@ class StartRequest(ABC):
         "condition",
         "rights",
         "spec",
+        "waits_since",
         "xid",
         "xid_is_new",
     )
@@ -42,6 +43,8 @@ class StartRequest(ABC):
         self.rights = rights
         self.xid_is_new = xid_is_new
         self.cancelled = False
+        # When it began to wait for the first response of a participant.
+        self.waits_since = 0
         self._rejects_cancelled = False
 
     @abstractmethod

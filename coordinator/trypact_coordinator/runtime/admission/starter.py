@@ -2,17 +2,23 @@
 
 A request whose transaction exists is never rejected, because its initiator would conclude that
 nothing has happened. So a rejection waits for a lookup in the journal, unless the xid is new.
+
+A request waits here while a participant's instances are starting and have not responded. If it were
+started, and they never responded, its initiator would get no outcome, but could be charged later.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from trypact._protocol.limits import WAITING_STARTS_MAX
+
 from trypact_coordinator.core.errors import (
     CoordinatorError,
+    ParticipantUnavailable,
     ShuttingDown,
 )
-from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.policy import MILLISECOND, Policy
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.step import begin
 from trypact_coordinator.core.step_result import StepResult
@@ -32,6 +38,8 @@ from trypact_coordinator.runtime.transactions.active_transaction import Conditio
 from trypact_coordinator.runtime.transactions.driver import Driver
 
 Rejection = tuple[StartRequest, CoordinatorError]
+
+_RESUBMIT_AFTER_S = 0.1
 
 
 class Starter:
@@ -80,6 +88,8 @@ class Starter:
         self._joins: dict[StartRequest, asyncio.Task[None]] = {}
         # Requests that wait for an exchange of registrations.
         self._awaiting_exchange: set[asyncio.Task[None]] = set()
+        # Requests that wait for the first response of a participant.
+        self._awaiting_response: list[StartRequest] = []
 
     def submit(self, requests: Sequence[StartRequest]) -> None:
         """Start, join or reject the transaction of each request.
@@ -134,7 +144,8 @@ class Starter:
             self._driver.unwatch(request.xid, request.on_result)
 
     async def close(self) -> None:
-        """Fail the requests that wait for a lookup with ShuttingDown."""
+        """Fail the requests that wait for a participant or a lookup with ShuttingDown."""
+        self._resubmit()
         await self._xid_lookup.close()
         await self._prompt_lookup.close()
 
@@ -189,7 +200,7 @@ class Starter:
         rights.require_branches(branches)
         branches = self._registry.expand_topics(branches)
         try:
-            self._registry.check(branches)
+            self._registry.check(branches, needs_response=True)
         except CoordinatorError:
             # An invalid field is a better explanation than the unknown name that results from it.
             check_spec(spec)
@@ -210,7 +221,7 @@ class Starter:
         maybe_stored = []
         for request, error in rejections:
             if request.xid_is_new:
-                request.reply(error)
+                self._reject_or_wait(request, error)
             else:
                 maybe_stored.append((request, error))
         if maybe_stored:
@@ -226,11 +237,30 @@ class Starter:
             elif isinstance(found, CoordinatorError):
                 request.reply(found)
             elif request.xid not in found:
-                request.reply(error)
+                self._reject_or_wait(request, error)
             elif _parse(request):
                 task = asyncio.create_task(self._join_stored(request))
                 self._joins[request] = task
                 task.add_done_callback(partial(self._on_joined, request))
+
+    def _reject_or_wait(self, request: StartRequest, error: CoordinatorError) -> None:
+        """Reject a request, or submit it again soon if its participant may still be starting."""
+        if isinstance(error, ParticipantUnavailable) and self._may_wait(request, error.wait_ms):
+            if not self._awaiting_response:
+                asyncio.get_running_loop().call_later(_RESUBMIT_AFTER_S, self._resubmit)
+            self._awaiting_response.append(request)
+        else:
+            request.reply(error)
+
+    def _may_wait(self, request: StartRequest, wait_ms: int) -> bool:
+        now = self._clock.now()
+        request.waits_since = request.waits_since or now
+        ends_at = request.waits_since + min(wait_ms, request.spec.timeout_ms) * MILLISECOND
+        return now < ends_at and len(self._awaiting_response) < WAITING_STARTS_MAX
+
+    def _resubmit(self) -> None:
+        requests, self._awaiting_response = self._awaiting_response, []
+        self.submit([request for request in requests if not request.cancelled])
 
     def _on_joined(self, request: StartRequest, _: object) -> None:
         del self._joins[request]

@@ -91,6 +91,7 @@ class Registration:
         instance, renamed = await with_free_name(
             instance, holder, None if conceals else self._transport
         )
+        instance = replace(instance, is_unverified=True)
         write_audit = partial(self._audit.write, audit) if audit else None
         differs = await self._registry.register(instance, write_audit)
         warning = "; ".join(filter(None, (renamed, differs)))
@@ -115,19 +116,21 @@ class Registration:
             return await self._registry.register_url(instance, audit, keeps_headers=keeps_headers)
 
     async def _call_back(self, instance: Instance) -> str:
-        """Return and log a warning if a new instance cannot be called."""
+        """Record the response of a new instance, or return and log a warning."""
         # With the certificates of the other instances at its address, which may receive the call.
         live = {each.address: each for each in self._registry.live_endpoints(instance.participant)}
         if instance.endpoint not in live:
             return ""
         failed = await self._transport.ping(live[instance.endpoint], PING_TIMEOUT_MS)
         # The health service of gRPC is optional.
-        if failed is None or (failed.failure is Failure.NO_HANDLER and not instance.is_http):
-            return ""
-        if not failed.responded:
-            # Without this record, the instance only keeps getting new transactions.
+        if failed and failed.failure is Failure.NO_HANDLER and not instance.is_http:
+            failed = None
+        if failed is None or failed.responded:
+            # `FirstResponses` repeats a failed write.
             with contextlib.suppress(JournalError):
-                await self._registry.save_never_responded(instance, True)
+                await self._registry.save_unverified(instance, False)
+        if failed is None:
+            return ""
         peer = HTTP_PARTICIPANT if instance.is_http else PARTICIPANT
         remedy = peer.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
         log.warning(

@@ -3,9 +3,9 @@
 A heartbeat proves only that an instance reaches a coordinator. If no coordinator reaches the
 instance, each of its transactions would hold the reservations of its other branches in vain.
 
-The journal records that an instance has never responded, and the first coordinator that gets a
-response clears that record. So a restart keeps the knowledge, and one coordinator behind a firewall
-rejects nothing. Other instances are not pinged.
+The journal records each new instance as unverified, and the first coordinator that gets a response
+clears that record. So a restart keeps the knowledge, and one coordinator behind a firewall rejects
+nothing. New transactions wait in the `Starter` while the instance may still be starting.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import contextlib
 
 from trypact._protocol.ids import PING_BRANCH
 
-from trypact_coordinator.core.errors import JournalError
+from trypact_coordinator.core.errors import InvalidArgument, JournalError
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.ports import Endpoint, FenceQuery, Instance, Transport
@@ -25,7 +25,7 @@ _PAUSE_S = 0.5
 
 
 class FirstResponses:
-    """Pings each live instance that has never responded, and keeps new transactions from it.
+    """Pings each live instance that is unverified, and keeps new transactions from it.
 
     Args:
         transport: sends the pings.
@@ -40,6 +40,16 @@ class FirstResponses:
         # By the key of an instance.
         self._watches: dict[str, asyncio.Task[None]] = {}
 
+    def check_permitted(self) -> None:
+        """Begin to mark the instances as unverified that only other settings have permitted.
+
+        Call it before the first `check`. A coordinator with those settings verifies them again.
+        """
+        for known in self._registry.participants().values():
+            for each in known.valid():
+                if not (each.is_fixed_url or each.draining or each.has_lapsed):
+                    self._watches[each.key] = asyncio.create_task(self._check_permitted(each))
+
     def check(self) -> None:
         """Begin to ping the instances that are not watched yet."""
         self._watches = {key: task for key, task in self._watches.items() if not task.done()}
@@ -53,34 +63,43 @@ class FirstResponses:
             task.cancel()
         await asyncio.gather(*self._watches.values(), return_exceptions=True)
 
+    async def _check_permitted(self, instance: Instance) -> None:
+        try:
+            await self._transport.check_endpoint(instance.endpoint)
+        except InvalidArgument:
+            with contextlib.suppress(JournalError):
+                await self._registry.save_unverified(instance, True)
+
     async def _watch(self, key: str) -> None:
         while found := self._registry.awaiting_response().get(key):
             instance, endpoint = found
             if await self._responds(instance, endpoint):
                 self._registry.set_uncallable(instance, False)
                 with contextlib.suppress(JournalError):
-                    await self._registry.save_never_responded(instance, False)
+                    await self._registry.save_unverified(instance, False)
             elif self._has_finished_its_start(instance):
                 self._registry.set_uncallable(instance, True)
             await asyncio.sleep(_PAUSE_S)
 
     async def _responds(self, instance: Instance, endpoint: Endpoint) -> bool:
-        """Send a ping, which a gateway may drop, and an Inspect, which a database may delay."""
+        """Send a ping, and after its failure an Inspect, because a gateway may drop pings."""
+        failed = await self._transport.ping(endpoint, _PING_TIMEOUT_MS)
+        if failed is None or failed.responded:
+            return True
         query = FenceQuery(instance.participant, (PING_BRANCH,))
-        results = await asyncio.gather(
-            self._transport.ping(endpoint, _PING_TIMEOUT_MS),
-            self._transport.call_fence(query, endpoint, _PING_TIMEOUT_MS),
-        )
-        return any(not isinstance(each, Unknown) or each.responded for each in results)
+        page = await self._transport.call_fence(query, endpoint, _PING_TIMEOUT_MS)
+        return not isinstance(page, Unknown) or page.responded
 
     def _has_finished_its_start(self, instance: Instance) -> bool:
         """Whether its heartbeats show that it has run long enough to be reachable.
 
         A process that is still busy sends no periodic heartbeat. Any address but a loopback one may
-        also wait for a load balancer, a sidecar or DNS.
+        also wait for a load balancer, a sidecar or DNS, and a web server may listen only after the
+        registration.
         """
         interval_ms = self._settings.heartbeat_interval_ms
-        start_ms = interval_ms if instance.is_loopback else self._settings.heartbeat_timeout_ms
+        is_prompt = instance.is_loopback and not instance.is_http
+        start_ms = interval_ms if is_prompt else self._settings.heartbeat_timeout_ms
         running_ms = (instance.renewed_at - instance.registered_at) / MILLISECOND
         # Heartbeats are sent slightly early.
         return running_ms >= start_ms - interval_ms / 2

@@ -61,6 +61,8 @@ class ParticipantInstances:
         # The names of the instances that send heartbeats, but have never responded to a
         # coordinator; see `FirstResponses`.
         self.uncallable: set[str] = set()
+        # Whether all current instances are verified, so that admission can skip `has_responded`.
+        self.all_responded = True
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
         # The last heartbeat of each instance.
@@ -157,16 +159,25 @@ class ParticipantInstances:
         """
         if not self.uncallable and self.live(now, branch):
             return True
-        serving = [
+        serving = self._serving(now, branch)
+        if any(each.instance in self.uncallable for each in serving):
+            # Otherwise each restart of a misconfigured service would admit further transactions.
+            return not all(each.is_unverified for each in serving)
+        return bool(serving)
+
+    def has_responded(self, now: int, branch: BranchSpec) -> bool:
+        """Return whether one of the instances that would get the calls of a branch is verified."""
+        serving = self._serving(now, branch)
+        called = [each for each in serving if not each.draining] or serving
+        return not all(each.is_unverified for each in called)
+
+    def _serving(self, now: int, branch: BranchSpec) -> list[Instance]:
+        return [
             each
             for each in self.instances.values()
             if (self.is_live(each, now) or (each.draining and self._may_be_called(each, now)))
             and _serves(each, branch)
         ]
-        if any(each.instance in self.uncallable for each in serving):
-            # Otherwise each restart of a misconfigured service would admit further transactions.
-            return not all(each.has_never_responded for each in serving)
-        return bool(serving)
 
     def _changes_at(self, instance: Instance, now: int) -> int:
         """Return when a live instance lapses, or loses its earlier signing secrets."""
@@ -216,6 +227,11 @@ class ParticipantInstances:
         certificates: dict[str, set[str]] = {}
         for each in instances:
             keys.setdefault(each.endpoint, set()).update(keys_in_use(each, now))
+        # A load balancer notices only later that an instance has deregistered.
+        draining = (
+            i for i in self.instances.values() if i.draining and self._may_be_called(i, now)
+        )
+        for each in (*instances, *draining):
             certificates.setdefault(each.endpoint, set()).add(each.certificate)
         pinned = {address: "\n".join(sorted(pems)) for address, pems in certificates.items()}
         return [
@@ -248,7 +264,7 @@ class ParticipantInstances:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
             self.is_url_down &= not instance.is_fixed_url
-        if registers or not instance.has_never_responded:
+        if registers or not instance.is_unverified:
             self.uncallable.discard(instance.instance)
         self.instances[instance.instance] = instance
         self._live_until = 0
@@ -267,6 +283,7 @@ class ParticipantInstances:
         self._live_until = 0
         self.has_url = any(each.is_http for each in self.instances.values())
         self.current = self._current()
+        self.all_responded = not any(self.instances[i].is_unverified for i in self.current)
         kinds_of: dict[str, tuple[Kind, ...]] = {}
         timeouts: dict[str, set[int]] = {}
         self.topics = {}

@@ -630,11 +630,12 @@ class Registry:
             if (verb := participant.topics.get(topic))
         ]
 
-    def check(self, branches: Iterable[BranchSpec]) -> None:
+    def check(self, branches: Iterable[BranchSpec], *, needs_response: bool = False) -> None:
         """Check that the branches of a new transaction call registered actions.
 
         Only tcc and saga branches need an instance that has not lapsed, because deliveries cannot
-        change the decision and are retried after it.
+        change the decision and are retried after it. With `needs_response`, that instance must have
+        responded to a coordinator, even if it may still be starting.
 
         Raises UnknownParticipant, UnknownAction, KindNotServed, ParticipantUnavailable, or
         InvalidArgument for a payload that cannot be sent.
@@ -654,9 +655,15 @@ class Registry:
                 raise self._unavailable(spec, participant)
             if participant.has_url:
                 check_http_payload(spec)
+            if needs_response and not participant.all_responded:
+                self._require_response(spec, participant)
+
+    def _require_response(self, spec: BranchSpec, participant: ParticipantInstances) -> None:
+        if not spec.is_delivery and not participant.has_responded(self._clock.now(), spec):
+            raise self._unavailable(spec, participant, self._heartbeat_timeout_us // MILLISECOND)
 
     def _unavailable(
-        self, spec: BranchSpec, participant: ParticipantInstances
+        self, spec: BranchSpec, participant: ParticipantInstances, wait_ms: int = 0
     ) -> ParticipantUnavailable:
         timeout_ms = self._heartbeat_timeout_us // MILLISECOND
         # The operator must look for a crash in one case, and at the deployment in the other.
@@ -665,14 +672,14 @@ class Registry:
         elif participant.is_deregistered:
             why = f"every instance of {spec.participant!r} is deregistered"
         elif participant.live(self._clock.now(), spec):
-            why = _never_responded(spec.participant, participant.expected(self._clock.now()))
+            why = _cannot_call(spec.participant, participant.expected(self._clock.now()))
         elif participant.live(self._clock.now()):
             why = not_served(spec)
         elif participant.is_url_down and participant.has_url:
             why = f"the URL of {spec.participant!r} has not responded for {timeout_ms} ms"
         else:
             why = f"no instance of {spec.participant!r} has sent a heartbeat for {timeout_ms} ms"
-        return ParticipantUnavailable(f"branch {spec.id!r}: {why}")
+        return ParticipantUnavailable(f"branch {spec.id!r}: {why}", wait_ms=wait_ms)
 
     def _unknown(self, spec: BranchSpec) -> CoordinatorError:
         name, _, verb = spec.action.partition(".")
@@ -772,16 +779,16 @@ class Registry:
         return self._participants
 
     def awaiting_response(self) -> dict[str, tuple[Instance, Endpoint]]:
-        """Return the live instances that have never responded, by their keys."""
+        """Return the live instances that are unverified, by their keys."""
         now = self._clock.now()
         return {
             row.key: (row, next(each for each in known.live(now) if each.address == row.endpoint))
             for known in self._participants.values()
             for row in known.instances.values()
-            if row.has_never_responded and known.is_live(row, now)
+            if row.is_unverified and known.is_live(row, now)
         }
 
-    async def save_never_responded(self, instance: Instance, has_never_responded: bool) -> None:
+    async def save_unverified(self, instance: Instance, is_unverified: bool) -> None:
         """Record the result of a ping, unless the instance was replaced. Raises JournalError."""
         async with self._changing:
             stored = (await self._refresh(instance.participant)).get(instance.instance)
@@ -790,14 +797,14 @@ class Registry:
                 instance.process_id,
             ):
                 return
-            new = replace(stored, has_never_responded=has_never_responded)
+            new = replace(stored, is_unverified=is_unverified)
             if new != stored and await self._objects.compare_and_set(stored, new):
                 self._merge(new, None)
 
     def set_uncallable(self, instance: Instance, is_uncallable: bool) -> None:
         """Set whether admission ignores an instance, unless it has restarted or responded."""
         row = self._row(instance.participant, instance.instance)
-        if not (row and row.has_never_responded and row.registered_at == instance.registered_at):
+        if not (row and row.is_unverified and row.registered_at == instance.registered_at):
             return
         names = self._participants[row.participant].uncallable
         if is_uncallable:
@@ -896,10 +903,10 @@ def _nearest(name: str, names: Iterable[str]) -> str:
     return f" (did you mean {near[0]!r}?)" if near else ""
 
 
-def _never_responded(name: str, instances: Sequence[Instance]) -> str:
+def _cannot_call(name: str, instances: Sequence[Instance]) -> str:
     """Return the cause for an initiator, which must learn no address and no connection error."""
     address = "loopback address" if all(each.is_loopback for each in instances) else "address"
     return (
-        f"the coordinator cannot call {name!r}, which sends heartbeats, but has never responded at "
-        f"the {address} that it has registered; see `trypact participant ping {name}`"
+        f"the coordinator cannot call {name!r} at the {address} that it has registered, although "
+        f"it sends heartbeats; see `trypact participant ping {name}`"
     )

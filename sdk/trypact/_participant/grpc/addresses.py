@@ -36,6 +36,15 @@ class Addresses:
             return f"{self.advertise}:{bound.rpartition(':')[2]}"
         return self.advertise or bound
 
+    def with_other_port(self) -> "Addresses":
+        """Return the addresses of a second server: in the same range, or else at any free port."""
+        if not _has_port(self.listen):
+            return Addresses(f"{self.listen}.tls", None)
+        listen = self.listen if len(self.candidates) > 1 else f"{self.listen.rpartition(':')[0]}:0"
+        if self.advertise is None or self._adds_port:
+            return Addresses(listen, self.advertise)
+        return Addresses(listen, self.advertise.removeprefix("dns:///").rpartition(":")[0])
+
 
 def _has_port(listen: str) -> bool:
     return not listen.startswith(("unix:", "unix-abstract:"))

@@ -70,6 +70,7 @@ logger = logging.getLogger("trypact.participant")
 
 # Adds a service's own gRPC services to the participant's server.
 AddServices = Callable[[grpc.aio.Server], None]
+_Certificate = ServerCertificate | EphemeralCertificate
 
 SERVICE = "trypact.v1.ParticipantService"
 
@@ -167,13 +168,11 @@ class ParticipantServer:
         self._grace = grace
         self._add_services = services
         self._endpoint = ""
-        self._certificate: ServerCertificate | EphemeralCertificate | None = (
-            certificate_of_environment(self._name)
-        )
+        self._certificate: _Certificate | None = certificate_of_environment(self._name)
         self._scheduler: Scheduler | None = None
         self._fence_service = FenceService(runner, context=context)
         self._health = _HealthServicer(self._on_ping, self._fence_service)
-        self._server: grpc.aio.Server | None = None
+        self._servers: list[grpc.aio.Server] = []
         self._servicer: ParticipantServicer | None = None
         self._registration: Registration | None = None
         self._local_instance: LocalInstance | None = None
@@ -182,8 +181,13 @@ class ParticipantServer:
 
     @property
     def endpoint(self) -> str:
-        """The gRPC target that is registered with the coordinator, like "127.0.0.1:50123"."""
-        return self._registration.endpoint if self._registration else self._endpoint
+        """The gRPC target of the server, like "127.0.0.1:50123".
+
+        It is registered with the coordinator, unless `services` needs a second port for TLS.
+        """
+        if self._registration is None or len(self._servers) > 1:
+            return self._endpoint
+        return self._registration.endpoint
 
     @property
     def instance(self) -> str:
@@ -195,8 +199,8 @@ class ParticipantServer:
     async def __aenter__(self) -> Self:
         try:
             await self.start()
-        except InvalidRequest:
-            # The TLS files for the coordinator are read when the server already listens.
+        except (InvalidRequest, EndpointTaken):
+            # A server already listens when the TLS files are read, and when a second port is bound.
             await self.stop()
             raise
         return self
@@ -228,24 +232,23 @@ class ParticipantServer:
             if self._needs_certificate(coordinator):
                 self._certificate = EphemeralCertificate(self._name)
             await self._fence_service.create_identity()
-        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
         self._scheduler = Scheduler(self._runner, loop, context=self._context)
         clock = CoordinatorClock()
         call_key = CallKey(is_registering=self._coordinator is not None)
         self._servicer = ParticipantServicer(self._scheduler, clock, call_key, self._fence_service)
-        participant_pb2_grpc.add_ParticipantServiceServicer_to_server(self._servicer, server)
-        self._health.add_to(server)
-        if self._add_services is not None:
-            self._add_services(server)
-        self._endpoint = self._addresses.endpoint(self._bind_first_free(server))
-        await server.start()
-        self._server = server
+        addresses, services = self._addresses, self._add_services
+        if services is not None and isinstance(self._certificate, EphemeralCertificate):
+            # Only coordinators can verify this certificate, so they get a port of their own.
+            self._endpoint = await self._listen(self._servicer, addresses, None, services)
+            addresses, services = addresses.with_other_port(), None
+        registered = await self._listen(self._servicer, addresses, self._certificate, services)
+        self._endpoint = self._endpoint or registered
         if coordinator is not None:
             request = registration_request(
                 self._name,
                 self.instance,
-                f"{TLS_PREFIX if self._certificate else ''}{self._endpoint}",
+                f"{TLS_PREFIX if self._certificate else ''}{registered}",
                 self._runner.actions.kinds,
                 self._runner.actions.topics,
                 self._runner.actions.call_timeouts,
@@ -264,22 +267,27 @@ class ParticipantServer:
             )
             self._registration.start()
 
-    def _needs_certificate(self, coordinator: str) -> bool:
-        """Return whether the server must create a certificate.
+    async def _listen(
+        self,
+        servicer: "ParticipantServicer",
+        addresses: Addresses,
+        certificate: _Certificate | None,
+        add_services: AddServices | None,
+    ) -> str:
+        """Start a gRPC server, and return its endpoint."""
+        server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
+        participant_pb2_grpc.add_ParticipantServiceServicer_to_server(servicer, server)
+        self._health.add_to(server)
+        if add_services is not None:
+            add_services(server)
+        bound = self._bind_first_free(server, addresses, certificate)
+        await server.start()
+        self._servers.append(server)
+        return addresses.endpoint(bound)
 
-        Only coordinators can verify it, so it would lock out the clients of the application's own
-        services. Coordinators reject such a server without TLS unless plain calls are allowed.
-        """
+    def _needs_certificate(self, coordinator: str) -> bool:
         addresses = split_endpoint(coordinator, "coordinator")
-        if self._certificate is not None or not any(map(tls_of_environment, addresses)):
-            return False
-        if self._add_services is not None:
-            logger.warning(
-                "the coordinator's calls to this server are not encrypted, because a server with "
-                "`services=` creates no certificate; beyond loopback, set "
-                "TRYPACT_PARTICIPANT_CERT, or allow plain calls at the coordinator"
-            )
-        return self._add_services is None
+        return self._certificate is None and any(map(tls_of_environment, addresses))
 
     def _server_name(self, endpoint: str) -> str:
         if isinstance(self._certificate, ServerCertificate):
@@ -290,29 +298,31 @@ class ParticipantServer:
         if self._registration is not None:
             self._registration.on_ping()
 
-    def _bind_first_free(self, server: grpc.aio.Server) -> str:
-        for address in self._addresses.candidates:
+    def _bind_first_free(
+        self, server: grpc.aio.Server, addresses: Addresses, certificate: _Certificate | None
+    ) -> str:
+        for address in addresses.candidates:
             try:
-                return self._bind(server, address)
+                return self._bind(server, address, certificate)
             # gRPC raises RuntimeError if another process has taken the port since the probe.
             except (OSError, RuntimeError) as error:
                 failure = error
         reason = getattr(failure, "strerror", None) or str(failure)
         raise EndpointTaken(
-            f"{self._name} cannot listen on {self._addresses.listen}: {reason}; allowed: an "
+            f"{self._name} cannot listen on {addresses.listen}: {reason}; allowed: an "
             "unused address of this machine, or a range such as HOST:7100-7115 with a port for "
             "each participant of each process, and twice as many during a reload"
         ) from failure
 
-    def _bind(self, server: grpc.aio.Server, address: str) -> str:
+    def _bind(self, server: grpc.aio.Server, address: str, certificate: _Certificate | None) -> str:
         host, _, port = address.rpartition(":")
         has_port = host not in ("", "unix") and port.isdecimal()
         if has_port:
             _require_free(host.strip("[]"), int(port))
-        if self._certificate is None:
+        if certificate is None:
             bound = server.add_insecure_port(address)
         else:
-            bound = server.add_secure_port(address, self._certificate.credentials())
+            bound = server.add_secure_port(address, certificate.credentials())
         if not has_port:
             return address
         if host in _FAMILY_OF_ALL_ADDRESSES:
@@ -346,8 +356,7 @@ class ParticipantServer:
             await self._registration.stop()
         if self._servicer is not None:
             self._servicer.drain()
-        if self._server is not None:
-            await self._server.stop(self._grace)
+        await asyncio.gather(*(server.stop(self._grace) for server in self._servers))
         if self._scheduler is not None:
             await self._scheduler.close(max(0.0, deadline - loop.time()))
         await self._fence_service.close()
