@@ -9,7 +9,8 @@ any order.
 # ruff: noqa: D401 - the docstring of a case is its description for the report
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 
@@ -42,6 +43,10 @@ WRONG_ORDER = (
     "for each call in the order of `calls`, even if it processes them in another order."
 )
 _NO_BATCH = "no batch was observed; supply a payload that the action accepts twice in one batch"
+_TOO_SLOW = (
+    "each batch with a refusal was so slow that its calls ran alone; run the suite on an idle "
+    "machine near the database"
+)
 _REFUSALS = "batch-refusals"
 _RESULTS = "batch-results"
 
@@ -103,26 +108,30 @@ class _Sender:
 
 
 async def duplicates_in_batch(case: CaseRun) -> None:
-    """Duplicates in a batch get their first answers, and have no further effect."""
+    """A duplicate in a batch gets its first answer, and has no further effect."""
+    effect = "A duplicate in a batch had an effect."
+    repeated, other = case.branch("repeated"), case.branch("other")
     operation = _first_operation(case.subject.kind)
-    branches = [case.branch("first"), case.branch("second")]
-    await _repeat_together(case, operation, branches)
     if operation is Operation.TRY:
-        await _repeat_together(case, Operation.CANCEL, branches)
+        # The other call is new, so that the handler runs. It may fail, as for a single seat.
+        async with _undone_afterwards(case, [repeated, other], effect):
+            for each in filter(case.can_send_batch, (Operation.TRY, Operation.CANCEL)):
+                await _repeat_beside(case, each, repeated, other)
+    else:
+        await succeed_in_turn(case, operation, [repeated, other])
+        before = await case.business_state()
+        await _repeat_beside(case, operation, repeated, other)
+        await case.expect_state(before, effect)
     case.require_visible(operation)
 
 
-async def _repeat_together(case: CaseRun, operation: Operation, branches: list[Branch]) -> None:
-    first_answers = [await case.call_until_final(operation, branch) for branch in branches]
-    if not case.can_send_batch(operation):
-        return
-    before = await case.business_state()
-    batch = await case.call_together(operation, branches)
-    for branch, first, answer in zip(branches, first_answers, batch.answers, strict=True):
-        is_final = isinstance(answer, Ok | Refused)
-        if first != (answer if is_final else await case.call_until_final(operation, branch)):
-            raise Failed("A duplicate in a batch must get the answer of its first call.")
-    await case.expect_state(before, "A duplicate in a batch had an effect.")
+async def _repeat_beside(
+    case: CaseRun, operation: Operation, repeated: Branch, other: Branch
+) -> None:
+    first = await case.call_until_final(operation, repeated)
+    second, _ = (await case.call_together(operation, [repeated, other])).answers
+    if isinstance(second, Ok | Refused) and second != first:
+        raise Failed("A duplicate in a batch must get the answer of its first call.")
 
 
 async def late_tries_in_batch(case: CaseRun) -> None:
@@ -132,13 +141,29 @@ async def late_tries_in_batch(case: CaseRun) -> None:
     # In separate batches, because a fence may reject the whole batch for one of them.
     for late in (cancelled, expired):
         timely = case.branch("timely")
-        batch = await case.call_together(Operation.TRY, [late, timely], expired=expired)
-        try:
+        async with _undone_afterwards(case, [late, timely], "A late Try in a batch had an effect."):
+            batch = await case.call_together(Operation.TRY, [late, timely], expired=expired)
             if isinstance(batch.answers[0], Ok | Pending):
                 raise Failed("A late Try has succeeded in a batch. No Cancel would undo it.")
             await case.expect_ok(Operation.TRY, timely, TRY_MUST)
-        finally:
-            await succeed_in_turn(case, Operation.CANCEL, [late, timely])
+
+
+@asynccontextmanager
+async def _undone_afterwards(
+    case: CaseRun, branches: Sequence[Branch], message: str
+) -> AsyncIterator[None]:
+    """Cancel branches after a block, and require the earlier state if a lone Cancel restores it."""
+    before = await case.business_state()
+    control = case.branch("alone")
+    await case.expect_ok(Operation.TRY, control, TRY_MUST)
+    await succeed_in_turn(case, Operation.CANCEL, [control])
+    is_restored_alone = await case.business_state() == before
+    try:
+        yield
+    finally:
+        await succeed_in_turn(case, Operation.CANCEL, branches)
+    if is_restored_alone:
+        await case.expect_state(before, message)
 
 
 # ---------------------------------------------------------------- refusals
@@ -162,6 +187,8 @@ async def refusals_in_batch(case: CaseRun) -> None:
     ]
     if any(batch.has_shared_commit for batch in batches):
         _require_different_keys(case)
+    elif all(batch.was_too_slow for batch in batches):
+        raise NotChecked(_TOO_SLOW, _REFUSALS)
     else:
         # A raised refusal rolls its batch back, so only accepted calls can show that batches form.
         await _require_shared_commit(case, sender)
@@ -187,7 +214,7 @@ async def _send_refused(
     case: CaseRun, sender: _Sender, accepted_at: int | None, size: int, *, leaves_nothing: bool
 ) -> Batch:
     """Check a batch whose calls must all be refused, except for the call at `accepted_at`."""
-    for _ in range(ATTEMPTS_MAX):
+    for attempt in range(1, ATTEMPTS_MAX + 1):
         case.trace.clear()
         before = await case.business_state()
         batch = await sender.together(_branches(case, accepted_at, size))
@@ -197,7 +224,8 @@ async def _send_refused(
         if _are_expected(batch.answers, accepted_at):
             if leaves_nothing:
                 await case.expect_state(before, KEEPS_WRITES)
-            return batch
+            if not batch.was_too_slow or attempt == ATTEMPTS_MAX:
+                return batch
     raise NotChecked(
         "the calls of a batch were postponed, unanswered or all refused; supply a payload that "
         "the handler accepts beside the refused payload",

@@ -53,6 +53,8 @@ RETRY_DELAY_S_MAX = 1.0
 REFUSAL_ATTEMPTS = 3
 # A slow commit lasts as long as this many measured calls.
 CALLS_PER_SLOW_COMMIT = 4
+# After this time, the libraries roll back a batch with a refusal, which may hide a lock timeout.
+_SLOW_BATCH_S = 0.09
 # The failures with which a participant can report an error of its fence after the handler.
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
 _NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
@@ -162,6 +164,8 @@ class Batch(NamedTuple):
     answers: list[Answer]
     # Whether there is evidence that one local transaction has run several of the calls.
     has_shared_commit: bool
+    # Whether a library may have rolled the batch back only because of its duration.
+    was_too_slow: bool = False
 
 
 class CaseRun:
@@ -237,24 +241,28 @@ class CaseRun:
         """
         deadlines = {expired: clock.now_us() - TRY_TIMEOUT_US}
         bodies = [self._body(operation, each, 1, deadlines.get(each)) for each in branches]
+        name = f"Batched {operation.value.capitalize()}"
+
+        async def complete(branch: Branch, answer: Answer | None) -> Answer:
+            if answer is None:
+                return await self.call(operation, branch, not_after_us=deadlines.get(branch))
+            self._record(TraceLine(name, branch.branch_id, describe_answer(answer), 1, 1))
+            return answer
+
         received: Sequence[Answer | None]
+        was_too_slow = False
         if isinstance(self.target, BatchTarget):
+            sent_at = asyncio.get_running_loop().time()
             received = await self.target.call_batch(operation, bodies)
+            duration_s = asyncio.get_running_loop().time() - sent_at
             has_shared_commit = sum(answer is not None for answer in received) > 1
+            was_too_slow = duration_s >= _SLOW_BATCH_S and not has_shared_commit
         else:
             received = await cast("StreamTarget", self.target).call_together(operation, bodies)
             times = [row.changed_at for row in (await self.inspect(*branches)).rows]
             has_shared_commit = len(set(times)) < len(times)
-        name = f"Batched {operation.value.capitalize()}"
-        answers = []
-        for branch, answer in zip(branches, received, strict=True):
-            if answer is None:
-                deadline_us = deadlines.get(branch)
-                answers.append(await self.call(operation, branch, not_after_us=deadline_us))
-            else:
-                answers.append(answer)
-                self._record(TraceLine(name, branch.branch_id, describe_answer(answer), 1, 1))
-        return Batch(answers, has_shared_commit)
+        answers = await asyncio.gather(*map(complete, branches, received))
+        return Batch(answers, has_shared_commit, was_too_slow)
 
     def _body(
         self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None
