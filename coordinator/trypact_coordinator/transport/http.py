@@ -119,7 +119,10 @@ class HttpTransport:
             self._loop.call_soon(done, call, _CLOSED)
             return
         pool = self._current.get(endpoint) or self._add_pool(endpoint)
-        pool.batches.send(call, done)
+        if pool.has_rejected_batch:
+            self._send_alone(pool, call, done)
+        else:
+            pool.batches.send(call, done)
 
     def _send_alone(self, pool: "_Pool", call: Call, done: AnswerCallback) -> asyncio.Task[Answer]:
         request = self._loop.create_task(pool.call(call))
@@ -293,7 +296,7 @@ class _Pool:
         self._loop = asyncio.get_running_loop()
         self._old_enough_at = self._loop.time() + POOL_AGE_MIN_S
         self._has_failed = False
-        self._has_rejected_batch = False
+        self.has_rejected_batch = False
         self._keys = [key_of(secret) for secret in endpoint.call_keys]
         self._connector: LimitedConnector | None = None
 
@@ -356,8 +359,8 @@ class _Pool:
             response = await self.host.exchange(self._connector, body, headers)
         except Exception:  # if the fault lasts, the single calls report it
             return [None] * len(calls)
-        if response.status in _BATCH_REJECTIONS and not self._has_rejected_batch:
-            self._has_rejected_batch = True
+        if response.status in _BATCH_REJECTIONS and not self.has_rejected_batch:
+            self.has_rejected_batch = True
             log.warning(
                 "a URL rejects batches, so their calls are sent alone",
                 url=self.endpoint.address,

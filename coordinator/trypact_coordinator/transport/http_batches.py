@@ -40,12 +40,23 @@ class _Handler:
     """A batch handler in one database."""
 
     needs_same_metadata: bool = False
-    calls_max: int = limits.HTTP_BATCH_CALLS_MAX
+    # The numbers of calls that fit into the time limit, and whose answers fit into a response.
+    calls_in_time: int = limits.HTTP_BATCH_CALLS_MAX
+    calls_in_response: int = limits.HTTP_BATCH_CALLS_MAX
+
+    @property
+    def calls_max(self) -> int:
+        """The size of the next batches."""
+        return max(min(self.calls_in_time, self.calls_in_response), 1)
+
+    def on_answer(self, answer_bytes: int) -> None:
+        """Fit the size of batches to the largest answer that a single call has had."""
+        fitting = limits.RESULT_BYTES_MAX // max(answer_bytes, 1)
+        self.calls_in_response = min(self.calls_in_response, fitting)
 
     def on_request_ended(self, calls: int, duration_ms: float, limit_ms: int) -> None:
         """Fit the size of batches to the handler's speed, or a slow one would always time out."""
-        fitting = int(calls * limit_ms * _DURATION_SHARE / max(duration_ms, 1))
-        self.calls_max = min(max(fitting, 1), limits.HTTP_BATCH_CALLS_MAX)
+        self.calls_in_time = int(calls * limit_ms * _DURATION_SHARE / max(duration_ms, 1))
 
 
 class _QueueKey(NamedTuple):
@@ -78,6 +89,8 @@ class Batches:
         if response.accepts_batches:
             handler = self._handlers.setdefault(_handler_key(call), _Handler())
             handler.needs_same_metadata = response.batch == http_wire.SAME_METADATA
+            if response.status == 200:
+                handler.on_answer(len(response.body))
         elif self._handlers and response.status == 200:
             self._handlers.pop(_handler_key(call), None)
 

@@ -187,6 +187,15 @@ async def test_batch_has_limits_for_its_calls_and_bytes(
     assert sorted(map(len, site.requests)) == sizes
 
 
+async def test_batch_is_smaller_when_its_results_would_exceed_a_response(site: Site) -> None:
+    xids = [letter * (limits.RESULT_BYTES_MAX // 3) for letter in "abcde"]
+    await site.run(call(xids[0]))
+
+    await site.run(*map(call, xids[1:]))
+
+    assert sorted(map(len, site.requests)) == [1, 2, 2]
+
+
 @pytest.mark.parametrize(
     "unusual",
     [None, {"ok": False}, {"pending": True}, {"error": "handler_failed"}, {"database": "a"}, 7],
@@ -229,7 +238,7 @@ async def test_calls_of_a_failed_batch_end_as_they_do_alone(site: Site, name: st
     assert site.answers == {"a": own_result("a"), "b": own_result("b")}
 
 
-async def test_proxy_that_rejects_batches_is_logged_once(site: Site) -> None:
+async def test_proxy_that_rejects_batches_is_logged_and_gets_single_calls(site: Site) -> None:
     site.batch_response = response(415, b"")
 
     with capture_logs() as logs:
@@ -237,6 +246,7 @@ async def test_proxy_that_rejects_batches_is_logged_once(site: Site) -> None:
         await site.run(call("c"), call("d"))
 
     assert [(line["url"], line["status"]) for line in logs] == [(site.endpoint.address, 415)]
+    assert site.xids == [["a"], ["a", "b"], ["b"], ["c"], ["d"]]
 
 
 async def test_call_waits_for_a_hung_request_only_until_the_limit(
