@@ -210,8 +210,10 @@ async def check_java_batches_pass_conformance(shop: Service) -> None:
         request_timeout=SECONDS_MAX,
     )
     target = HttpTarget(stock.route, key_of(shop.secret))
+    # The cases for lost updates delay their commits, and send only single calls.
+    cases = [case for case in CASES if not case.name.startswith("lost-update")]
     try:
-        results = (await run_cases(target, subject, CASES)).results
+        results = (await run_cases(target, subject, cases)).results
     finally:
         await target.close()
     assert [one for one in results if one.status is CaseStatus.FAILED] == []
