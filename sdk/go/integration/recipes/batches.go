@@ -6,7 +6,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"errors"
 	"net/http"
 	"slices"
 
@@ -29,17 +28,18 @@ func holdAll(ctx context.Context, tx *sql.Tx, calls []trypact.Call[Use]) ([]tryp
 			answers = append(answers, trypact.Refused(call, "INVALID_AMOUNT"))
 			continue
 		}
-		var account string
-		err := tx.QueryRowContext(ctx, `UPDATE limits SET free = free - $1, held = held + $1
-			WHERE account = $2 AND free >= $1 RETURNING account`,
-			call.Payload.Cents, call.Payload.Account).Scan(&account)
-		switch {
-		case err == nil:
-			answers = append(answers, trypact.Accepted(call, Use{account, call.Payload.Cents}))
-		case errors.Is(err, sql.ErrNoRows):
+		result, err := tx.ExecContext(ctx, `UPDATE limits SET free = free - $1, held = held + $1
+			WHERE account = $2 AND free >= $1`, call.Payload.Cents, call.Payload.Account)
+		if err != nil {
+			return nil, err
+		}
+		switch rows, err := result.RowsAffected(); {
+		case err != nil:
+			return nil, err
+		case rows == 0:
 			answers = append(answers, trypact.Refused(call, "OVER_DAILY_LIMIT"))
 		default:
-			return nil, err
+			answers = append(answers, trypact.Accepted(call, map[string]string{"reference": call.Xid}))
 		}
 	}
 	return answers, nil
