@@ -98,10 +98,23 @@ func sequence(records ...string) string { return "\x1e" + strings.Join(records, 
 
 func batchOf(calls ...string) *http.Request { return signed(sequence(calls...), time.Now()) }
 
+// expectAnswers sends a batch. It repeats one that a stalled machine has made so slow that it may have
+// had a lock timeout, because the library rolls such a batch back.
 func (b *batchBank) expectAnswers(calls []string, expected ...string) {
 	b.t.Helper()
-	header := b.expect(batchOf(calls...), "200"+sequence(expected...))
-	expectValues(b.t, header.Values("Content-Type"), "application/json-seq")
+	unanswered := sequence(slices.Repeat([]string{alone}, len(calls))...)
+	for attempt := 1; ; attempt++ {
+		w, sent := httptest.NewRecorder(), time.Now()
+		b.ServeHTTP(w, batchOf(calls...))
+		if w.Code == http.StatusOK && w.Body.String() == sequence(expected...) {
+			expectValues(b.t, w.Header().Values("Content-Type"), "application/json-seq")
+			return
+		}
+		if w.Body.String() != unanswered || time.Since(sent) < 90*time.Millisecond || attempt == 5 {
+			b.t.Fatalf("response %d %q, expected %q; log: %s", w.Code, w.Body, expected, &b.log)
+		}
+		b.log.Reset()
+	}
 }
 
 func (b *batchBank) try(cents int) *http.Request { return signed(b.calls("try", cents)[0], time.Now()) }
