@@ -41,6 +41,13 @@ def go_abilities_command() -> list[str | Path]:
     return [program]
 
 
+def go_batch_bank_command() -> list[str | Path]:
+    """Build the bank with batch handlers, and return its command."""
+    folder, program = GO_LIBRARY / "integration" / "batchbank", ROOT / "build" / "go-batch-bank"
+    build_once("go-batch-bank", lambda: go(folder, "build", "-o", str(program)))
+    return [program]
+
+
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
     """Build and start the example in Go. Needs the marker `go`."""
     build_go()

@@ -32,6 +32,8 @@ class Proxy:
         self.next_cut = Cut.NOTHING
         # Only data that contains these bytes is dropped.
         self.marker = b""
+        # And only if its connection has sent these bytes since the previous marker.
+        self.earlier_marker = b""
         # The number of dropped requests and replies.
         self.cuts = 0
         # The number of times that a client has sent data after a reply, or for the first time.
@@ -96,6 +98,7 @@ class Proxy:
         client_writer: asyncio.StreamWriter,
         server: asyncio.StreamWriter,
     ) -> None:
+        has_earlier_marker = False
         while data := await client.read(1 << 16):
             self._capture(data)
             if self.is_silent or server in self._abandoned:
@@ -103,7 +106,9 @@ class Proxy:
             self.round_trips += client_writer not in self._awaiting_reply
             self._awaiting_reply.add(client_writer)
             cut = Cut.NOTHING
-            if self.marker in data:
+            has_earlier_marker |= self.earlier_marker in data
+            if has_earlier_marker and self.marker in data:
+                has_earlier_marker = False
                 cut, self.next_cut = self.next_cut, Cut.NOTHING
             if cut is not Cut.REQUEST:
                 server.write(data.replace(*self.replaced))
