@@ -23,8 +23,6 @@ from trypact_coordinator.transport import http_wire
 # The wait for a batch and the batch itself each take at most this share of a call's timeout, so
 # that a Try can still be sent alone before it expires.
 _TIMEOUT_SHARE = 1 / 4
-# The size of a batch is chosen so that it takes at most this share of its time limit.
-_DURATION_SHARE = 1 / 2
 
 # Sends a call in a request of its own, with its whole timeout. Returns that request.
 SendAlone = Callable[[Call, AnswerCallback], asyncio.Task[Answer]]
@@ -54,9 +52,16 @@ class _Handler:
         fitting = limits.RESULT_BYTES_MAX // max(answer_bytes, 1)
         self.calls_in_response = min(self.calls_in_response, fitting)
 
-    def on_request_ended(self, calls: int, duration_ms: float, limit_ms: int) -> None:
-        """Fit the size of batches to the handler's speed, or a slow one would always time out."""
-        self.calls_in_time = int(calls * limit_ms * _DURATION_SHARE / max(duration_ms, 1))
+    def on_batch_ended(self, calls: int, *, has_timed_out: bool) -> None:
+        """Fit the size of batches to the handler's speed, or a slow one would always time out.
+
+        Only a timeout counts, because under overload every request is slow, and smaller batches
+        would add to the load.
+        """
+        if has_timed_out:
+            self.calls_in_time = max(calls // 2, 2)
+        else:
+            self.calls_in_time = min(self.calls_in_time + 1, limits.HTTP_BATCH_CALLS_MAX)
 
 
 class _QueueKey(NamedTuple):
@@ -145,20 +150,17 @@ class Batches:
     async def _send(
         self, handler: _Handler, batch: list[_Queued], body: bytes, limit_ms: int
     ) -> None:
-        sent_at = self._loop.time()
         if len(batch) == 1:
             (lone,) = batch
             self._unanswered.remove(lone)
             await asyncio.wait([self._send_alone(lone.call, lone.done)])
-        else:
-            await self._send_together(batch, body, limit_ms)
-        handler.on_request_ended(len(batch), (self._loop.time() - sent_at) * 1000, limit_ms)
-
-    async def _send_together(self, batch: list[_Queued], body: bytes, limit_ms: int) -> None:
+            return
+        timeout = asyncio.timeout(limit_ms / 1000)
         answers: Sequence[Answer | None] = [None] * len(batch)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_ms / 1000):
+            async with timeout:
                 answers = await self._send_batch([each.call for each in batch], body)
+        handler.on_batch_ended(len(batch), has_timed_out=timeout.expired())
         self._unanswered.difference_update(batch)
         for each, answer in zip(batch, answers, strict=True):
             if answer is None:

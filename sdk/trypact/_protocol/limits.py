@@ -149,6 +149,7 @@ LATE_HTTP_CALLS_MAX = 256
 # One request with several calls of a batch handler, and the wait for the request before it.
 HTTP_BATCH_CALLS_MAX = 32
 HTTP_BATCH_BYTES_MAX = 256 * 1024
+# At most MySQL's shortest lock timeout, so that no batch commits after its handler has caught one.
 HTTP_BATCH_MS_MAX = 1000
 HTTP_BATCH_WAIT_MS_MAX = 100
 TOKEN_LIFETIME_MS_MAX = 10 * 365 * 24 * 3600 * 1000
