@@ -1,6 +1,7 @@
 """In Go and Java, handlers join the application's transactions, or fail at their first call."""
 
 import asyncio
+import dataclasses
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -210,13 +211,18 @@ async def check_java_batches_pass_conformance(shop: Service) -> None:
         request_timeout=SECONDS_MAX,
     )
     target = HttpTarget(stock.route, key_of(shop.secret))
-    # The cases for lost updates delay their commits, and send only single calls.
+    # The cases for lost updates are slow. Only that of the Confirm is needed, as it alone sends a
+    # batch of Confirms, which it can count only if they have one amount.
     cases = [case for case in CASES if not case.name.startswith("lost-update")]
+    of_confirm = [case for case in CASES if case.name == "lost-update-in-confirm"]
+    with_one_amount = dataclasses.replace(subject, payload=lambda _: subject.payload(0))
     try:
         results = (await run_cases(target, subject, cases)).results
+        (confirms,) = (await run_cases(target, with_one_amount, of_confirm)).results
     finally:
         await target.close()
     assert [one for one in results if one.status is CaseStatus.FAILED] == []
+    assert confirms.status is CaseStatus.PASSED, confirms
     passed = {one.name for one in results if one.status is CaseStatus.PASSED}
     for name in ("duplicates", "late-tries", "refusals", "results"):
         assert f"{name}-in-batch" in passed, results

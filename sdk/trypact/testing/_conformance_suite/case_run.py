@@ -53,7 +53,7 @@ RETRY_DELAY_S_MAX = 1.0
 REFUSAL_ATTEMPTS = 3
 # A slow commit lasts as long as this many measured calls.
 CALLS_PER_SLOW_COMMIT = 4
-# After this time, the libraries roll back a batch with a refusal, which may hide a lock timeout.
+# After this time, Go rolls back a batch with a refusal, which may hide a lock timeout.
 _SLOW_BATCH_S = 0.09
 # The failures with which a participant can report an error of its fence after the handler.
 _ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
