@@ -173,6 +173,10 @@ func (b *batch[Tx]) commit(ctx context.Context, limit timeLimit, calls []incomin
 }
 
 func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) error {
+	// Each batch with a call for the locked row would keep a connection and its rows for a second.
+	if conn.dialect == MySQL && b.fence.lockWaits.areShort() {
+		return errNoneClaimed
+	}
 	arguments := make([]string, len(calls))
 	for i, call := range calls {
 		arguments[i] = call.argument

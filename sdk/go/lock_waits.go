@@ -110,6 +110,13 @@ func (l *lockWaits) limit(call Envelope, run func(lockWait) error) error {
 	return errors.Join(errLocked, err)
 }
 
+// areShort reports whether a long wait has recently failed, so that a row is probably still locked.
+func (l *lockWaits) areShort() bool {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	return time.Now().Before(l.shortUntil)
+}
+
 func (l *lockWaits) patternOf(call Envelope) (pattern, bool) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()

@@ -287,6 +287,24 @@ func TestBatchRollsBackWhateverIsUnusual(t *testing.T) {
 	}
 }
 
+func TestMySQLRunsNoBatchAfterALongLockWaitHasFailed(t *testing.T) {
+	withBatches(t, func(b *batchBank) {
+		outsider := must(open(b.t, b.dialect).Begin())
+		defer outsider.Rollback()
+		must(outsider.Exec(firstRow))
+		b.finally = func(r *batchRun) { _, r.err = r.tx.Exec(firstRow) }
+		b.ServeHTTP(httptest.NewRecorder(), signed(with(b.calls("try", 1)[0], `"timeout_ms": 1`), time.Now()))
+		b.finally = func(*batchRun) {}
+
+		if b.dialect == trypact.MySQL {
+			b.expectAnswers(b.calls("try", 2, 3), alone, alone)
+		} else {
+			b.expectAnswers(b.calls("try", 2, 3), `{"ok": 2}`, `{"ok": 3}`)
+		}
+		b.expect(b.try(2), `200 {"ok": 2}`)
+	})
+}
+
 func TestBatchHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
 	withBatches(t, func(b *batchBank) {
 		b.kind = "message" // without results, so that no row is written after the handler

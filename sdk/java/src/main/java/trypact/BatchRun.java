@@ -101,6 +101,10 @@ final class BatchRun<P> {
   }
 
   private List<Call<P>> claim(Connection db, List<Call<P>> calls) throws SQLException {
+    // Each batch with a call for the locked row would keep a connection and its rows for a second.
+    if (fence.lockWaits.areShort() && !Routines.isPostgres(db)) {
+      throw new NothingClaimed();
+    }
     String argument =
         calls.stream()
             .map(call -> call.request.forEntering(LockWaits.Wait.SHORT))

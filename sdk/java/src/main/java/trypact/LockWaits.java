@@ -92,6 +92,11 @@ final class LockWaits {
     }
   }
 
+  /** Whether a long wait has recently failed, so that a row is probably still locked. */
+  synchronized boolean areShort() {
+    return System.nanoTime() - shortUntil < 0;
+  }
+
   private static Pattern common(Pattern old, Pattern added) {
     added.values.retainAll(old.values);
     return new Pattern(added.values, old.timeouts + 1);
@@ -99,7 +104,7 @@ final class LockWaits {
 
   private synchronized Wait admit(String key, int attempt, boolean resemblesWaiters) {
     long now = System.nanoTime();
-    if (now - shortUntil >= 0 || waiters.size() >= WAITERS_MAX) {
+    if (!areShort() || waiters.size() >= WAITERS_MAX) {
       waiters.clear();
       patterns.clear();
       return Wait.LONG;

@@ -127,6 +127,22 @@ class BatchTest {
   }
 
   @Test
+  void mySqlRunsNoBatchAfterALongLockWaitHasFailed() throws Exception {
+    var participant = serve(WRITE);
+    var waiter = new Batch("").set("timeout_ms", 1);
+    waiter.sendAlone(participant, 0);
+    try (var outsider = database.connect()) {
+      outsider.setAutoCommit(false);
+      query(outsider, "SELECT 1 FROM trypact_fence WHERE xid = '" + waiter.xid(0) + "' FOR UPDATE");
+      assertEquals(503, waiter.set("operation", "confirm").responseAlone(participant, 0).status());
+    }
+    var batch = new Batch("", "");
+
+    assertEquals(database.isPostgres() ? BOTH_OK : ALONE, batch.send(participant));
+    assertEquals(OK, batch.sendAlone(participant, 0));
+  }
+
+  @Test
   void resultIgnoresTheChangesOfLaterCalls() throws Exception {
     var shared = new StringBuilder();
     var participant = serve(loop(call -> call.result(shared.append(call.payload()))));
