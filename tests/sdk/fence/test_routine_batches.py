@@ -3,7 +3,7 @@
 import itertools
 import json
 import re
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -178,6 +178,17 @@ def test_batch_keeps_the_bytes_of_ids_results_and_reasons(session: Session) -> N
     assert session.answer_all([body("confirm", "a"), body("confirm", "A", branch_id="B")])[1] == OK
     confirmed = "SELECT xid, branch_id FROM trypact_fence WHERE status = 'CONFIRMED'"
     assert sorted(session.execute(confirmed)) == [("A", "B"), ("a", "b")]
+
+
+def test_batch_confirms_its_rows_when_mariadb_assigns_simultaneously(mariadb_url: str) -> None:
+    with closing(Session(mariadb_url)) as session:
+        session.execute("SET sql_mode = 'SIMULTANEOUS_ASSIGNMENT'")
+        session.install()
+
+        for operation in ("try", "confirm"):
+            assert session.answer_all([body(operation, xid) for xid in "xy"]) == [OK, OK]
+
+        assert session.execute("SELECT status FROM trypact_fence") == [("CONFIRMED",)] * 2
 
 
 def test_end_all_raises_for_an_invalid_outcome(session: Session) -> None:

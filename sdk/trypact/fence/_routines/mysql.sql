@@ -431,7 +431,9 @@ BEGIN
     ON DUPLICATE KEY UPDATE updated_at = updated_at + needs_new_rows,
       reason = IF(action = call_action AND kind = call_kind
         AND status = 'TRIED' AND reason NOT LIKE 'skipped: %', running, reason),
-      status = IF(status = 'TRIED' AND reason = running, pending, status);
+      -- Repeats the condition, because SIMULTANEOUS_ASSIGNMENT of MariaDB hides the new reason.
+      status = IF(action = call_action AND kind = call_kind
+        AND status = 'TRIED' AND reason NOT LIKE 'skipped: %', pending, status);
   SET is_claimed = ROW_COUNT() = IF(needs_new_rows, 1, 2) * call_count;
 END $$
 
