@@ -131,7 +131,7 @@ LIMIT_DESCRIPTIONS = {
     "HTTP_BATCH_CALLS_MAX": "Calls in one batch over HTTP; further calls form another batch",
     "HTTP_BATCH_BYTES_MAX": "The body of one batch over HTTP; a larger call is sent alone",
     "HTTP_BATCH_MS_MAX": "The time after which the calls of a batch over HTTP are sent alone",
-    "HTTP_BATCH_WAIT_MS_MAX": "The wait of a call for the previous request to its batch handler",
+    "HTTP_BATCH_WAIT_MS_MAX": "The wait of a batch for single calls of its handler that hang",
     "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token, and the longest overlap",
 }
 

@@ -110,6 +110,7 @@ class HttpTransport:
         self._late: Counter[str] = Counter()
         # When each recent failure of a URL has last occurred, on the event loop's clock.
         self._failed_at: dict[tuple[str, Failure], float] = {}
+        self._batches = Batches(self._send_alone, self._send_batch)
         self._timers = TimerQueue(self._on_timeout)
         self._closed = False
 
@@ -118,13 +119,24 @@ class HttpTransport:
         if self._closed:
             self._loop.call_soon(done, call, _CLOSED)
             return
-        pool = self._current.get(endpoint) or self._add_pool(endpoint)
-        if pool.has_rejected_batch:
-            self._send_alone(pool, call, done)
+        if self._pool(endpoint).has_rejected_batch:
+            self._send_alone(call, endpoint, done)
         else:
-            pool.batches.send(call, done)
+            self._batches.send(call, endpoint, done)
 
-    def _send_alone(self, pool: "_Pool", call: Call, done: AnswerCallback) -> asyncio.Task[Answer]:
+    def _send_batch(
+        self, calls: Sequence[Call], body: bytes, endpoint: Endpoint
+    ) -> asyncio.Task[list[Answer | None]]:
+        pool = self._pool(endpoint)
+        request = self._loop.create_task(pool.call_batch(calls, body))
+        pool.batches.add(request)
+        request.add_done_callback(pool.batches.discard)
+        return request
+
+    def _send_alone(
+        self, call: Call, endpoint: Endpoint, done: AnswerCallback
+    ) -> asyncio.Task[Answer]:
+        pool = self._pool(endpoint)
         request = self._loop.create_task(pool.call(call))
         pool.calls[request] = _PendingCall(call, done)
         self._timers.set((pool, request), call.timeout_ms / 1000)
@@ -150,6 +162,7 @@ class HttpTransport:
 
     def disconnect(self, endpoint: Endpoint) -> None:
         """End the calls to an endpoint; those in flight are soon answered Unknown."""
+        self._batches.abort(endpoint, _CLOSED)
         for pool in self._open:
             if pool.endpoint == endpoint:
                 pool.abort()
@@ -192,6 +205,7 @@ class HttpTransport:
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""
         self._closed = True
+        await self._batches.close(_CLOSED)
         for pool in self._open:
             pool.abort()
             pool.may_end.set()
@@ -203,8 +217,13 @@ class HttpTransport:
         tls = partial(self._authority.http_context, log.warning)
         return _Host(endpoint, self._resolver, tls, self._now_s)
 
+    def _pool(self, endpoint: Endpoint) -> "_Pool":
+        return self._current.get(endpoint) or self._add_pool(endpoint)
+
     def _add_pool(self, endpoint: Endpoint) -> "_Pool":
-        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint), self._send_alone)
+        pool = self._current[endpoint] = _Pool(
+            endpoint, self._host(endpoint), self._batches.on_response
+        )
         self._open[pool] = self._loop.create_task(self._replace_later(pool))
         return pool
 
@@ -285,12 +304,13 @@ class _Pool:
         self,
         endpoint: Endpoint,
         host: "_Host",
-        send_alone: Callable[["_Pool", Call, AnswerCallback], asyncio.Task[Answer]],
+        on_response: Callable[[Call, Endpoint, http_wire.Response], None],
     ) -> None:
         self.endpoint = endpoint
         self.host = host
         self.calls: dict[asyncio.Task[Answer], _PendingCall] = {}
-        self.batches = Batches(partial(send_alone, self), self._send_batch)
+        self.batches: set[asyncio.Task[list[Answer | None]]] = set()
+        self._on_response = on_response
         # Set when new calls should use another pool.
         self.may_end = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -309,13 +329,13 @@ class _Pool:
     def abort(self) -> None:
         """End all requests."""
         self.on_failure()
-        self.batches.abort(_CLOSED)
         for request in self.calls:
             request.cancel()
 
     async def close(self) -> None:
         """Close the connections when all requests have ended."""
-        await self.batches.join()
+        if self.batches:
+            await asyncio.wait(self.batches)
         if self.calls:
             await asyncio.wait(self.calls)
         if self._connector is not None:
@@ -349,10 +369,11 @@ class _Pool:
         self, connector: LimitedConnector, call: Call, body: bytes, headers: dict[str, str]
     ) -> Answer:
         response = await self.host.exchange(connector, body, headers)
-        self.batches.on_response(call, response)
+        self._on_response(call, self.endpoint, response)
         return response.answer(self.host.now_s())
 
-    async def _send_batch(self, calls: Sequence[Call], body: bytes) -> list[Answer | None]:
+    async def call_batch(self, calls: Sequence[Call], body: bytes) -> list[Answer | None]:
+        """Send a batch, and return the success or the refusal of each call, or None."""
         headers = http_wire.batch_headers_of(body, self._keys, self.host.now_s())
         try:
             self._connector = self._connector or self.host.connector()

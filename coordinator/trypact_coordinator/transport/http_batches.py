@@ -4,12 +4,17 @@ A call to an idle handler is sent at once. The calls that arrive during its requ
 batch, so that batches grow with the load, and a library needs no scheduler. A call without a
 success or a refusal in its batch is sent again alone, which is a mere duplicate for the fence. So
 the failure of a batch is never the failure of a call.
+
+A handler gets one batch at a time. Concurrent batches would wait for each other at a hot row until
+they fail, and their single calls would then make the next batches fail too.
 """
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from trypact._protocol import limits
@@ -17,27 +22,33 @@ from trypact._protocol import limits
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Kind, Operation
-from trypact_coordinator.ports import AnswerCallback
+from trypact_coordinator.ports import AnswerCallback, Endpoint
 from trypact_coordinator.transport import http_wire
 
-# The wait for a batch and the batch itself each take at most this share of a call's timeout, so
-# that a Try can still be sent alone before it expires.
-_TIMEOUT_SHARE = 1 / 4
+# The shares of a call's timeout for its wait in the queue and for its batch. In the remaining time,
+# a Try can still be sent alone before it expires.
+_QUEUE_SHARE = 1 / 2
+_BATCH_SHARE = 1 / 4
+# Above this number, the oldest handler is forgotten until its next response.
+_HANDLERS_MAX = 16_384
 
 # Sends a call in a request of its own, with its whole timeout. Returns that request.
-SendAlone = Callable[[Call, AnswerCallback], asyncio.Task[Answer]]
+SendAlone = Callable[[Call, Endpoint, AnswerCallback], asyncio.Task[Answer]]
 # Sends calls with their records in one request. Returns an answer or None for each; never raises.
-SendBatch = Callable[[Sequence[Call], bytes], Awaitable[Sequence[Answer | None]]]
+SendBatch = Callable[[Sequence[Call], bytes, Endpoint], Awaitable[Sequence[Answer | None]]]
 
-# An action, kind and operation, with the name and the fence id of a database.
-_HandlerKey = tuple[str, Kind, Operation, str, str]
+# An endpoint, action, kind and operation, with the name and the fence id of a database.
+_HandlerKey = tuple[Endpoint, str, Kind, Operation, str, str]
 
 
 @dataclass(eq=False)
 class _Handler:
-    """A batch handler in one database."""
+    """A batch handler of one instance in one database."""
 
+    endpoint: Endpoint
     needs_same_metadata: bool = False
+    # The number of single calls that have succeeded or were refused.
+    answers: int = 0
     # The numbers of calls that fit into the time limit, and whose answers fit into a response.
     calls_in_time: int = limits.HTTP_BATCH_CALLS_MAX
     calls_in_response: int = limits.HTTP_BATCH_CALLS_MAX
@@ -48,7 +59,8 @@ class _Handler:
         return max(min(self.calls_in_time, self.calls_in_response), 1)
 
     def on_answer(self, answer_bytes: int) -> None:
-        """Fit the size of batches to the largest answer that a single call has had."""
+        """Count the answer to a single call, and fit the size of batches to the largest one."""
+        self.answers += 1
         fitting = limits.RESULT_BYTES_MAX // max(answer_bytes, 1)
         self.calls_in_response = min(self.calls_in_response, fitting)
 
@@ -64,19 +76,26 @@ class _Handler:
             self.calls_in_time = min(self.calls_in_time + 1, limits.HTTP_BATCH_CALLS_MAX)
 
 
-class _QueueKey(NamedTuple):
-    handler: _Handler
-    metadata: frozenset[tuple[str, str]]
-
-
 @dataclass(eq=False, slots=True)
 class _Queued:
     call: Call
     done: AnswerCallback
+    # When it stops waiting for earlier requests, on the event loop's clock.
+    due_at: float
+
+
+class _Batch(NamedTuple):
+    calls: list[_Queued]
+    # Unused if there is only one call.
+    body: bytes
+    limit_ms: int
+
+
+_QueueKey = tuple[_Handler, frozenset[tuple[str, str]]]
 
 
 class Batches:
-    """The batch handlers of one endpoint, with their queued calls."""
+    """The batch handlers of all endpoints, with their queued calls."""
 
     def __init__(self, send_alone: SendAlone, send_batch: SendBatch) -> None:
         self._send_alone = send_alone
@@ -84,116 +103,129 @@ class Batches:
         self._loop = asyncio.get_running_loop()
         self._handlers: dict[_HandlerKey, _Handler] = {}
         # A queue exists while a task sends its calls. The dispatcher limits their number.
-        self._queues: dict[_QueueKey, list[_Queued]] = {}
-        # The calls that are queued or in a batch.
-        self._unanswered: set[_Queued] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._queues: dict[_QueueKey, deque[_Queued]] = {}
+        # The calls that are queued or in a batch, and the tasks that send them.
+        self._unanswered: dict[_Queued, Endpoint] = {}
+        self._tasks: dict[asyncio.Task[None], Endpoint] = {}
 
-    def on_response(self, call: Call, response: http_wire.Response) -> None:
+    def on_response(self, call: Call, endpoint: Endpoint, response: http_wire.Response) -> None:
         """Read from the response to a single call whether its handler accepts batches."""
+        if response.status != 200 or not (response.accepts_batches or self._handlers):
+            return
+        key = _handler_key(call, endpoint)
+        handler = self._handlers.pop(key, None)
         if response.accepts_batches:
-            handler = self._handlers.setdefault(_handler_key(call), _Handler())
+            handler = self._handlers[key] = handler or _Handler(endpoint)
             handler.needs_same_metadata = response.batch == http_wire.SAME_METADATA
-            if response.status == 200:
-                handler.on_answer(len(response.body))
-        elif self._handlers and response.status == 200:
-            self._handlers.pop(_handler_key(call), None)
+            handler.on_answer(len(response.body))
+            if len(self._handlers) > _HANDLERS_MAX:
+                del self._handlers[next(iter(self._handlers))]
 
-    def send(self, call: Call, done: AnswerCallback) -> None:
+    def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
         """Send a call, in a batch if possible."""
-        handler = self._handlers.get(_handler_key(call)) if self._handlers else None
+        handler = self._handlers.get(_handler_key(call, endpoint)) if self._handlers else None
         # A repeated call would probably fail again, and roll back another batch.
         if handler is None or call.attempt > 1 or call.is_replay:
-            self._send_alone(call, done)
+            self._send_alone(call, endpoint, done)
             return
-        key = _QueueKey(handler, frozenset(call.metadata if handler.needs_same_metadata else ()))
+        key = handler, frozenset(call.metadata if handler.needs_same_metadata else ())
         if key not in self._queues:
-            self._queues[key] = []
-            self._start(self._send_queue(key))
-        queued = _Queued(call, done)
+            self._queues[key] = deque()
+            self._start(self._send_queue(key), endpoint)
+        queued = _Queued(call, done, self._loop.time() + _queue_wait_s(call))
         self._queues[key].append(queued)
-        self._unanswered.add(queued)
+        self._unanswered[queued] = endpoint
 
-    def abort(self, answer: Answer) -> None:
-        """End all batches, and give this answer to the calls without a request of their own."""
-        for task in self._tasks:
-            task.cancel()
-        for each in self._unanswered:
+    def abort(self, endpoint: Endpoint, answer: Answer) -> None:
+        """End an endpoint's batches, and answer its calls that have no request of their own."""
+        for task, to in self._tasks.items():
+            if to == endpoint:
+                task.cancel()
+        for each in [each for each, to in self._unanswered.items() if to == endpoint]:
+            del self._unanswered[each]
             self._loop.call_soon(each.done, each.call, answer)
-        self._unanswered.clear()
-        self._queues.clear()
+        self._queues = {key: q for key, q in self._queues.items() if key[0].endpoint != endpoint}
 
-    async def join(self) -> None:
-        """Wait until no call is queued or in a batch."""
-        while self._tasks:
+    async def close(self, answer: Answer) -> None:
+        """Abort the batches of all endpoints."""
+        for endpoint in dict.fromkeys(self._tasks.values()):
+            self.abort(endpoint, answer)
+        if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start(self, work: Coroutine[Any, Any, None], endpoint: Endpoint) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = endpoint
+        task.add_done_callback(self._tasks.pop)
         return task
 
     async def _send_queue(self, key: _QueueKey) -> None:
-        while queued := self._queues[key]:
-            self._queues[key] = []
-            timeout_ms = min(each.call.timeout_ms for each in queued)
-            limit_ms = min(max(int(timeout_ms * _TIMEOUT_SHARE), 1), limits.HTTP_BATCH_MS_MAX)
-            requests = [
-                self._start(self._send(key.handler, batch, body, limit_ms))
-                for batch, body in _split(queued, key.handler.calls_max, limit_ms)
-            ]
-            wait_ms = min(limit_ms, limits.HTTP_BATCH_WAIT_MS_MAX)
-            await asyncio.wait(requests, timeout=wait_ms / 1000)
+        handler, queue = key[0], self._queues[key]
+        while queue:
+            batch = _take_batch(queue, handler.calls_max)
+            sending = self._start(self._send(handler, batch), handler.endpoint)
+            if queue:
+                wait_s = queue[0].due_at - self._loop.time()
+            else:
+                wait_s = _queue_wait_s(batch.calls[0].call)
+            await asyncio.wait([sending], timeout=wait_s)
         del self._queues[key]
 
-    async def _send(
-        self, handler: _Handler, batch: list[_Queued], body: bytes, limit_ms: int
-    ) -> None:
-        if len(batch) == 1:
-            (lone,) = batch
-            self._unanswered.remove(lone)
-            await asyncio.wait([self._send_alone(lone.call, lone.done)])
-            return
-        timeout = asyncio.timeout(limit_ms / 1000)
-        answers: Sequence[Answer | None] = [None] * len(batch)
-        with contextlib.suppress(TimeoutError):
-            async with timeout:
-                answers = await self._send_batch([each.call for each in batch], body)
-        handler.on_batch_ended(len(batch), has_timed_out=timeout.expired())
-        self._unanswered.difference_update(batch)
-        for each, answer in zip(batch, answers, strict=True):
+    async def _send(self, handler: _Handler, batch: _Batch) -> None:
+        """Send a batch, and then its unanswered calls. Return when the next batch can follow."""
+        answers: Sequence[Answer | None] = [None] * len(batch.calls)
+        if len(batch.calls) > 1:
+            calls = [each.call for each in batch.calls]
+            timeout = asyncio.timeout(batch.limit_ms / 1000)
+            with contextlib.suppress(TimeoutError):
+                async with timeout:
+                    answers = await self._send_batch(calls, batch.body, handler.endpoint)
+            handler.on_batch_ended(len(calls), has_timed_out=timeout.expired())
+        requests = set()
+        for each, answer in zip(batch.calls, answers, strict=True):
+            del self._unanswered[each]
             if answer is None:
-                self._send_alone(each.call, each.done)
+                requests.add(self._send_alone(each.call, handler.endpoint, each.done))
             else:
                 self._loop.call_soon(each.done, each.call, answer)
+        await _wait_while_answering(handler, requests)
 
 
-def _handler_key(call: Call) -> _HandlerKey:
-    return call.branch.action, call.branch.kind, call.operation, call.database, call.fence_id
+async def _wait_while_answering(handler: _Handler, requests: set[asyncio.Task[Answer]]) -> None:
+    """Wait for single calls that take turns at a row, but not for calls that hang."""
+    answers_before = None
+    while requests and handler.answers != answers_before:
+        answers_before = handler.answers
+        _, requests = await asyncio.wait(requests, timeout=limits.HTTP_BATCH_WAIT_MS_MAX / 1000)
 
 
-def _split(
-    queued: list[_Queued], calls_max: int, limit_ms: int
-) -> Iterator[tuple[list[_Queued], bytes]]:
-    """Yield batches within the limits, each with its body. A single call needs no such body."""
-    if len(queued) == 1:
-        yield queued, b""
-        return
-    batch: list[_Queued] = []
-    body = bytearray()
-    for each in queued:
+def _handler_key(call: Call, endpoint: Endpoint) -> _HandlerKey:
+    branch = call.branch
+    return endpoint, branch.action, branch.kind, call.operation, call.database, call.fence_id
+
+
+def _queue_wait_s(call: Call) -> float:
+    return call.timeout_ms * _QUEUE_SHARE / 1000
+
+
+def _take_batch(queue: deque[_Queued], calls_max: int) -> _Batch:
+    """Remove the oldest calls that fit into one batch, or else only the oldest call."""
+    calls = [each.call for each in islice(queue, calls_max)]
+    timeout_ms = min(call.timeout_ms for call in calls)
+    limit_ms = min(max(int(timeout_ms * _BATCH_SHARE), 1), limits.HTTP_BATCH_MS_MAX)
+    records = list(_fitting_records(calls, limit_ms)) if len(calls) > 1 else []
+    taken = [queue.popleft() for _ in range(max(len(records), 1))]
+    return _Batch(taken, b"".join(records), limit_ms)
+
+
+def _fitting_records(calls: Sequence[Call], limit_ms: int) -> Iterator[bytes]:
+    size = 0
+    for call in calls:
         try:
-            record = http_wire.batch_record_of(each.call, limit_ms)
+            record = http_wire.batch_record_of(call, limit_ms)
         except http_wire.NotJson:
-            yield [each], b""
-            continue
-        is_full = len(batch) == calls_max or len(body) + len(record) > limits.HTTP_BATCH_BYTES_MAX
-        if batch and is_full:
-            yield batch, bytes(body)
-            batch = []
-            body.clear()
-        batch.append(each)
-        body += record
-    if batch:
-        yield batch, bytes(body)
+            return
+        size += len(record)
+        if size > limits.HTTP_BATCH_BYTES_MAX:
+            return
+        yield record

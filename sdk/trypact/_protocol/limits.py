@@ -146,7 +146,7 @@ SIGNING_KEY_BYTES_MAX = 64
 SECRET_HEADERS_BYTES_MAX = 8 * 1024
 # The calls to one URL that have timed out, and whose connections stay open for a late answer.
 LATE_HTTP_CALLS_MAX = 256
-# One request with several calls of a batch handler, and the wait for the request before it.
+# One request with several calls of a batch handler, and its wait for single calls that hang.
 HTTP_BATCH_CALLS_MAX = 32
 HTTP_BATCH_BYTES_MAX = 256 * 1024
 # At most MySQL's shortest lock timeout, so that no batch commits after its handler has caught one.

@@ -17,6 +17,7 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import Endpoint
+from trypact_coordinator.transport import http
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.support.http_participant import SECRET, Respond, Service, response
@@ -154,7 +155,7 @@ async def test_calls_of_another_handler_or_database_neither_join_a_batch_nor_wai
 async def test_retries_replays_and_invalid_payloads_stay_out_of_a_batch(site: Site) -> None:
     invalid = call("invalid", branch=replace(USE, payload=b"\x1e"))
 
-    await site.run(call("a"), call("c", attempt=2), invalid, call("d", is_replay=True), call("b"))
+    await site.run(call("a"), call("c", attempt=2), call("d", is_replay=True), call("b"), invalid)
 
     assert site.xids == [["a", "b"], ["c"], ["d"]]
     assert [type(answer) for answer in site.answers["invalid"]] == [Unknown]
@@ -249,15 +250,57 @@ async def test_proxy_that_rejects_batches_is_logged_and_gets_single_calls(site: 
     assert site.xids == [["a"], ["a", "b"], ["b"], ["c"], ["d"]]
 
 
-async def test_call_waits_for_a_hung_request_only_until_the_limit(
+async def test_call_waits_for_a_hung_single_call_only_until_the_limit(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BATCH_WAIT_MS_MAX", 10)
-    await site.hold("a", "b")
+    await site.hold("a")
 
     await site.run(call("c"))
 
     assert site.answers == {"c": own_result("c")}
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_burst_waits_for_the_previous_batch_and_for_its_single_calls(
+    site: Site, has_failed: bool
+) -> None:
+    size = limits.HTTP_BATCH_CALLS_MAX
+    xids = [f"x{number:03}" for number in range(3 * size)]
+    site.held.append(xids[:1] if has_failed else xids[:size])
+    site.batch_response = response(500, b"") if has_failed else None
+    site.send(*map(call, xids))
+    await until(lambda: len(site.requests) >= (1 + size if has_failed else 1))
+    await site.run(call("other", operation=Operation.CANCEL))
+    assert [each for each in site.xids if len(each) > 1] == [xids[:size]]
+
+    site.batch_response = None
+    site.release.set()
+    await until(lambda: site.answers.keys() >= set(xids))
+
+    assert site.xids[-2:] == [xids[size:-size], xids[-size:]]
+
+
+async def test_call_leaves_the_queue_after_half_of_its_timeout(site: Site) -> None:
+    xids = [f"x{number:03}" for number in range(limits.HTTP_BATCH_CALLS_MAX)]
+    site.held.append(xids)
+    site.send(*map(call, xids))
+
+    await site.run(call("hurried", timeout_ms=100))
+
+    assert [*site.answers] == ["hurried"]
+
+
+async def test_batches_continue_when_the_connections_are_replaced(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "POOL_AGE_MAX_S", 0)
+    site.endpoint = Endpoint(site.endpoint.address, (SECRET, SECRET))
+    await site.announce()
+
+    await site.run(call("a"), call("b"))
+
+    assert site.xids == [["a", "b"]]
 
 
 async def test_batch_ends_at_its_time_limit_and_the_next_batches_are_smaller(
