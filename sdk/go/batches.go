@@ -3,11 +3,13 @@ package trypact
 import (
 	"bytes"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 )
@@ -27,6 +29,7 @@ var (
 	errNotABatch = errors.New("the batch is invalid; allowed: 2 to 32 calls of different branches in at " +
 		"most 256 KiB, with the same action, kind, operation, database, fence_id and timeout_ms")
 	errMixedMetadata = errors.New("the calls differ in their metadata, which Transactions may read")
+	errCaughtError   = errors.New("the handler has refused a call, and one of its statements has failed")
 	errNoneClaimed   = errors.New("no call of the batch needs its handler")
 )
 
@@ -161,7 +164,7 @@ func (b *batch[Tx]) commit(ctx context.Context, limit timeLimit, calls []incomin
 		if err := b.claim(ctx, conn, calls); err != nil {
 			return err
 		}
-		answers, err := b.runHandler(ctx, tx, conn)
+		answers, err := b.runWithoutCaughtErrors(ctx, tx, conn)
 		if err != nil {
 			return err
 		}
@@ -195,6 +198,36 @@ func (b *batch[Tx]) claim(ctx context.Context, conn Conn, calls []incomingCall) 
 		return errNoneClaimed
 	}
 	return nil
+}
+
+// runWithoutCaughtErrors fails if a refusal may follow from an error, such as a duplicate key. MySQL
+// would keep the earlier writes of the refused call, whereas PostgreSQL aborts the transaction.
+func (b *batch[Tx]) runWithoutCaughtErrors(ctx context.Context, tx Tx, conn Conn) ([]Answer, error) {
+	if conn.dialect != MySQL || b.shared.Operation != OperationTry {
+		return b.runHandler(ctx, tx, conn)
+	}
+	before, err := conn.rollbacks(ctx)
+	if err != nil {
+		return nil, err
+	}
+	answers, err := b.runHandler(ctx, tx, conn)
+	if err != nil || !slices.ContainsFunc(answers, func(a Answer) bool { return a.refusal != nil }) {
+		return answers, err
+	}
+	after, err := conn.rollbacks(ctx)
+	if err == nil && after != before {
+		return nil, errCaughtError
+	}
+	return answers, err
+}
+
+// rollbacks returns a counter of a MySQL session, which grows when a failed statement is undone.
+func (c Conn) rollbacks(ctx context.Context) (count string, err error) {
+	err = c.queryRow(ctx, "SHOW SESSION STATUS LIKE 'Handler_rollback'").Scan(new(string), &count)
+	if errors.Is(err, sql.ErrNoRows) { // a compatible server may lack it
+		return "", nil
+	}
+	return count, err
 }
 
 // runHandler returns the handler's answers, unless it may have ignored a lock timeout. Only its

@@ -31,8 +31,16 @@ const (
 
 // Conn sends the fence's queries through an open transaction.
 type Conn struct {
-	dialect Dialect
-	query   func(ctx context.Context, query string, args ...any) (string, error)
+	dialect  Dialect
+	queryRow func(ctx context.Context, query string, args ...any) row
+}
+
+type row interface{ Scan(...any) error }
+
+func (c Conn) query(ctx context.Context, query string, args ...any) (string, error) {
+	var text sql.NullString
+	err := c.queryRow(ctx, query, args...).Scan(&text)
+	return text.String, err
 }
 
 // ConnOf returns the [Conn] for a transaction's method, such as QueryRow of pgx or QueryRowContext
@@ -40,10 +48,8 @@ type Conn struct {
 func ConnOf[Row interface{ Scan(...any) error }](
 	dialect Dialect, queryRow func(context.Context, string, ...any) Row,
 ) Conn {
-	return Conn{dialect, func(ctx context.Context, query string, args ...any) (string, error) {
-		var text sql.NullString
-		err := queryRow(ctx, query, args...).Scan(&text)
-		return text.String, err
+	return Conn{dialect, func(ctx context.Context, query string, args ...any) row {
+		return queryRow(ctx, query, args...)
 	}}
 }
 

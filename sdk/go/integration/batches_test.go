@@ -305,6 +305,19 @@ func TestMySQLRunsNoBatchAfterALongLockWaitHasFailed(t *testing.T) {
 	})
 }
 
+func TestBatchKeepsNoWritesOfACallThatIsRefusedAfterADuplicateKey(t *testing.T) {
+	withBatches(t, func(b *batchBank) {
+		b.finally = func(r *batchRun) {
+			if _, err := r.tx.Exec("INSERT INTO locks SELECT * FROM locks WHERE id = 1"); err != nil {
+				r.answers[0] = trypact.Refused(r.calls[0], "NO")
+			}
+			r.tx.Exec(firstRow) // a later statement clears the session's last error
+		}
+		b.expectAnswers(b.calls("try", 1, 2), alone, alone)
+		b.expectEffects("")
+	})
+}
+
 func TestBatchHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
 	withBatches(t, func(b *batchBank) {
 		b.kind = "message" // without results, so that no row is written after the handler

@@ -74,7 +74,7 @@ final class BatchRun<P> {
           List<Call<P>> calls = claim(db, decode(Routines.withoutCommit(interruptions.watched())));
           calls.forEach(call -> call.callbacks = callbacks);
           try (var bound = new ThreadScope(null, true, null).bind()) {
-            route.batch().runAll(calls);
+            runHandler(db, calls);
             // This covers refusals too. After an unseen deadlock, `trypact_end_all` fails, and
             // MySQL's shortest lock timeout outlasts the time limit of the coordinator's batches.
             interruptions.checkSuccess();
@@ -82,6 +82,28 @@ final class BatchRun<P> {
           }
           return end(db, calls);
         });
+  }
+
+  /**
+   * Throws if a refusal may follow from an error, such as a duplicate key. MySQL would keep the
+   * earlier writes of the refused call, whereas PostgreSQL aborts the transaction.
+   */
+  private void runHandler(Connection db, List<Call<P>> calls) throws Exception {
+    boolean isChecked = batch.first().is(Operation.TRY) && !Routines.isPostgres(db);
+    long before = isChecked ? rollbacks(db) : 0;
+    route.batch().runAll(calls);
+    boolean hasRefusal = calls.stream().anyMatch(call -> call.refusal != null);
+    if (isChecked && hasRefusal && rollbacks(db) != before) {
+      throw new SQLException("the handler has refused a call, and a statement has failed");
+    }
+  }
+
+  /** Returns a counter of a MySQL session, which grows when a failed statement is undone. */
+  private static long rollbacks(Connection db) throws SQLException {
+    try (var statement = db.createStatement();
+        var row = statement.executeQuery("SHOW SESSION STATUS LIKE 'Handler_rollback'")) {
+      return row.next() ? row.getLong(2) : 0;
+    }
   }
 
   /** Returns the calls that can share the transaction. */

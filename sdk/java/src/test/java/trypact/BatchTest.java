@@ -383,6 +383,31 @@ class BatchTest {
   }
 
   @Test
+  void refusalAfterADuplicateKeyKeepsNoWrites() throws Exception {
+    var jdbc = new JdbcTemplate(database.pool);
+    var batch = new Batch("", "");
+    String copy = "INSERT INTO effect VALUES ('" + Database.id() + "', '')";
+    jdbc.execute(copy);
+    BatchHandler<String> handler =
+        calls -> {
+          write(calls.get(0));
+          assertThrows(DataAccessException.class, () -> jdbc.execute(copy));
+          return List.of(calls.get(0).refuse("NO"), write(calls.get(1)));
+        };
+
+    assertEquals(ALONE, batch.send(Batch.serve(spring(database.pool), handler)));
+    assertEquals(NOTHING, batch.states(database));
+  }
+
+  @Test
+  void parallelStreamOfTheCallsIsSequential() throws Exception {
+    BatchHandler<String> handler =
+        calls -> calls.parallelStream().isParallel() ? List.of() : WRITE.run(calls);
+
+    assertEquals(BOTH_OK, new Batch("", "").send(serve(handler)));
+  }
+
+  @Test
   void refusalAfterACaughtDeadlockIsNotStored() throws Exception {
     var jdbc = new JdbcTemplate(database.pool);
     String first = "INSERT INTO effect VALUES ('" + Database.id() + "', '')";
