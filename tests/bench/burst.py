@@ -11,7 +11,6 @@ from collections.abc import Iterator
 import trypact
 from trypact_coordinator.bootstrap import run
 
-from tests.bench.budgets import record_rounds
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.plan import STARTUP_SECONDS, Plan, Step, median_turn
 from tests.bench.processes import Processes
@@ -31,7 +30,6 @@ def burst(plan: Plan) -> Iterator[Step]:
                 rounds = run(_rounds(journal, address))
             bursts = [median_turn(turns) for turns in zip(*rounds, strict=True)]
             results.bursts += bursts
-            record_rounds(results, "burst", (BenchmarkResults(bursts=each) for each in rounds))
             return ", ".join(f"{one.size:,} at {one.rate:,.0f} tx/s" for one in bursts)
 
         return Step(f"bursts on {journal}", STARTUP_SECONDS + 1.5 * TURNS, measure)

@@ -22,6 +22,10 @@ REASONS = {
         "of the journal, the Tries, its own commit and the Confirms, whereas the other systems "
         "have no coordinator and no Confirm."
     ),
+    r"(Go|Spring) over HTTP, 64 clients: plain": (
+        "The routines need a fifth fewer instructions than in 0.5.0, but the database uses less "
+        "than half of the CPU, and each call still has its own request and its own commit."
+    ),
     r"coordinator, 75 s at three times its capacity: throughput": (
         "The capacity is that of clients in lockstep, which form [the largest batches]"
         "(profile.md#cost-per-batch). Single arrivals reach only 67 % of it at a load of 1 x, and "

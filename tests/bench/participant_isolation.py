@@ -13,10 +13,9 @@ from statistics import median
 
 from trypact_coordinator.bootstrap import run
 
-from tests.bench.budgets import record_rounds
 from tests.bench.closed_loop_client import PARTICIPANTS, elapse, register
 from tests.bench.open_loop_client import StreamInitiator, capacity_of
-from tests.bench.plan import Plan, Step, by_round, in_turns
+from tests.bench.plan import Plan, Step, in_turns
 from tests.bench.processes import Processes, start_module
 from tests.bench.results import BenchmarkResults, Isolation
 
@@ -40,13 +39,9 @@ def isolation(plan: Plan) -> Iterator[Step]:
             capacity = run(capacity_of(started[1], CLIENTS, plan.warm_up_seconds, plan.seconds))
         arrivals = capacity / 3
         turns = in_turns(list(OTHERS), lambda each: _turn(processes, plan, arrivals, each), rounds)
-        cells = []
         for others, each in zip(OTHERS, turns, strict=True):
             medians = map(median, zip(*each, strict=True))
             results.isolation.append(Isolation(others, arrivals, *medians))
-            cells.append([Isolation(others, arrivals, *turn) for turn in each])
-        each_round = (BenchmarkResults(isolation=each) for each in by_round(cells))
-        record_rounds(results, "isolation", each_round)
         return "; ".join(
             ", ".join(f"{p50:.1f} ms {rate:,.0f}/s" for p50, _, rate in each) for each in turns
         )

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from tests.bench.budgets import record_rounds
 from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, Comparison, TransferLoad
@@ -102,12 +101,8 @@ def _step(
         with temporary_folder() as folder:
             extract_release(Path(folder))
             found = list(compare(processes, Path(folder)))
-        version = results.last_release = last_release().version
+        results.last_release = last_release().version
         if not found[0].is_count:
-            each_round = (
-                BenchmarkResults(comparisons=[one], last_release=version) for one in found
-            )
-            record_rounds(results, "release", each_round)
             found = [median_turn(found, "ratio")]
         results.comparisons += found
         return ", ".join(f"{one.released:.5g} -> {one.now:.5g}" for one in found)

@@ -18,8 +18,8 @@ _ABOUT_TCC = """\
 TCC of 4 branches at participants that do no work. CPU is in microseconds per transaction, and
 SQLite runs in the coordinator. *bytes* counts PostgreSQL's WAL or SQLite's pages."""
 _ABOUT_INCONCLUSIVE = """\
-The rounds of each figure differ by more than [its margin](../how-to/benchmark.md#budgets), so the
-run shows neither that the budget is met nor that it is missed."""
+The rounds of each figure lie [on both sides of its limit](../how-to/benchmark.md#budgets), so the
+figure is too close to that limit for this machine to decide."""
 _ABOUT_NO_ROUNDS = """\
 *none stored* means that the figure was measured once, or that its run kept only the median. Such a
 verdict rests on one value, and rounds might show that it is
@@ -117,7 +117,7 @@ def _budget_tables(results: BenchmarkResults) -> Iterator[Table]:
         yield _budget_table(missed, "", f"The reasons:\n\n{reasons}")
     if inconclusive := by_verdict["inconclusive"]:
         yield _budget_table(inconclusive, _ABOUT_INCONCLUSIVE)
-    shown = {one.name for one in release_budgets(results) if one.is_count}
+    shown = {one.name for one in release_budgets(results)}
     if met := [one for one in by_verdict["met"] if one.name not in shown]:
         about = "The counts of [the last release](#last-release) are not repeated here."
         yield _budget_table(met, about if shown else "")

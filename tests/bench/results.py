@@ -102,8 +102,6 @@ class Basket(msgspec.Struct, frozen=True):
     round_trips: float
     # Of all processes.
     cpu_ms: float
-    # The CPU for a line as a multiple of that of the load's baseline, if it has one.
-    cpu_ratio: float | None = None
 
 
 class CheckoutLoad(msgspec.Struct, frozen=True):

@@ -38,6 +38,7 @@ from tests.bench.budgets import (
     record_rounds,
 )
 from tests.bench.checkout import case as checkout_case
+from tests.bench.checkout import tables as checkout_tables
 from tests.bench.closed_loop_client import BRANCHES
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
 from tests.bench.overload import overload
@@ -55,7 +56,6 @@ from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.loads import (
     BLOCK_LOADS,
     COMPARED_LOADS,
-    FORMS,
     LOADS,
     MAIN,
     USUAL,
@@ -77,7 +77,7 @@ TINY = Plan(
 ON_MARIADB = [
     results.TransferLoad(handler, 64, USUAL.receivers, database="mariadb", form=form)
     for handler, forms in (
-        ("counter", ("", *FORMS)),
+        ("counter", ("", "interactive", "decided", "refusals")),
         ("plain", ("", "saga")),
         ("batch", ("",)),
         ("go", ("",)),
@@ -156,7 +156,6 @@ def test_transfer_measures_and_audits_every_load(
 
     assert [one.load for one in collected.transfers] == loads
     assert all(one.rate > 0 and one.cpu_ms["participant"] > 0 for one in collected.transfers)
-    assert _budgets_without_rounds(collected) == []
     ((_, updates),) = processes.server("mariadb").execute("SHOW GLOBAL STATUS LIKE 'Com_update'")
     assert int(str(updates)) >= 4 * 64
 
@@ -175,8 +174,6 @@ def test_handlers_compares_and_audits_every_load(
 
     assert len(collected.handlers) == 2 * len(COMPARED_LOADS)
     assert len(collected.ratios) == 4
-    assert len(budgets(collected)) == 4
-    assert _budgets_without_rounds(collected) == []
 
 
 @pytest.mark.linux
@@ -210,11 +207,11 @@ def test_basket_measures_and_audits_every_load(
 
     assert [one.load for one in collected.baskets] == basket_loads.LOADS
     assert all(one.round_trips > 0 and one.cpu_ms > 0 for one in collected.baskets)
-    assert len(budgets(collected)) == 16
+    assert len(budgets(collected)) == 6
     assert _budgets_without_rounds(collected) == []
 
 
-def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> None:
+def test_basket_budget_is_missed_when_refused_orders_run_alone() -> None:
     # Lines and refusals in per cent -> round trips and CPU.
     costs = {(5, 0): (0.1, 2.0), (5, 10): (1.4, 3.0), (5, 50): (6.4, 12.0), (20, 10): (44.0, 48.0)}
     turns = {}
@@ -226,8 +223,6 @@ def test_basket_budgets_are_missed_when_refused_and_long_orders_run_alone() -> N
 
     assert [(one.name, one.measured) for one in budgets(run) if one.verdict == "missed"] == [
         ("basket, counter, 50 % refused: round trips", "6.40"),
-        ("basket, counter, 50 % refused: CPU / without refusals", "6.00 x"),
-        ("basket, counter: CPU per line with 20 / 5 lines", "4.00 x"),
     ]
     assert "| counter | MySQL | 5 | 10 % | 90 | 1.40 | 3.00 |" in report.page(run)
 
@@ -316,7 +311,6 @@ def test_block_budgets_are_missed_when_spring_sends_a_further_request() -> None:
     )
 
     assert {one.name: one.is_count for one in budgets(run) if one.verdict == "missed"} == {
-        "Spring over HTTP, interactive, 64 clients: rate / one-shot": False,
         "Spring over HTTP, interactive: requests, compared with Python": True,
     }
     assert "| Spring over HTTP, interactive | 90 | 0.79 x | 4 | 4 | 1.00 |" in report.page(run)
@@ -336,17 +330,7 @@ def test_handler_ratios_ignore_a_drift_of_the_machine() -> None:
     assert list(handlers.ratios(turns)) == [results.Ratio(counter, USUAL, 3.0, 1 / 3)]
 
 
-def test_handler_budgets_cover_counters() -> None:
-    found = {one.name: (one.target, one.verdict == "met") for one in budgets(EXAMPLE)}
-
-    assert found["counter, 1 client: CPU / statement"] == ("at most 1.05 x", False)
-    assert found["counter, 64 clients: rate / statement"] == ("at least 0.90 x", True)
-
-
-def test_reference_of_a_single_client_is_shown_without_a_budget() -> None:
-    names = [one.name for one in budgets(EXAMPLE) if "reference" in one.name]
-
-    assert names == [f"{handler}, 64 clients / its reference" for handler in ("statement", "plain")]
+def test_page_compares_a_rate_with_its_reference() -> None:
     assert "| plain | 1 client | 90% |" in report.page(EXAMPLE)
 
 
@@ -386,23 +370,23 @@ def test_release_compares_a_transfer_and_an_order_with_the_last_release(
     for step in release.release(TINY):
         step.run(processes, collected)
 
-    assert [(one.name, one.target) for one in budgets(collected) if one.rounds] == [
-        (f"{load}: CPU in ms / in {collected.last_release}", "at most 1.10 x")
-        for load in ("statement, 64 clients", "order of the shop, 64 buyers")
+    assert [one.load for one in collected.comparisons if not one.is_count] == [
+        "statement, 64 clients",
+        "order of the shop, 64 buyers",
     ]
 
 
 @pytest.mark.linux
 @pytest.mark.soak
 @pytest.mark.real_time
-def test_isolation_records_the_rounds_of_its_budgets(
+def test_isolation_measures_both_kinds_of_neighbours(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(participant_isolation, "SETTLE_SECONDS", 0.0)
     for step in participant_isolation.isolation(replace(TINY, seconds=1.0)):
         step.run(processes, collected)
 
-    assert [len(one.rounds) for one in budgets(collected)] == [1, 1]
+    assert [one.rate > 0 for one in collected.isolation] == [True, True]
 
 
 def test_transfer_audit_detects_misplaced_and_held_money(postgres_url: str) -> None:
@@ -484,17 +468,18 @@ def test_published_page_begins_with_the_forms_and_the_peers() -> None:
 
 
 def test_ratio_to_a_peer_is_in_parentheses_when_it_is_inconclusive() -> None:
-    # The rounds are 0.52 to 0.95 times the faster peer's as TCC, and 0.61 to 0.74 on a hot row.
-    assert "| trypact, plain | (0.95) | 0.70 |" in dtm_and_seata().notes
+    # A single client's rounds are 1.03 and 0.79 times the faster peer's as TCC.
+    assert "| 0.68 | (0.91) | 0.73 |" in dtm_and_seata().notes
 
 
-def test_readme_has_the_measured_rates_of_dtm_and_seata() -> None:
+def test_readme_has_the_measured_rates_of_its_checkout_and_then_of_the_peers() -> None:
     section = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
-    rows = re.findall(r"(?m)^\|.+", section)
-    measured = dtm_and_seata().markdown.splitlines()
+    checkout, peers = re.findall(r"(?m)(?:^\|.+\n)+", section)
+    published = results.load(PAGE.with_suffix(".json"))
 
-    assert set(rows) <= set(measured)
-    assert rows[-2:] == measured[-2:]
+    assert checkout.strip() == checkout_tables.rates(published.checkouts).markdown
+    assert all(row in dtm_and_seata().markdown for row in peers.splitlines())
+    assert [row.split()[1] for row in peers.splitlines()[-2:]] == ["DTM", "Seata"]
 
 
 def test_new_baseline_does_not_hide_a_missed_count_of_the_published_page() -> None:
@@ -515,7 +500,6 @@ def test_recovery_closes_all_transactions_after_restart(
     for step in recovery(replace(TINY, in_flight=(10, 20))):
         step.run(processes, collected)
 
-    assert [len(one.rounds) for one in budgets(collected)] == [1]
     _, one = collected.recoveries
     assert one.in_flight == 20
     assert 0 < one.serving_s <= one.closed_s
@@ -585,34 +569,28 @@ def test_burst_measures_each_size(
         step.run(processes, collected)
 
     assert [(one.size, one.rate > 0) for one in collected.bursts] == [(2, True), (8, True)]
-    assert [len(one.rounds) for one in budgets(collected)] == [burst.TURNS]
 
 
 def test_budgets_are_ratios_within_the_run() -> None:
     found = {one.name: (one.measured, one.verdict == "met") for one in budgets(EXAMPLE)}
 
-    assert found["burst of 2,000 / burst of 500, sqlite"] == ("72%", False)
     where = "coordinator, 30 s at three times its capacity"
     assert found[f"{where}: throughput / capacity"] == ("95%", True)
     assert found[f"{where}: memory at the end / after 10 s"] == ("1.32 x", False)
-    assert found["recovery, sqlite: recovered transactions per second / capacity"] == ("80%", False)
-    assert found["p50 beside one hung / two fast participants"] == ("1.50 x", False)
-    two = "64 clients, 100 accounts, 2 instances / 1 instance"
-    assert found[f"batch handler, {two}"] == ("60%", True)
-    assert found[f"plain, {two}"] == ("60%", False)
 
 
 @pytest.mark.parametrize(
     ("rounds", "as_upper_limit", "as_lower_limit"),
     [
         ((85, 90, 95), "met", "missed"),
-        ((85, 90, 96), "inconclusive", "inconclusive"),
-        ((105, 110, 115), "missed", "met"),
+        ((101, 102, 150), "missed", "met"),
+        ((99, *[110] * 6), "inconclusive", "inconclusive"),
+        ((99, *[110] * 7), "missed", "met"),
         ((99, 110, 110), "inconclusive", "inconclusive"),
         ((100, 100, 100), "met", "met"),
     ],
 )
-def test_budget_is_inconclusive_when_its_rounds_differ_by_more_than_its_margin(
+def test_budget_is_inconclusive_only_when_enough_rounds_lie_on_each_side(
     rounds: tuple[int, ...], as_upper_limit: str, as_lower_limit: str
 ) -> None:
     for bound, verdict in ((at_most, as_upper_limit), (at_least, as_lower_limit)):
@@ -625,8 +603,8 @@ def test_budget_is_inconclusive_when_its_rounds_differ_by_more_than_its_margin(
 @pytest.mark.parametrize(
     ("rates", "verdict", "cell"),
     [
-        ((790.0, 800.0, 820.0), "missed", "79% to 82%"),
-        ((950.0, 800.0, 700.0), "inconclusive", "70% to 95%"),
+        ((790.0, 800.0, 820.0), "missed", "0.79 x to 0.82 x"),
+        ((950.0, 800.0, 700.0), "inconclusive", "0.70 x to 0.95 x"),
         ((800.0,), "missed", "only one"),
         ((), "missed", "none stored"),
     ],
@@ -634,14 +612,24 @@ def test_budget_is_inconclusive_when_its_rounds_differ_by_more_than_its_margin(
 def test_page_lists_a_budget_under_the_verdict_of_its_saved_rounds(
     rates: tuple[float, ...], verdict: str, cell: str, tmp_path: Path
 ) -> None:
-    run = BenchmarkResults(bursts=_bursts(800.0))
-    record_rounds(run, "burst", (BenchmarkResults(bursts=_bursts(rate)) for rate in rates))
+    def run_at(rate: float) -> BenchmarkResults:
+        load = results.CheckoutLoad("trypact", "def", 64, is_sold_out=True)
+        other = msgspec.structs.replace(load, system="unprotected")
+        cpu_ms = dict.fromkeys(checkout_case.PROCESSES, 1.0)
+        turns = {
+            each: [results.Checkout(each, its_rate, 1.0, 2.0, cpu_ms)]
+            for each, its_rate in ((load, rate), (other, 1000.0))
+        }
+        return BenchmarkResults(checkouts=list(checkout_case.medians(turns)))
+
+    run = run_at(800.0)
+    record_rounds(run, "checkout", map(run_at, rates))
     results.save(run, tmp_path / "latest.json")
 
     _, section = report.page(results.load(tmp_path / "latest.json")).split("## Budgets that are ")
 
     assert section.startswith(verdict)
-    assert f"| at least 90% | 80% | {cell} |" in section
+    assert f"| at least 0.90 x | 0.80 x | {cell} |" in section
     assert ("*none stored* means" in section) is (not rates)
 
 

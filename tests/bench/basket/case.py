@@ -17,7 +17,7 @@ from tests.bench.basket.loads import (
     INSTANCES,
     LOADS,
     SOLD_OUT,
-    baseline,
+    USUAL_LINES,
     orders,
 )
 from tests.bench.budgets import record_rounds
@@ -41,7 +41,7 @@ def basket(plan: Plan) -> Iterator[Step]:
         with contextlib.ExitStack() as stack:
             shop = Shop(processes, stack)
             for load in loads:
-                if baseline(load) is None:
+                if load.lines == USUAL_LINES and not load.refused_percent:
                     shop.prepare(load, plan.warm_up_seconds)
             turns = in_turns(loads, partial(shop.turn, seconds=seconds), plan.rounds)
         by_load = dict(zip(loads, turns, strict=True))
@@ -56,19 +56,13 @@ def basket(plan: Plan) -> Iterator[Step]:
 
 
 def medians(turns: Mapping[BasketLoad, Sequence[Basket]]) -> Iterator[Basket]:
-    """Return the median of each figure. A ratio compares the turns of one round."""
+    """Return the median of each figure."""
     for load, own in turns.items():
-        ratio = None
-        if base := baseline(load):
-            rounds = zip(own, turns[base], strict=True)
-            ratio = median(one.cpu_ms / other.cpu_ms for one, other in rounds)
-            ratio *= base.lines / load.lines
         yield Basket(
             load,
             rate=median(one.rate for one in own),
             round_trips=median(one.round_trips for one in own),
             cpu_ms=median(one.cpu_ms for one in own),
-            cpu_ratio=ratio,
         )
 
 

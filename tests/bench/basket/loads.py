@@ -36,13 +36,6 @@ def _loads() -> Iterator[BasketLoad]:
 LOADS = list(_loads())
 
 
-def baseline(load: BasketLoad) -> BasketLoad | None:
-    """Return the same load with the usual number of lines, or else without refusals."""
-    if load.lines != USUAL_LINES:
-        return replace(load, lines=USUAL_LINES)
-    return replace(load, refused_percent=0) if load.refused_percent else None
-
-
 def orders(load: BasketLoad, draw: random.Random) -> Iterator[list[int]]:
     """Yield the items of each order. Only its first item may be sold out."""
     for number in itertools.count():

@@ -36,7 +36,7 @@ SOLD_OUT_ITEM = ITEMS + 1
 
 def checkout(plan: Plan) -> Iterator[Step]:
     cells = loads(plan.peers)
-    rounds = 2 * plan.rounds + 1
+    rounds = 4 * plan.rounds - 1
 
     def run(processes: Processes, results: BenchmarkResults) -> str:
         def turn(load: CheckoutLoad) -> Checkout:

@@ -6,8 +6,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from tests.bench.budgets import record_rounds
-from tests.bench.plan import Plan, Step, in_turns, median_turn, single_rounds
+from tests.bench.plan import Plan, Step, in_turns, median_turn
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, CountedTransfer, TransferLoad
 from tests.bench.transfer.handlers import ratios
@@ -39,10 +38,6 @@ def blocks(plan: Plan) -> Iterator[Step]:
                 results.blocks.append(CountedTransfer(median_turn(each), *_counts(system, load)))
         by_load = dict(zip(loads, turns, strict=True))
         results.block_ratios += ratios(by_load)
-        each_round = (
-            BenchmarkResults(block_ratios=list(ratios(each))) for each in single_rounds(by_load)
-        )
-        record_rounds(results, "blocks", each_round)
         return f"{len(loads)} loads, all audited"
 
     yield Step("blocks", _PREPARATION_SECONDS + len(loads) * seconds * rounds, run)

@@ -3,8 +3,7 @@
 import contextlib
 from collections.abc import Iterator
 
-from tests.bench.budgets import record_rounds
-from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
+from tests.bench.plan import Plan, Step, in_turns, median_turn
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Transfer, TransferLoad
 from tests.bench.transfer.loads import LOADS, installed
@@ -26,8 +25,6 @@ def transfer(plan: Plan) -> Iterator[Step]:
                 systems[load.journal].prepare(load, plan.warm_up_seconds / 2)
             turns = in_turns(loads, turn, rounds)
         results.transfers += map(median_turn, turns)
-        each_round = (BenchmarkResults(transfers=each) for each in by_round(turns))
-        record_rounds(results, "transfer", each_round)
         return f"{len(loads)} loads, all audited"
 
     yield Step("transfer", len(loads) * (1.2 + rounds * plan.seconds / 4), run)

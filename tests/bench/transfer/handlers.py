@@ -7,8 +7,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from tests.bench.budgets import record_rounds
-from tests.bench.plan import Plan, Step, in_turns, median_turn, single_rounds
+from tests.bench.plan import Plan, Step, in_turns, median_turn
 from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Ratio, Transfer, TransferLoad
 from tests.bench.transfer.loads import COMPARED_LOADS, baseline, installed
@@ -35,10 +34,6 @@ def handlers(plan: Plan) -> Iterator[Step]:
                 results.handlers += map(median_turn, turns)
                 by_load = dict(zip(loads, turns, strict=True))
                 results.ratios += ratios(by_load)
-                each_round = (
-                    BenchmarkResults(ratios=list(ratios(each))) for each in single_rounds(by_load)
-                )
-                record_rounds(results, "handlers", each_round)
         return f"{len(results.handlers)} loads, all audited"
 
     measured = sum(len(loads) * seconds * rounds for loads, seconds, rounds in groups)

@@ -12,7 +12,14 @@ from tests.bench.budgets import record_rounds
 from tests.bench.plan import Plan, Step, by_round, in_turns, median_turn
 from tests.bench.processes import Processes, temporary_folder
 from tests.bench.results import BenchmarkResults, LibraryTransfer, Transfer, TransferLoad
-from tests.bench.transfer.loads import LIBRARY_BANKS, describe, installed, library_loads, title
+from tests.bench.transfer.loads import (
+    LIBRARY_BANKS,
+    USUAL,
+    describe,
+    installed,
+    library_loads,
+    title,
+)
 from tests.bench.transfer.system import System
 from tests.system.upgrade.last_release import Release, extract_release
 
@@ -26,12 +33,15 @@ _PREPARATION_SECONDS = 40.0
 
 def libraries(plan: Plan) -> Iterator[Step]:
     for banks in installed(LIBRARY_BANKS):
-        seconds = _PREPARATION_SECONDS + len(library_loads(banks)) * _rounds(plan) * plan.seconds
+        rounds = sum(_rounds(plan, load) for load in library_loads(banks))
+        seconds = _PREPARATION_SECONDS + rounds * plan.seconds
         yield Step(f"{title(banks)}, {describe(banks)}", seconds, partial(_run, plan, banks))
 
 
-def _rounds(plan: Plan) -> int:
-    return 2 * plan.rounds - 1
+def _rounds(plan: Plan, load: TransferLoad) -> int:
+    # The budget of plain handlers is the only one that is close to its limit.
+    is_usual = replace(load, handler=USUAL.handler) == USUAL
+    return (6 if is_usual else 2) * (plan.rounds - 1) + 1
 
 
 def _run(plan: Plan, banks: TransferLoad, processes: Processes, results: BenchmarkResults) -> str:
@@ -52,7 +62,7 @@ def _run(plan: Plan, banks: TransferLoad, processes: Processes, results: Benchma
                 system.prepare(each, warm_up_seconds)
                 # Each form reaches other handlers, whose first calls form no batches.
                 system.turn(each, plan.warm_up_seconds / 4)
-            rounds = by_round(in_turns(cells, turn, _rounds(plan)))
+            rounds = by_round(in_turns(cells, turn, _rounds(plan, load)))
             results.libraries.append(compare(rounds))
             each_round = (BenchmarkResults(libraries=[compare([each])]) for each in rounds)
             record_rounds(results, "libraries", each_round)

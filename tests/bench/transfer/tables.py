@@ -63,8 +63,7 @@ def references(transfers: Sequence[Transfer]) -> Table:
     ]
     about = (
         "The rate of the SDK as a part of the rate of a bank that has no deadlines, scheduler or "
-        "checks of the handler.\nThe figures for one client "
-        "[have no budget](../decisions/0055-no-faster-path-for-a-single-transaction.md)."
+        "checks of the handler."
     )
     return Table("Reference", about, ["handler", "load", "of the reference"], rows)
 
