@@ -42,6 +42,34 @@ async def test_branches_page_fragment_takes_the_second_choice(
     assert seen == booked
 
 
+async def test_branches_page_flash_sale_calls_no_wallet_when_sold_out(
+    rows: SqlAlchemyFence,
+) -> None:
+    (buying,) = fragments("docs/how-to/branches.md", "A flash sale")
+    tickets, wallet = (trypact.Participant(name, fence=rows) for name in ("tickets", "wallet"))
+    seen: list[object] = []
+
+    @wallet.tcc("pay")
+    class Pay:
+        def try_(self, call: Call[Any], connection: Connection) -> None:
+            seen.append(call.operation)
+
+        confirm = cancel = try_
+
+    @tickets.tcc("hold")
+    class Hold:
+        def try_(self, call: Call[Any], connection: Connection) -> None:
+            raise trypact.Refuse("sold_out")
+
+        confirm = cancel = try_
+
+    async with Environment([tickets, wallet]) as env:
+        with pytest.raises(trypact.TransactionCancelled, match="sold_out"):
+            await run(buying, {**NAMES, "client": env})
+
+    assert seen == []
+
+
 @pytest.mark.parametrize("form", ["one-shot", "interactive"])
 @pytest.mark.parametrize(
     ("failing", "failure", "compensated"),
