@@ -37,7 +37,7 @@ class Service:
     def __init__(
         self,
         *,
-        server: str | None = None,
+        coordinator: str | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         serve: bool = True,
@@ -46,7 +46,7 @@ class Service:
     ) -> None:
         if not isinstance(serve, bool):
             raise InvalidRequest(f"serve: is {serve!r}; allowed: True or False")
-        self._server = server or os.environ.get("TRYPACT_SERVER") or "127.0.0.1:7000"
+        self._coordinator = coordinator or os.environ.get("TRYPACT_SERVER") or "127.0.0.1:7000"
         self._addresses = Addresses(
             listen or os.environ.get("TRYPACT_PARTICIPANT_LISTEN") or "127.0.0.1:0",
             advertise or os.environ.get("TRYPACT_PARTICIPANT_ADVERTISE") or None,
@@ -55,10 +55,10 @@ class Service:
         self.participants: list[Participant[Any]] = []
         own = _OwnParticipant(self.participants)
         self.async_client = _ReusableClient(
-            self._server, request_timeout=request_timeout, observer=observer, participant=own
+            self._coordinator, request_timeout=request_timeout, observer=observer, participant=own
         )
         self.sync_client = SyncClient(
-            self._server, request_timeout=request_timeout, observer=observer, participant=own
+            self._coordinator, request_timeout=request_timeout, observer=observer, participant=own
         )
         self._has_served = False
         self._has_warned = False
@@ -84,7 +84,7 @@ class Service:
         servers = [
             each.serve(
                 self._addresses.listen,
-                coordinator=self._server,
+                coordinator=self._coordinator,
                 advertise=self._addresses.advertise,
             )
             for each in self.participants
@@ -115,7 +115,7 @@ class Service:
             logger.warning(
                 "the registration of %s with the coordinator at %s continues in the background",
                 _names(self.participants),
-                self._server,
+                self._coordinator,
             )
 
 

@@ -39,7 +39,7 @@ class Trypact:
         app: the application. Without it, call `init_app` later.
         participants: each web worker serves them over gRPC, each on a port of its own. If exactly
             one has a fence of SQLAlchemy or Django, `execute(store=...)` uses that fence.
-        server: the coordinators' addresses, as for `Client`. Default: TRYPACT_SERVER, or
+        coordinator: the coordinators' addresses, as for `Client`. Default: TRYPACT_SERVER, or
             127.0.0.1:7000.
         listen: as for `Participant.serve`, for example "0.0.0.0:7100-7115". Default:
             TRYPACT_PARTICIPANT_LISTEN, or a free port of 127.0.0.1.
@@ -63,7 +63,7 @@ class Trypact:
         app: Starlette | None = None,
         *,
         participants: Iterable[Participant[Any]] = (),
-        server: str | None = None,
+        coordinator: str | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         serve: bool = True,
@@ -71,7 +71,7 @@ class Trypact:
         observer: TransactionObserver | None = None,
     ) -> None:
         self._service = Service(
-            server=server,
+            coordinator=coordinator,
             listen=listen,
             advertise=advertise,
             serve=serve,

@@ -46,7 +46,7 @@ class Trypact:
         app: Flask | None = None,
         *,
         participants: Iterable[Participant[Any]] = (),
-        server: str | None = None,
+        coordinator: str | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         serve: bool = True,
@@ -54,7 +54,7 @@ class Trypact:
         observer: TransactionObserver | None = None,
     ) -> None:
         self._service = Service(
-            server=server,
+            coordinator=coordinator,
             listen=listen,
             advertise=advertise,
             serve=serve,

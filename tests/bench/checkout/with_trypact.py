@@ -59,7 +59,7 @@ def run_orders(url: str, port: str, view: str, coordinator: str) -> None:
     app = FastAPI()
     fence = (SqlAlchemyFence if view == "def" else AsyncSqlAlchemyFence)(engine_of(url, view))
     pact = Trypact(
-        app, participants=[Participant(f"orders_{view}", fence=fence)], server=coordinator
+        app, participants=[Participant(f"orders_{view}", fence=fence)], coordinator=coordinator
     )
 
     def place_order(key: int, buyer: int, item: int, pieces: int, scarce: bool) -> Any:

@@ -55,7 +55,7 @@ class TestOrders:
         orders = trypact.Participant("orders", fence=fence)
         orders.saga("place", compensation=False)(lambda call, connection: None)
         app = Starlette()
-        Trypact(app, participants=[orders], server="127.0.0.1:1")
+        Trypact(app, participants=[orders], coordinator="127.0.0.1:1")
         with TestClient(app) as web:
             yield web
 

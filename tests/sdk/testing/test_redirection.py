@@ -104,7 +104,7 @@ async def test_blocking_handler_can_use_a_client(bank: Bank, warehouse: Warehous
 @pytest.fixture
 def app(warehouse: Warehouse) -> fastapi.FastAPI:
     app = fastapi.FastAPI()
-    pact = Trypact(app, participants=[warehouse.participant], server=NOWHERE)
+    pact = Trypact(app, participants=[warehouse.participant], coordinator=NOWHERE)
 
     @app.put("/")
     async def order() -> None:

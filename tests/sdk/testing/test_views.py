@@ -67,7 +67,7 @@ class Site:
         app = fastapi.FastAPI(lifespan=lifespan)
         # The real coordinator has this port, so the participant cannot listen on it.
         pact = for_fastapi.Trypact(
-            app, participants=[self.own], server=self.server, listen=self.server
+            app, participants=[self.own], coordinator=self.server, listen=self.server
         )
 
         @app.put("/{xid}/{amount}")
@@ -82,7 +82,7 @@ class Site:
     def flask(self) -> flask.Flask:
         self.own = trypact.Participant("shop", fence=self.store.fence)
         app = flask.Flask("shop")
-        pact = for_flask.Trypact(app, participants=[self.own], server=self.server)
+        pact = for_flask.Trypact(app, participants=[self.own], coordinator=self.server)
 
         @app.put("/<xid>/<int:amount>")
         def order(xid: str, amount: int) -> str:
@@ -110,7 +110,7 @@ class Site:
             ROOT_URLCONF=self,
             ALLOWED_HOSTS=["testserver"],
             MIDDLEWARE=["trypact.django.TrypactMiddleware"],
-            TRYPACT={"SERVER": self.server},
+            TRYPACT={"COORDINATOR": self.server},
         ):
             service.cache_clear()
             service().declare([self.own])

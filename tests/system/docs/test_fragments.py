@@ -495,7 +495,7 @@ async def test_existing_services_page_route_joins(rows: SqlAlchemyFence) -> None
 
     async with running(Settings(listen="127.0.0.1:0", journal="memory:")) as server:
         pact = Trypact(
-            app, participants=taking("inventory.reserve", rows=rows), server=server.address
+            app, participants=taking("inventory.reserve", rows=rows), coordinator=server.address
         )
         await run(joining, {**NAMES, "app": app, "pact": pact})
         async with (
