@@ -262,13 +262,6 @@ async def test_redis_publisher_fails_only_the_topic_whose_stream_is_full(
     assert list(map(type, results)) == [Delivered, Failed, Delivered]
 
 
-async def test_redis_publisher_trims_its_stream_to_length_max(client: Redis, prefix: str) -> None:
-    publisher = RedisPublisher(client, prefix=prefix, length_max=100)
-    for _ in range(5):
-        await publisher.publish([Message(TOPIC, number) for number in range(100)])
-    assert 100 <= await client.xlen(f"{prefix}{{{TOPIC}}}") < 300
-
-
 async def test_redis_publisher_trims_old_entries_that_every_group_has_acknowledged(
     client: Redis, prefix: str
 ) -> None:
@@ -397,13 +390,9 @@ async def test_redis_clients_reject_invalid_arguments(
         RedisPublisher(client, duplicate_window=0)
     with pytest.raises(trypact.errors.InvalidRequest, match="duplicate_window: is 31622401"):
         RedisPublisher(client, duplicate_window=31_622_401)
-    with pytest.raises(trypact.errors.InvalidRequest, match="length_max: is -1; allowed: 0 to"):
-        RedisPublisher(client, length_max=-1)
-    with pytest.raises(trypact.errors.InvalidRequest, match="length_max: is 100000001"):
-        RedisPublisher(client, length_max=100_000_001)
     with pytest.raises(trypact.errors.InvalidRequest, match="replicas: is 101; allowed: 0 to 100"):
         RedisPublisher(client, replicas=101)
-    RedisPublisher(client, duplicate_window=31_622_400, length_max=100_000_000, replicas=100)
+    RedisPublisher(client, duplicate_window=31_622_400, replicas=100)
 
 
 @pytest.mark.processes

@@ -30,13 +30,7 @@ logger = logging.getLogger("trypact.outbox")
 _ADD = """
 local seen = redis.call('GET', KEYS[2])
 if seen then return redis.call('SET', KEYS[2], seen, 'KEEPTTL') end
-local limits = {}
-if tonumber(ARGV[2]) > 0 then limits = {'MAXLEN', '~', ARGV[2]} end
-local command = {'XADD', KEYS[1]}
-for _, word in ipairs(limits) do table.insert(command, word) end
-table.insert(command, '*')
-for at = 3, #ARGV do table.insert(command, ARGV[at]) end
-local entry = redis.call(unpack(command))
+local entry = redis.call('XADD', KEYS[1], '*', unpack(ARGV, 2))
 redis.call('SET', KEYS[2], entry, 'EX', ARGV[1])
 return entry
 """
@@ -92,8 +86,6 @@ class RedisPublisher:
             the longest outage of a relay; the maximum is a year.
         retention: seconds after which an entry is deleted, once the stream has a consumer group and
             all its groups have acknowledged the entry; None keeps entries for ever.
-        length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 for no
-            limit. Unread entries are trimmed too.
         replicas: the number of replicas that must have received an entry before it is `Delivered`,
             at most 100. With 0, a failover can lose delivered messages.
 
@@ -110,18 +102,16 @@ class RedisPublisher:
         prefix: str = "trypact:",
         duplicate_window: int = DAY_S,
         retention: float | None = 7 * DAY_S,
-        length_max: int = 0,
         replicas: int = 0,
     ) -> None:
         self._router = router_of(redis)
         require_number("duplicate_window", duplicate_window, 1, 366 * DAY_S, "seconds")
-        require_number("length_max", length_max, 0, 100_000_000)
         if retention is not None:
             require_number("retention", retention, 0, 3_660 * DAY_S, "seconds")
         self._replicas = Replicas(redis, replicas)
         self._prefix = prefix
         self._retention = retention
-        self._limits = (duplicate_window, length_max)
+        self._duplicate_window = duplicate_window
         # By stream, as of its last message.
         self._lags_ms: dict[str, int] = {}
 
@@ -177,7 +167,7 @@ class RedisPublisher:
         fields = [part for name in _FIELDS for part in (name, getattr(message, name))]
         fields += ["created_at", message.created_at or now_us()]
         # Not EVALSHA, because the script cache of a new primary is empty.
-        return ("EVAL", _ADD, 2, stream, f"{stream}:{message.id}", *self._limits, *fields)
+        return ("EVAL", _ADD, 2, stream, f"{stream}:{message.id}", self._duplicate_window, *fields)
 
     def _stream(self, message: Message) -> str:
         return stream_of(message.topic, self._prefix)
