@@ -236,7 +236,7 @@ class AsyncMongoFence(_Fence[AsyncClientSession]):
 
     async def complete(  # type: ignore[override]
         self,
-        session: AsyncClientSession,
+        handle: AsyncClientSession,
         xid: str,
         branch_id: str,
         operation: Operation | str,
@@ -246,7 +246,7 @@ class AsyncMongoFence(_Fence[AsyncClientSession]):
     ) -> bool:
         """Complete a PENDING operation in the caller's transaction, as `Fence.complete` does."""
         complete = partial(super().complete, ok=ok, refused=refused)
-        return await greenlet_spawn(complete, session, xid, branch_id, operation)
+        return await greenlet_spawn(complete, handle, xid, branch_id, operation)
 
 
 class _Rows(Generic[SessionT]):

@@ -59,7 +59,7 @@ class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
 
     async def complete(  # type: ignore[override]
         self,
-        connection: AsyncConnection,
+        handle: AsyncConnection,
         xid: str,
         branch_id: str,
         operation: Operation | str,
@@ -70,4 +70,4 @@ class AsyncSqlAlchemyFence(SqlFence[AsyncConnection]):
         """Complete a PENDING operation in the caller's transaction, as `Fence.complete` does."""
         # In the greenlet, the fence uses the sync form of a connection.
         complete: Callable[..., bool] = partial(super().complete, ok=ok, refused=refused)
-        return await connection.run_sync(complete, xid, branch_id, operation)
+        return await handle.run_sync(complete, xid, branch_id, operation)
