@@ -122,7 +122,6 @@ __all__ = [
     "UnsupportedRevision",
     "WrongTable",
     "XidConflict",
-    "by_code",
 ]
 
 # ---------------------------------------------------------------- outcomes of transactions

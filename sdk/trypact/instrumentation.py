@@ -37,7 +37,6 @@ __all__ = [
     "OverdueObserver",
     "TransactionObserver",
     "add_context",
-    "bound",
     "current",
 ]
 

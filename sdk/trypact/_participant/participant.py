@@ -158,8 +158,6 @@ class Participant(Generic[HandleT]):
         # Surrounds the handlers. A `wsgi` route or the integration of a web framework sets it.
         self.handler_context: Callable[[], AbstractContextManager[object]] = nullcontext
         self._declared = Actions(name)
-        self.topics = self._declared.topics
-        self.call_timeouts = self._declared.call_timeouts
         self.runner = Runner(self._declared, databases, workers, batch_size, batch_delay, observer)
 
     # ------------------------------------------------------------ decorators
@@ -286,7 +284,7 @@ class Participant(Generic[HandleT]):
                     f"{topic!r} is not a topic; allowed: lower-case words separated by dots, at "
                     f"most {TOPIC_BYTES_MAX} characters"
                 )
-            if topic in self.topics or topics.count(topic) > 1:
+            if topic in self._declared.topics or topics.count(topic) > 1:
                 raise ValueError(f"{self.name} already subscribes to {topic}")
         if not topics:
             raise ValueError("subscribe: no topics; allowed: at least one")
@@ -294,7 +292,7 @@ class Participant(Generic[HandleT]):
         def decorate(target: TargetT) -> TargetT:
             name = verb or handler_name(target).rpartition(".")[2]
             registered = self._decorator(Kind.MESSAGE, name, **options)(target)
-            self.topics.update(dict.fromkeys(topics, name))
+            self._declared.topics.update(dict.fromkeys(topics, name))
             return registered
 
         if handler is not None:
@@ -377,10 +375,11 @@ class Participant(Generic[HandleT]):
             raise TypeError(f"call_timeout: {seconds!r}; allowed: a number of seconds")
         if not least <= seconds <= most:
             raise ValueError(f"call_timeout: {seconds}; allowed: {least} to {most:g} seconds")
-        if self.call_timeouts.setdefault(verb, seconds) != seconds:
+        declared = self._declared.call_timeouts.setdefault(verb, seconds)
+        if declared != seconds:
             raise ValueError(
                 f"call_timeout: {seconds}, and {self.name}.{verb} already has "
-                f"{self.call_timeouts[verb]}; allowed: the same for all kinds of an action"
+                f"{declared}; allowed: the same for all kinds of an action"
             )
 
     def _bind(

@@ -14,7 +14,15 @@ from trypact._client.sync_client import SyncClient
 from trypact._web.service import Service
 from trypact.errors import InvalidRequest
 
-_KEYS = ("PARTICIPANTS", "COORDINATOR", "LISTEN", "ADVERTISE", "SERVE", "REQUEST_TIMEOUT", "OBSERVER")
+_KEYS = (
+    "PARTICIPANTS",
+    "COORDINATOR",
+    "LISTEN",
+    "ADVERTISE",
+    "SERVE",
+    "REQUEST_TIMEOUT",
+    "OBSERVER",
+)
 
 
 @cache

@@ -4,6 +4,8 @@ from typing import Any
 
 from django.db import models
 
+__all__ = ["ExactCharField"]
+
 
 class _BinaryCollation(models.Field):
     """Compares text byte by byte.

@@ -26,7 +26,6 @@ from trypact._database.running_handler import allow_other_connections
 from trypact._optional_imports import lazy_exports
 from trypact.fence._external import Effect, EffectState, ExternalFence
 from trypact.fence._fence import Fence
-from trypact.fence._rules import Status
 
 if TYPE_CHECKING:
     from trypact.fence._mongodb import AsyncMongoFence, MongoFence
@@ -50,7 +49,6 @@ __all__ = [
     "PsycopgFence",
     "RedisFence",
     "SqlAlchemyFence",
-    "Status",
     "after_transaction",
     "allow_other_connections",
     "async_sqlite_engine",

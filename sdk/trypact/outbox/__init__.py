@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from trypact._optional_imports import lazy_exports
 from trypact.outbox._message import Message, State
 from trypact.outbox._publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
-from trypact.outbox._subscription import Record, Subscription, UnreadableMessage
+from trypact.outbox._subscription import Record, UnreadableMessage
 
 if TYPE_CHECKING:
     from trypact.outbox._branches import BranchPublisher
@@ -65,7 +65,6 @@ __all__ = [
     "RocketMqSubscription",
     "Sent",
     "State",
-    "Subscription",
     "Unknown",
     "UnreadableMessage",
     "connect_nats",

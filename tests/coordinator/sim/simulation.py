@@ -11,7 +11,7 @@ import random
 from typing import Any
 
 import structlog
-from trypact.fence import Status
+from trypact.fence._rules import Status
 from trypact.testing._crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,

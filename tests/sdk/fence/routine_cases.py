@@ -14,7 +14,8 @@ from trypact.errors import (
     Refuse,
     TryTooLate,
 )
-from trypact.fence import SqlAlchemyFence, Status
+from trypact.fence import SqlAlchemyFence
+from trypact.fence._rules import Status
 
 from tests.sdk.fence.stock import server_of
 from tests.support.calls import run_call

@@ -12,7 +12,8 @@ import trypact
 from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.inbox import Consumer, Inbox, State
-from trypact.outbox import Message, Record, Subscription
+from trypact.outbox import Message, Record
+from trypact.outbox._subscription import Subscription
 
 from tests.support.inbox import MESSAGE, Delivery, row_of, ship
 from tests.support.outbox import OutboxDatabase

@@ -337,7 +337,9 @@ def test_subscribe_registers_action_with_function_name(
     shop.subscribe("order.closed", verb="forget")(lambda call, connection: None)
 
     assert shop.actions == {"add_points": ("message",), "forget": ("message",)}
-    request = registration_request("shop", "one", "127.0.0.1:1", shop.actions, shop.topics)
+    request = registration_request(
+        "shop", "one", "127.0.0.1:1", shop.actions, shop._declared.topics
+    )
     topics = {action.verb: list(action.topics) for action in request.actions}
     assert topics == {"add_points": ["order.gifted", "order.paid"], "forget": ["order.closed"]}
     call = incoming(DELIVER, Kind.MESSAGE)
@@ -361,7 +363,7 @@ def test_subscribe_rejects_duplicate_and_invalid_topics(shop: trypact.Participan
             ValueError, match="is not a topic; allowed: lower-case words separated by dots"
         ):
             shop.subscribe(wrong)
-    assert set(shop.topics) == {"order.paid"}
+    assert set(shop._declared.topics) == {"order.paid"}
 
 
 def note(call: Any, connection: Any) -> None: ...

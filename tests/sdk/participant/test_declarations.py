@@ -419,7 +419,12 @@ def test_action_registers_its_call_timeout(fence: SqlAlchemyFence) -> None:
     shop.notice("text", call_timeout=3600)(lambda call, connection: None)
 
     request = registration_request(
-        "shop", "one", "127.0.0.1:1", shop.actions, shop.topics, shop.call_timeouts
+        "shop",
+        "one",
+        "127.0.0.1:1",
+        shop.actions,
+        shop._declared.topics,
+        shop._declared.call_timeouts,
     )
     assert [action.call_timeout_ms for action in request.actions] == [100, 3_600_000]
 

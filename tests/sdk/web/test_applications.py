@@ -58,7 +58,10 @@ async def test_fastapi_serves_inside_each_run_of_its_own_lifespan(
 
     app = FastAPI(lifespan=lifespan)
     pact = fastapi.Trypact(
-        app, participants=[participant(engine)], coordinator=world.endpoint, listen=f"127.0.0.1:{port}"
+        app,
+        participants=[participant(engine)],
+        coordinator=world.endpoint,
+        listen=f"127.0.0.1:{port}",
     )
 
     for _ in range(2):

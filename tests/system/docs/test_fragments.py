@@ -380,7 +380,7 @@ async def test_participants_page_fragment_sets_call_timeout(rows: SqlAlchemyFenc
     payments = trypact.Participant("payments", fence=rows)
     await run(f"{slow}class Transfers(Handlers): ...", {"payments": payments, "Handlers": Handlers})
 
-    assert payments.call_timeouts == {"transfer": 30}
+    assert payments._declared.call_timeouts == {"transfer": 30}
 
 
 RESERVE = trypact.Action(

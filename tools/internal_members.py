@@ -1,0 +1,36 @@
+"""An extension of Griffe that omits internal members from the reference and the stable names."""
+
+from typing import Any
+
+import griffe
+
+# These members of exported classes have no underscore, because other modules of the SDK use them.
+# An entry also applies to subclasses.
+INTERNAL = {
+    "Branch": "attempts_max delay_ms is_delivery result_type retry_for_ms",
+    "Call": "encoded_try_result",
+    "Environment": "history note open_transactions participant probed transactions",
+    "Fence": (
+        "delete_expired dialect fail_batch groups_calls has_short_lock_waits identity inspect "
+        "list_expired now run run_and_complete runs_local_commits schemas skip store"
+    ),
+    "Inbox": "other_groups store_unreadable stored",
+    "Outbox": "keys now statements subscribe",
+    "OutgoingCall": "track",
+    "Participant": "handler_context runner",
+    "Relay": "publish_batch",
+    "RelayConfig": "backoff",
+    "Report": "needs_production_database omissions",
+    "Script": "next",
+    "SimulationResult": "plus",
+    "SqlFence": "check_isolation database fits_one_round_trip read run_in_one_round_trip",
+    "UnreadableMessage": "spare_id",
+    "WireEnum": "number wire",
+}
+
+
+class OmitInternalMembers(griffe.Extension):
+    def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
+        for each in (cls, *cls.mro()):
+            for name in INTERNAL.get(each.name, "").split():
+                cls.members.pop(name, None)
