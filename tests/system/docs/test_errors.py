@@ -133,7 +133,7 @@ def test_service_error_has_help(reason: str) -> None:
     assert details == f"{reason}: {example(reason)}"
     assert entry.paragraphs["gRPC"] == f"Status `{code.name}`, details `{reason}: ...`."
     assert entry.summary == (type(SERVICE_ERRORS[reason]).__doc__ or "").partition("\n\n")[0]
-    page = (ROOT / "docs/how-to/existing-services.md").read_text()
+    page = (ROOT / "docs/reference/propagation.md").read_text()
     assert f"`{reason}: ...`" in page
 
 
