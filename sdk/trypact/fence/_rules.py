@@ -20,15 +20,7 @@ from trypact.errors import (
 
 
 class Status(StrEnum):
-    """The state of a branch in its participant's fence row.
-
-    >>> fence = SqlAlchemyFence(engine)
-    >>> fence.create_tables()
-    >>> with engine.connect() as connection:  # reserved by a Try
-    ...     tried = fence.table.c.status == Status.TRIED
-    ...     connection.execute(fence.table.select().where(tried)).all()
-    []
-    """
+    """The state of a branch in its participant's fence row."""
 
     # The Try returned PENDING. If it is then declined, the row keeps this status until its Cancel.
     TRY_PENDING = "TRY_PENDING"
