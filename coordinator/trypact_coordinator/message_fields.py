@@ -69,10 +69,10 @@ def kind_name(number: int) -> str:
     return enum_name(transaction_pb2.BranchKind.DESCRIPTOR, number).lower()
 
 
-def skip_outcome(tx: Any, branch_id: str) -> tuple[str, str]:
-    """Return the name of a skip's result and its advice, from the transaction in its response."""
+def skip_advice(tx: Any, branch_id: str) -> str:
+    """Return what a skip has left to correct, from the transaction in its response."""
     (branch,) = (each for each in tx.branches if each.id == branch_id)
-    return enum_name(admin_pb2.SkipResult.DESCRIPTOR, branch.skip_result), branch.skip_advice
+    return str(branch.skip_advice)
 
 
 def exception_fields(branch: Any) -> dict[str, str]:

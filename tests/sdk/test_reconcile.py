@@ -440,7 +440,7 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
     assert "a is CONFIRMED in the journal and REFUSED at bank" in explained
     await asyncio.to_thread(copy, site.bank.file, site.backup)
     skip = "trypact tx skip-branch lost a --reason corrected"
-    assert "NOT_TRIED" in (await site.cli(skip)).out
+    assert "lacks the successful Try" in " ".join((await site.cli(skip)).out.split())
     skipped = await site.cli(apply)
     assert (await site.stuck(), skipped.code, "SKIPPED_BRANCH" in skipped.out) == ([], 0, True)
     assert "A skip runs no handler" in skipped.err
@@ -539,7 +539,7 @@ async def complete_by_hand(site: Site) -> None:
     assert (await site.cli("trypact tx confirm half-done a b --reason 'by hand'")).code == 0
     assert await site.stuck() == ["half-done"]
     skipped = await site.cli("trypact tx skip-branch half-done b --reason 'by hand'")
-    assert "NOT_APPLIED" in skipped.out
+    assert "skipped CONFIRMED Confirm of b had not taken effect" in " ".join(skipped.out.split())
     site.other.execute("UPDATE account SET free = free + 16")
     await site.written()
 

@@ -15,7 +15,7 @@ from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError
 from trypact_coordinator.console.model.commands import command_request
-from trypact_coordinator.message_fields import skip_outcome
+from trypact_coordinator.message_fields import skip_advice
 from trypact_coordinator.text import as_example
 
 _GROUPS_SHOWN = 5
@@ -263,7 +263,8 @@ class Run:
             if isinstance(error, asyncio.CancelledError) or error.is_transient:
                 self.skipped.append(Skipped(xid, branch_id, "NO_RESPONSE", _NO_RESPONSE_ADVICE))
             raise
-        self.skipped.append(Skipped(xid, branch_id, *skip_outcome(response.transaction, branch_id)))
+        advice = skip_advice(response.transaction, branch_id)
+        self.skipped.append(Skipped(xid, branch_id, "skipped", advice))
 
     async def _send_with_retries(self, send: Send, request: Any) -> Any:
         for _ in range(ATTEMPTS_MAX - 1):

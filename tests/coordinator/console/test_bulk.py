@@ -188,7 +188,7 @@ async def test_skip_needs_journal_only_until_the_participant_serves_it(
         assert "does not serve Skip" in rejected.err
         assert "--journal-only" in rejected.err
         done = await run(*command, "--journal-only", server=server)
-        assert (done.code, "JOURNAL_ONLY" in done.out) == (0, True)
+        assert (done.code, "in the journal only" in done.out) == (0, True)
     preview = (await browser.client.get("/bulk?command=skip-branch&xid=c")).text
     page = await result_of(browser, await send(browser, preview, journal_only="1"))
     assert "Confirm of money was skipped in the journal only" in page
@@ -215,6 +215,9 @@ async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: H
     unselected = await run("tx", "bulk", "cancel", "--reason", "r", "--yes", server=server)
 
     assert confirmed.code == 0
+    assert "b money skipped Confirm of money had not taken effect" in " ".join(
+        confirmed.out.split()
+    )
     assert confirmed.out.endswith("2 changed, 0 rejected, 0 remaining\n")
     assert await skipped(harness, "a", "b", "other") == ["a", "b"]
     assert "1 changed, 0 rejected, 0 remaining; 0 succeeded, 1 still stuck, 0 " in retried.out

@@ -15,7 +15,7 @@ from trypact.v1 import admin_pb2, transaction_pb2
 from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Format, output_option, print_prose, print_rows
-from trypact_coordinator.message_fields import skip_outcome, state_name
+from trypact_coordinator.message_fields import skip_advice, state_name
 
 journal_only_option = click.option(
     "--journal-only",
@@ -133,10 +133,9 @@ def skip_branch(
     request = admin_pb2.SkipBranchRequest(
         xid=xid, branch_id=branch_id, reason=reason, actor=actor, journal_only=journal_only
     )
-    (tx,) = _call_each([(xid, request)], lambda tx: skip_outcome(tx, branch_id)[0], **options)
-    _, advice = skip_outcome(tx, branch_id)
+    (tx,) = _call_each([(xid, request)], _always("skipped"), **options)
     if options["output"] in (Format.TABLE, Format.WIDE):
-        print_prose(advice)
+        print_prose(skip_advice(tx, branch_id))
 
 
 def _retried(tx: Any) -> str:

@@ -147,11 +147,11 @@ async def _execute(client: AdminClient, run: Run, options: dict[str, Any]) -> No
 
 
 def _print_skips(run: Run) -> None:
-    if run.skipped:
-        rows = [[each.xid, each.branch_id, each.result] for each in sorted(run.skipped)]
+    for advice in sorted({each.advice for each in run.skipped}):
+        group = sorted(each for each in run.skipped if each.advice == advice)
+        rows = [[each.xid, each.branch_id, each.result] for each in group]
         print_table(["XID", "BRANCH", "RESULT"], rows)
-    for line in sorted({f"{each.result}: {each.advice}" for each in run.skipped}):
-        print_prose(line)
+        print_prose(advice)
 
 
 def _progress(run: Run) -> str:
