@@ -895,6 +895,9 @@ components:
             result:
               type: string
               description: The JSON text of the first result. Commit nothing if yours differs.
+            repeatable:
+              type: boolean
+              description: For a Try. Do not store its refusal, because it may be sent again.
         shared_results:
           type: array
           description: >-

@@ -115,6 +115,8 @@ class IncomingCall(NamedTuple):
     lock_wait_ms: int = 0
     # Whether the operation has run before, although the fence has lost its row.
     is_replay: bool = False
+    # For a replayed Try: whether it may run again after a refusal.
+    is_repeatable: bool = False
     # For a Cancel: whether the Try has answered OK, so that its row must exist.
     tried: bool = False
     # For a Try: whether no Cancel undoes it, as for a pivot or a step without a compensation.

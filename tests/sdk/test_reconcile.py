@@ -423,6 +423,60 @@ async def test_reconcile_shows_progress_bars_in_a_terminal(
     assert re.search(r"fence of other .*100%", shown)
 
 
+@pytest.mark.parametrize("overtaken", ["confirm", "cancel"])
+async def test_replay_finishes_when_a_debit_has_overtaken_its_money(
+    site: Site, monkeypatch: pytest.MonkeyPatch, overtaken: str
+) -> None:
+    def lose_answer(calls: Any, work: Any) -> Any:
+        answers = answer(calls, work)
+        if (calls[0].xid, calls[0].operation) == ("first", overtaken):
+            raise trypact.RetryLater(0.1)
+        return answers
+
+    answer = site.bank.fence.run
+    is_credit = overtaken == "confirm"
+    move, free = ({"out": 0, "into": 500}, 1500) if is_credit else ({"out": 500, "into": 0}, 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(site.bank.fence, "run", lose_answer)
+        site.other.deferred = {"try"}
+        branches = [trypact.tcc(f"{name}.move", move, id=name) for name in ("bank", "other")]
+        await site.client.execute("move", branches, xid="first", wait_until="begun")
+        tried = "SELECT 1 FROM trypact_fence WHERE xid = 'first'"
+        await until(lambda: asyncio.to_thread(site.bank.execute, tried))
+        await asyncio.to_thread(copy, site.bank.file, site.backup)
+        if not is_credit:
+            await site.cli("trypact tx cancel first --reason test")
+        site.other.deferred = set()
+        await until(lambda: asyncio.to_thread(lambda: site.bank.account == (free, 0)))
+        await site.transfer("debit", free - 10)
+        await site.transfer("later", 10)
+    await until_settled(site.client, "first")
+    await site.written()
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+
+    applied = await site.cli(blocks("Restore a participant")[1])
+
+    assert "Repairs: 5 operations repaired." in applied.err
+    assert (applied.code, site.bank.account, await site.stuck()) == (0, (0, 0), [])
+
+
+async def test_replay_continues_after_a_refusal_and_a_later_run_repeats_it(site: Site) -> None:
+    apply = blocks("Restore a participant")[1]
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    await site.transfer("large", 900)
+    await site.transfer("small", 10)
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    await site.transfer("new", 800)
+    await site.written()
+
+    applied = await site.cli(apply)
+
+    assert applied.err.count("large: stuck: too_little") == 1
+    assert (applied.code, site.bank.account, await site.stuck()) == (6, (190, 0), ["large"])
+    await site.transfer("refund", -800)
+    assert ((await site.cli(apply)).code, site.bank.account, await site.stuck()) == (0, (90, 0), [])
+
+
 async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) -> None:
     apply = "trypact reconcile --apply --action bank.move --reason restored"
     await asyncio.to_thread(copy, site.bank.file, site.backup)
@@ -437,7 +491,8 @@ async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) ->
     assert "lost: stuck: too_little" in applied.err
     assert await site.stuck() == ["lost"]
     explained = " ".join((await site.cli("trypact tx explain lost")).out.split())
-    assert "a is CONFIRMED in the journal and REFUSED at bank" in explained
+    assert "a is CONFIRMED in the journal and MISSING at bank" in explained
+    assert "and repeat that command" in explained
     await asyncio.to_thread(copy, site.bank.file, site.backup)
     skip = "trypact tx skip-branch lost a --reason corrected"
     assert "lacks the successful Try" in " ".join((await site.cli(skip)).out.split())

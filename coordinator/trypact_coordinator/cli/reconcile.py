@@ -4,14 +4,13 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import groupby
 from typing import Any
 
 import click
 from rich.console import Console
 from rich.progress import Progress
 from trypact._protocol.durations import write_ms
-from trypact._protocol.limits import BRANCHES_MAX, REPLAYS_MAX
+from trypact._protocol.limits import BRANCHES_MAX
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
 from trypact.v1.registry_pb2 import ListParticipantsRequest
@@ -27,6 +26,7 @@ from trypact_coordinator.cli.connection import (
 )
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
+from trypact_coordinator.cli.replay import LostOperation, Replayer
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.core.reconciliation import is_half_done
 from trypact_coordinator.core.transaction import FenceStatus, Kind, fence_of
@@ -304,14 +304,12 @@ class _Run:
             self._record("transaction", request.xid, self._send(request, request.xid in lost))
         replays = [*self._replays(actions, ignored)]
         advance = partial(progress.advance, progress.add_task("replay", total=len(replays)))
-        halted: set[str] = set()
-        # Participants may share a database, so the order is kept between them too.
-        for name, group in groupby(replays, key=lambda pair: pair[0]):
-            items = [item for _, item in group]
-            if name in halted:
-                outcomes["operation", "NOT_ATTEMPTED"] += len(items)
-            elif not self._replay(items, signed, advance):
-                halted.add(name)
+        Replayer(partial(self._replay, signed), advance).run(replays)
+        for each in replays:
+            if each.result is None:
+                outcomes["operation", "NOT_ATTEMPTED"] += 1
+            else:
+                self._record("operation", each.item["xid"], each.result)
         counts = (
             f"{plural(n, unit)} {name.lower().replace('_', ' ')}"
             for (unit, name), n in (+outcomes).items()
@@ -325,35 +323,20 @@ class _Run:
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + totals["STUCK"]
 
-    def _replay(
-        self, items: Sequence[Any], signed: dict[str, Any], advance: Callable[[int], None]
-    ) -> bool:
-        """Replay operations of one participant by the page; return whether all have succeeded."""
-        done, size = 0, 1
-        while page := items[done : done + size]:
-            request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
-            results = self._call(request, "repair", lambda response: response.results[:1]).results
-            # A later operation with a transient error begins the next page, and is repeated there.
-            results = [each for each in results if not each.is_transient] or results
-            for item, result in zip(page, results, strict=False):
-                done += 1
-                # A later operation may depend on this one.
-                if self._record("operation", item["xid"], result) in _UNREPAIRED:
-                    self._outcomes["operation", "NOT_ATTEMPTED"] += len(items) - done
-                    return False
-            # A page is audited before it runs, so it grows only while the replays succeed.
-            size = min(2 * len(results), REPLAYS_MAX)
-            advance(len(results))
-        return True
+    def _replay(self, signed: dict[str, Any], page: Sequence[Any]) -> Sequence[Any]:
+        """Replay a page of one fence; return the results of its first operations."""
+        request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
+        results = self._call(request, "repair", lambda response: response.results[:1]).results
+        # A later operation with a transient error begins the next page, and is repeated there.
+        return [each for each in results if not each.is_transient] or list(results)
 
-    def _record(self, unit: str, xid: str, result: Any) -> str:
-        """Count a repair, and print it unless it has succeeded; return its outcome."""
+    def _record(self, unit: str, xid: str, result: Any) -> None:
+        """Count a repair, and print it unless it has succeeded."""
         outcome = enum_name(admin_pb2.RepairOutcome.DESCRIPTOR, result.outcome)
         self._outcomes[unit, outcome] += 1
         if outcome in _UNREPAIRED:
             why = f": {result.reason}" if result.reason else ""
             click.echo(f"{xid}: {outcome.lower()}{why}", file=sys.stderr)
-        return outcome
 
     def _send(self, request: Any, is_lost: bool) -> Any:
         if len(request.lost_branches) > BRANCHES_MAX:
@@ -376,10 +359,11 @@ class _Run:
             ]
             yield {"xid": xid, "lost_branches": lost}
 
-    def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> Iterator[tuple[str, Any]]:
-        """Yield the lost operations of these actions with their fences, oldest first."""
+    def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> Iterator[LostOperation]:
+        """Yield the lost operations of these actions, oldest first."""
         rows = [row for row in self.differences.values() if row["action"] in actions]
         replays = [(each, row) for row in rows for each in row["replays"]]
+        # Participants may share a database, so the order is kept between them too.
         for replay, row in sorted(replays, key=lambda pair: pair[0]["at_us"]):
             item = {
                 "xid": row["xid"],
@@ -387,7 +371,7 @@ class _Run:
                 "operation": f"OPERATION_{replay['operation'].upper()}",
                 "ignore_result": row["action"] in ignored,
             }
-            yield fence_of(row["participant"], row["database"]), item
+            yield LostOperation(fence_of(row["participant"], row["database"]), item)
 
 
 def _by_xid(rows: Any, *kinds: str) -> dict[str, list[dict[str, Any]]]:

@@ -218,8 +218,10 @@ class Inspected(_Audited, frozen=True, gc=False):
     results: tuple[tuple[str, bytes], ...] = ()
     # Branches that only their fences have.
     lost_branches: tuple[Branch, ...] = ()
-    # The id of a branch whose participant has refused a replayed operation.
+    # The id of a branch whose participant has refused a replayed operation, or has failed in it.
     refused: str = ""
+    # The id of a branch whose participant has acknowledged the replay of its last operation.
+    replayed: str = ""
     # The id of a branch whose replay has committed another result than its first run.
     diverged: str = ""
     # The named databases that have the rows, by branch id.

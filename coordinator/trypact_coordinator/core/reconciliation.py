@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Inspected
 from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.state_machine import BranchTrigger
+from trypact_coordinator.core.state_machine import BranchTrigger, last_operation
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
     NEVER,
@@ -119,15 +119,41 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
     elif branch.state is _B.SKIPPED and not branch.stuck:
         is_lost = _has_lost_skip(tx, branch, fence)
         kind = DifferenceKind.LOST_SKIP if is_lost else DifferenceKind.SKIPPED_BRANCH
-    # A stuck branch is not replayed, because an operator may be correcting it by hand.
-    elif branch.is_contradicted or _contradicts(tx, branch, fence):
+    elif needs_skip(tx, branch) or _contradicts(tx, branch, fence):
         kind = DifferenceKind.CONTRADICTION
-    elif operations := _lost_operations(tx, branch, fence):
+    elif operations := _lost_operations(tx, branch, fence) or _unacknowledged_replay(tx, branch):
         kind = DifferenceKind.LOST_OPERATIONS
         replays = tuple(Replay(each, _acknowledged_at(tx, branch, each)) for each in operations)
     else:
         return None
     return Difference(kind, tx.xid, branch.spec, branch.state, fence, replays, branch.database)
+
+
+def awaits_replay(tx: Transaction, branch: Branch) -> bool:
+    """Whether a settled branch is stuck only because its replay has not succeeded yet."""
+    if not branch.is_contradicted or branch.state is _B.SKIPPED or branch.reason == DIVERGED:
+        return False
+    return branch.fence is not None and not _contradicts(tx, branch, branch.fence)
+
+
+def needs_skip(tx: Transaction, branch: Branch) -> bool:
+    """Whether a settled branch is stuck, and no replay can repair it."""
+    return branch.is_contradicted and not awaits_replay(tx, branch)
+
+
+def is_try_repeatable(tx: Transaction, branch: Branch) -> bool:
+    """Whether a replayed Try may run again after a refusal, which its fence then must not store.
+
+    If the transaction can be cancelled, its Cancel needs the stored refusal. The refusal of a local
+    commit excludes a second run of the initiator's function.
+    """
+    cannot_cancel = tx.decision is Decision.CONFIRM if tx.decided else tx.pivot_sent
+    return cannot_cancel and not branch.spec.is_local_commit
+
+
+def _unacknowledged_replay(tx: Transaction, branch: Branch) -> list[Operation]:
+    # A final row is no evidence of a replay, because an unrecorded skip leaves the same status.
+    return [last_operation(branch.role, tx.decision)] if awaits_replay(tx, branch) else []
 
 
 def _forces_decision(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
@@ -155,7 +181,7 @@ def _lost_operations(tx: Transaction, branch: Branch, fence: FenceStatus) -> lis
         return [Operation.DELIVER] if is_lost else []
     if tx.decision is Decision.CANCEL:
         # Its Cancel is refused. An empty one would not undo the Try's effects outside the database.
-        if fence is _F.MISSING and branch.tried and branch.stuck:
+        if fence is _F.MISSING and branch.tried and branch.stuck and branch.state not in SETTLED:
             return [Operation.TRY]
         holds = fence in (_F.TRY_PENDING, _F.TRIED, _F.CANCEL_PENDING)
         is_lost = holds and branch.state in SETTLED and branch.role in CANCELLABLE
@@ -253,6 +279,8 @@ def inspected(draft: Draft, event: Inspected) -> None:
         _add_lost_branches(draft, event.lost_branches)
     if event.diverged:
         _mark_diverged(draft, event.diverged, fences.get(event.diverged))
+    elif event.replayed:
+        _mark_replayed(draft, event.replayed)
     elif tx.decided:
         mark_contradictions(draft, fences, event.refused)
     elif tx.is_in_doubt or _has_lost_decision(tx, fences):
@@ -286,12 +314,20 @@ def mark_contradictions(
     """
     for index, branch in enumerate(draft.branches):
         fence = fences.get(branch.spec.id)
-        if fence and branch.state in SETTLED and not branch.stuck:
+        if fence and branch.state in SETTLED and not needs_skip(draft.tx, branch):
             found = difference_of(draft.tx, branch, fence)
             if found and (found.kind is DifferenceKind.CONTRADICTION or branch.spec.id == refused):
                 _note_fence(draft, index, fence)
                 draft.update_branch(index, stuck=True)
                 draft.write_forced()
+
+
+def _mark_replayed(draft: Draft, branch_id: str) -> None:
+    index, branch = draft.find(branch_id)
+    if awaits_replay(draft.tx, branch):
+        _note_fence(draft, index, final_status(branch.spec.kind, draft.tx.decision))
+        draft.update_branch(index, stuck=False)
+        draft.write_forced()
 
 
 def _mark_diverged(draft: Draft, branch_id: str, fence: FenceStatus | None) -> None:

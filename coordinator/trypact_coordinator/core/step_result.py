@@ -63,6 +63,8 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     # Whether the fence has lost this operation, and the result that its handler must return again.
     is_replay: bool = False
     first_result: bytes | None = None
+    # For a replayed Try: whether the fence must not store its refusal.
+    is_repeatable: bool = False
 
     @property
     def branch_id(self) -> str:

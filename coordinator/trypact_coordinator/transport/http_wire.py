@@ -140,7 +140,7 @@ class _Body(msgspec.Struct, gc=False):
     no_cancel: bool | msgspec.UnsetType
     database: str | msgspec.UnsetType
     fence_id: str | msgspec.UnsetType
-    replay: dict[str, str] | msgspec.UnsetType
+    replay: dict[str, str | bool] | msgspec.UnsetType
     shared_results: list[dict[str, str]] | msgspec.UnsetType
     trace_parent: str | msgspec.UnsetType
     metadata: dict[str, str]
@@ -208,7 +208,7 @@ def _encode_call(call: Call, timeout_ms: int, trace_parent: str) -> bytes:
             call.no_cancel or msgspec.UNSET,
             call.database or msgspec.UNSET,
             call.fence_id or msgspec.UNSET,
-            _result_field(call.first_result) if call.is_replay else msgspec.UNSET,
+            _replay_field(call) if call.is_replay else msgspec.UNSET,
             _shared_results(call) if call.shared_results else msgspec.UNSET,
             trace_parent or msgspec.UNSET,
             dict(call.metadata),
@@ -223,6 +223,11 @@ def _shared_results(call: Call) -> list[dict[str, str]]:
         for branch_id, result in call.shared_results
         if is_json(result)
     ]
+
+
+def _replay_field(call: Call) -> dict[str, str | bool]:
+    repeatable = {"repeatable": True} if call.is_repeatable else {}
+    return {**repeatable, **_result_field(call.first_result)}
 
 
 def _result_field(result: bytes | None) -> dict[str, str]:

@@ -89,6 +89,7 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.fence_id = call.fence_id
     if call.is_replay:
         body.replay.CopyFrom(participant_pb2.BranchCall.Replay(result=call.first_result))
+        body.replay.repeatable = call.is_repeatable
 
 
 def call_stream_request(batch: list[Call]) -> participant_pb2.CallStreamRequest:

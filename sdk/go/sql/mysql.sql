@@ -652,11 +652,14 @@ BEGIN
   DECLARE not_after BIGINT;
   DECLARE inserted BOOLEAN DEFAULT TRUE;
   DECLARE encoded MEDIUMBLOB;
+  DECLARE head LONGTEXT CHARSET utf8mb4;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_fail_rehearsal(body);
   CALL _trypact_shorten(reason);
-  -- Only the refusal of a Try is final. The coordinator repeats the other operations.
-  IF operation = 'try' THEN
+  CALL _trypact_fields(body, head);
+  -- Only the refusal of a Try is final, except in a repeatable replay. The coordinator repeats
+  -- the other calls.
+  IF operation = 'try' AND JSON_CONTAINS(head, 'true', '$.replay.repeatable') IS NOT TRUE THEN
     CALL _trypact_insert(xid, branch_id, action, kind, not_after, 'REFUSED',
       IF(failed, 'failed', ''), reason, inserted);
   END IF;

@@ -485,8 +485,9 @@ BEGIN
   PERFORM _trypact_set_limits(_trypact_fields(body));
   PERFORM _trypact_fail_rehearsal(body);
   reason := _trypact_shorten(reason);
-  -- Only the refusal of a Try is final. The coordinator repeats the other operations.
-  IF c.operation = 'try' THEN
+  -- Only the refusal of a Try is final, except in a repeatable replay. The coordinator repeats
+  -- the other calls.
+  IF c.operation = 'try' AND NOT _trypact_fields(body) @> '{"replay": {"repeatable": true}}' THEN
     IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, 'REFUSED',
       CASE WHEN failed THEN 'failed'::bytea ELSE '' END, reason)
     THEN

@@ -115,8 +115,10 @@ class ExternalFence(Fence[Effect]):
             return [self._store_result(call, result, effect)]
         if not isinstance(result, Refuse):
             return [Pending() if result is PENDING else result]
-        if call.operation is Operation.CANCEL and effect.state is EffectState.UNKNOWN:
-            # The row stays pending, since TRIED would mean that the Try has completed.
+        is_cancel = call.operation is Operation.CANCEL
+        if call.is_repeatable or (is_cancel and effect.state is EffectState.UNKNOWN):
+            # The row stays pending, since REFUSED would be final, and TRIED would mean that the
+            # Try has completed.
             return [Refused(result.reason, result.failed)]
         return [self._store_result(call, result, effect)]
 

@@ -127,7 +127,7 @@ class Fence(Generic[HandleT]):
             refusal = raised
         else:
             return [outcome.result]
-        if call.operation is not Operation.TRY:
+        if not rules.is_refusal_final(call):
             return [Refused(refusal.reason, refusal.failed)]
         # The handler's writes are rolled back, and a second transaction stores the refusal.
         return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))

@@ -316,9 +316,13 @@ def outcome_of_handler(claim: Claim, result: HandlerResult) -> Outcome:
         return Outcome(Pending(), pending._replace(no_cancel=is_try and call.no_cancel))
     if isinstance(result, Refuse):
         refused = Refused(result.reason, result.failed)
-        # Only the refusal of a Try is final. Other operations are called again.
-        return Outcome(refused, _refused_row(row, refused) if is_try else claim.row)
+        return Outcome(refused, _refused_row(row, refused) if is_refusal_final(call) else claim.row)
     return Outcome(result, claim.row)
+
+
+def is_refusal_final(call: IncomingCall) -> bool:
+    """Return whether the fence stores a call's refusal. Any other refused call is sent again."""
+    return call.operation is Operation.TRY and not call.is_repeatable
 
 
 def new_row(call: IncomingCall) -> Row:

@@ -2105,21 +2105,27 @@ class RepairTransactionResponse(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IS_TRANSIENT_FIELD_NUMBER: _builtins.int
+    IS_POSTPONED_FIELD_NUMBER: _builtins.int
     outcome: Global___RepairOutcome.ValueType
     reason: _builtins.str
     """The participant's reason or error."""
     is_transient: _builtins.bool
     """With FAILED: the cause may end without an operator, so repeat the request."""
+    is_postponed: _builtins.bool
+    """With STUCK or FAILED: the replay may depend on a later operation, so continue with the other
+    branches, and repeat it afterwards.
+    """
     def __init__(
         self,
         *,
         outcome: Global___RepairOutcome.ValueType = ...,
         reason: _builtins.str = ...,
         is_transient: _builtins.bool = ...,
+        is_postponed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_transient", b"is_transient", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_postponed", b"is_postponed", "is_transient", b"is_transient", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

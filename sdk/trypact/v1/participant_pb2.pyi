@@ -109,18 +109,24 @@ class BranchCall(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         RESULT_FIELD_NUMBER: _builtins.int
+        REPEATABLE_FIELD_NUMBER: _builtins.int
         result: _builtins.bytes
         """The result of the first Try or Deliver. If the handler returns another one, the fence
         commits nothing. Unset if any result is accepted.
+        """
+        repeatable: _builtins.bool
+        """For a Try whose refusal cannot cancel its transaction. The fence does not store the refusal,
+        so that the Try can run again after the operations on which it depends.
         """
         def __init__(
             self,
             *,
             result: _builtins.bytes | None = ...,
+            repeatable: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "result", b"result"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "result", b"result"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_result", b"_result", "repeatable", b"repeatable", "result", b"result"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__result: _TypeAlias = _typing.Literal["result"]  # noqa: Y015
         _WhichOneofArgType__result: _TypeAlias = _typing.Literal["_result", b"_result"]  # noqa: Y015

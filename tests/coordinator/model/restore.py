@@ -11,6 +11,7 @@ from itertools import product
 from msgspec.structs import replace
 from trypact_coordinator.core import reconciliation
 from trypact_coordinator.core.events import Answer, Inspected, Ok, Recovered, Refused, Retry
+from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.transaction import CancelCause, Decision, Operation, Role, Transaction
 
@@ -61,11 +62,18 @@ class RestoreModel(Model):
 
     def _replays(self, world: World, id_: str, operation: Operation) -> Iterator[tuple[str, World]]:
         n, label = self.index[id_], f"replay {operation.name} of {id_}"
+        tx, branch = world.tx, world.tx.branch(id_)
         for fence, answer in self.apply(n, operation, world.fences[n]):
             applied = self.with_fence(world, n, fence)
             if isinstance(answer, Refused):
                 event = Inspected(((id_, STATUS[fence]),), refused=id_)
                 yield from self.steps(applied, event, f"{label} is refused")
+                # The fence stores no refusal of a repeatable Try, unless it ignores that field.
+                if operation is Operation.TRY and reconciliation.is_try_repeatable(tx, branch):
+                    event = Inspected(((id_, STATUS[world.fences[n]]),), refused=id_)
+                    yield from self.steps(world, event, f"{label} is postponed")
+            elif isinstance(answer, Ok) and operation is last_operation(branch.role, tx.decision):
+                yield from self.steps(applied, Inspected((), replayed=id_), label)
             else:
                 yield label, applied
         if world.faults:

@@ -223,4 +223,6 @@ def _plan_of(call: Call) -> tuple[int, str]:
 def _request_of(call: Call) -> sdk.IncomingCall:
     kind, operation = trypact.Kind[call.branch.kind.name], trypact.Operation[call.operation.name]
     request = sdk.IncomingCall(call.xid, call.branch_id, call.branch.action, kind, operation)
-    return request._replace(tried=call.tried, no_cancel=call.no_cancel)
+    return request._replace(
+        tried=call.tried, no_cancel=call.no_cancel, is_repeatable=call.is_repeatable
+    )

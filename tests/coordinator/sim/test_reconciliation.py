@@ -26,6 +26,7 @@ from trypact_coordinator.core.events import (
     Reconnected,
     Refused,
     ResumeCommand,
+    Retry,
     RetryCommand,
     SkipCommand,
     SkippedRow,
@@ -115,7 +116,11 @@ class Site:
     async def _answer(self, call: Call) -> Answer:
         self.calls.append(f"{call.operation.name} {call.branch_id}")
         answer = self.answers.get(call.branch_id, Ok())
-        if call.operation is Operation.TRY and isinstance(answer, Refused):
+        if (
+            call.operation is Operation.TRY
+            and isinstance(answer, Refused)
+            and not call.is_repeatable
+        ):
             self.rows[call.xid, call.branch_id] = F.REFUSED
         return answer
 
@@ -572,15 +577,54 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
         site.answers["b"] = answer
         return (await site.replay("b", Operation.DELIVER)).outcome
 
-    assert await replay(Refused("unknown field", failed=True)) is Outcome.FAILED
+    assert await replay(Refused("unknown field", failed=True)) is Outcome.STUCK
     assert await replay(Refused("the account is closed")) is Outcome.STUCK
     tx = await site.after(0)
     assert stuck_reason(tx).endswith(": b is DELIVERED in the journal and MISSING at b")
-    # The operator may have applied it by hand already.
-    site.calls.clear()
-    assert (await replay(Ok()), site.calls) == (Outcome.STUCK, [])
     skip = SkipCommand("ada", "booked by hand", "b", journal_only=True)
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
+    site.calls.clear()
+    assert (await replay(Ok()), site.calls) == (Outcome.UNCHANGED, [])
+
+
+@on_virtual_time
+async def test_refused_replay_stays_stuck_until_its_participant_answers_ok(site: Site) -> None:
+    await site.execute("x")
+    site.answers["a"] = Refused("too little")
+    assert (await site.replay("a", Operation.TRY)).is_postponed
+    # A skip or a replay has written this row, and its answer was lost.
+    site.rows["x", "a"] = F.TRIED
+
+    site.answers["a"] = Refused("BRANCH_SKIPPED: the fence refused it")
+    await site.replay("a", Operation.TRY)
+    assert (await site.after(0)).stuck
+    site.answers["a"] = Ok()
+    await site.replay("a", Operation.TRY)
+    assert not (await site.after(0)).stuck
+
+
+@on_virtual_time
+async def test_failing_replay_is_postponed_at_its_second_error_and_can_be_skipped(
+    site: Site,
+) -> None:
+    await site.execute("x")
+    site.answers["a"] = Unknown("violates a constraint", Failure.HANDLER_FAILED)
+
+    results = [await site.replay("a", Operation.TRY) for _ in range(2)]
+
+    assert [each.is_postponed for each in results] == [False, True]
+    assert await site.skip("a") is SkipResult.NOT_APPLIED
+
+
+@on_virtual_time
+async def test_replay_is_postponed_after_retry_unless_its_participant_is_overloaded(
+    site: Site,
+) -> None:
+    await site.execute("x")
+
+    for failure in (None, Failure.OVERLOADED):
+        site.answers["a"] = Retry(100, "later", failure)
+        assert (await site.replay("a", Operation.TRY)).is_postponed is (failure is None)
 
 
 @on_virtual_time

@@ -288,6 +288,17 @@ def test_where_blocks_neither_a_replay_nor_a_cancel_when_its_column_has_changed(
     assert inventory.sql("SELECT free FROM purse") == [(100,)]
 
 
+@on(DATABASES)
+def test_counter_runs_a_repeatable_replay_again_after_its_refusal(inventory: Inventory) -> None:
+    create(inventory, 5)
+    shop = instance(inventory, counter.take("purse", **NAMES))
+    replay = new_try(MOVE, Move(1, 10))._replace(is_replay=True, is_repeatable=True)
+
+    assert codes([shop.individually(replay)]) == ["insufficient"]
+    inventory.sql("UPDATE purse SET free = 15")
+    assert (shop.individually(replay), balances(inventory)) == (Ok(), [(5, 0)])
+
+
 @on(SERVERS)
 def test_cancel_waits_when_a_migration_would_round_its_amount(inventory: Inventory) -> None:
     create(inventory, 100, type_="NUMERIC(9, 2)")

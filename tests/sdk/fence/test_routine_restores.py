@@ -22,7 +22,7 @@ def session(request: pytest.FixtureRequest) -> Iterator[Session]:
         yield session
 
 
-def replay(xid: str, first: str | None) -> str:
+def replay(xid: str, first: str | None, *, is_repeatable: bool = False) -> str:
     branch, result = (
         BranchSpec("b", Kind.TCC, "bank.pay"),
         None if first is None else first.encode(),
@@ -37,6 +37,7 @@ def replay(xid: str, first: str | None) -> str:
         0,
         is_replay=True,
         first_result=result,
+        is_repeatable=is_repeatable,
     )
     return http_wire.body_of(call).decode()
 
@@ -51,6 +52,17 @@ def test_routines_commit_only_the_first_result(session: Session, first: str) -> 
         session.answer(call, lambda: ("pending",))
 
     assert session.answer(call, lambda: ("ok", first or None)) == f'{{"ok": {first or "null"}}}'
+
+
+def test_routines_store_the_refusal_of_a_replay_unless_it_is_repeatable(session: Session) -> None:
+    for routine in ("refuse", "fail"):
+        for is_repeatable in (False, True):
+            call = replay(f"{routine}-{is_repeatable}", "", is_repeatable=is_repeatable)
+
+            refusal = session.answer(call, lambda routine=routine: (routine, "too_little"))
+
+            assert json.loads(refusal)["refused"] == "too_little"
+            assert session.answer(call) == ('{"ok": null}' if is_repeatable else refusal)
 
 
 def test_routines_accept_any_result_if_the_replay_has_none(session: Session) -> None:

@@ -116,6 +116,17 @@ def test_fence_refusal_of_confirm_names_failover_and_separate_databases(shop: Sh
     )
 
 
+def test_fence_runs_a_repeatable_replay_again_after_its_refusal(shop: Shop) -> None:
+    def refuse(handle: object) -> bytes:
+        raise Refuse("too_little")
+
+    replay = {"is_replay": True, "is_repeatable": True}
+
+    assert shop.run("try", refuse, **replay) == Refused("too_little")
+    assert isinstance(shop.run("try", **replay), Ok)
+    assert (shop.status, shop.stock) == ("TRIED", (8, 2, 0))
+
+
 def test_fence_refuses_confirm_after_cancel(shop: Shop) -> None:
     shop.run("try")
     shop.run("cancel")

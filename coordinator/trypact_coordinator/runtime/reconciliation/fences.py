@@ -10,7 +10,7 @@ from trypact._protocol.limits import INSPECTED_BRANCHES_MAX, SKIP_WAIT_MS
 from trypact_coordinator.core.dependencies import shared_results
 from trypact_coordinator.core.events import Answer, SkippedRow, Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
-from trypact_coordinator.core.reconciliation import row_changed_after
+from trypact_coordinator.core.reconciliation import is_try_repeatable, row_changed_after
 from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
@@ -250,6 +250,7 @@ class Fences:
             shared_results=shared_results(branch.spec, tx.branches),
             is_replay=True,
             first_result=result,
+            is_repeatable=is_try and is_try_repeatable(tx, branch),
         )
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 

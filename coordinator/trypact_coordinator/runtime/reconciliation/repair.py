@@ -33,7 +33,9 @@ from trypact_coordinator.core.reconciliation import (
     has_stuck_call,
     is_half_done,
     lacks_result,
+    needs_skip,
 )
+from trypact_coordinator.core.state_machine import last_operation
 from trypact_coordinator.core.step import lost_transaction, step_together
 from trypact_coordinator.core.transaction import (
     SETTLED,
@@ -41,6 +43,7 @@ from trypact_coordinator.core.transaction import (
     BranchSpec,
     Decision,
     Doubt,
+    Failure,
     FenceStatus,
     Operation,
     State,
@@ -77,6 +80,8 @@ class Repaired(NamedTuple):
     outcome: Outcome
     reason: str = ""
     is_transient: bool = False
+    # Whether later operations may run first, because this replay may depend on them.
+    is_postponed: bool = False
 
 
 class Step(NamedTuple):
@@ -294,8 +299,9 @@ class Repairer:
         results: list[Repaired] = []
         deadline = self._clock.now() + _PAGE_TIME_US
         for step, tx, branch in page:
-            if branch.is_contradicted:
-                return [*results, Repaired(Outcome.STUCK, branch.reason)]
+            if needs_skip(tx, branch):
+                is_postponed = branch.reason != DIVERGED
+                return [*results, Repaired(Outcome.STUCK, branch.reason, is_postponed=is_postponed)]
             # An earlier request may have ended before it could record the answer of this step.
             if not (step in due or _has_answer(step, tx, branch, reading)):
                 results.append(Repaired(Outcome.UNCHANGED))
@@ -343,17 +349,18 @@ class Repairer:
             case Ok():
                 if branch.state not in SETTLED and branch.stuck:
                     await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
+                elif branch.stuck and operation is last_operation(branch.role, tx.decision):
+                    await self._driver.request(xid, Inspected((), replayed=branch_id))
                 return Repaired(Outcome.REPAIRED)
             case Pending():
                 return Repaired(Outcome.PENDING)
-            case Refused(reason=reason, failed=is_technical):
-                # After a technical refusal, another instance or release may process the call.
-                refused = "" if is_technical else branch_id
-                tx = await self._apply(tx, await self._fences.read([own]), refused=refused)
+            case Refused(reason=reason):
+                tx = await self._apply(tx, await self._fences.read([own]), refused=branch_id)
                 if operation is Operation.TRY and tx.decision is Decision.CANCEL:
                     return Repaired(Outcome.REPAIRED, reason)
-                is_stuck = refused or any(b.stuck for b in tx.branches if b.spec.id == branch_id)
-                return Repaired(Outcome.STUCK if is_stuck else Outcome.FAILED, reason)
+                return Repaired(Outcome.STUCK, reason, is_postponed=True)
+            case Unknown(error, failure=Failure.HANDLER_FAILED):
+                return await self._record_failure(tx, branch, error)
             case DatabaseChosen():
                 why = "the branch ran before its participant had several databases"
                 return Repaired(Outcome.FAILED, f"{why}; repair it and its fence row by hand")
@@ -361,7 +368,21 @@ class Repairer:
                 return Repaired(Outcome.FAILED, error, is_transient)
             case retry:
                 reason = retry.reason or "the participant returned RETRY"
-                return Repaired(Outcome.FAILED, reason, retry.after_ms < _RETRY_AFTER_MS_MAX)
+                is_transient = retry.after_ms < _RETRY_AFTER_MS_MAX
+                if retry.failure or is_transient:
+                    is_postponed = retry.failure is None
+                    return Repaired(Outcome.FAILED, reason, is_transient, is_postponed)
+                return await self._record_failure(tx, branch, reason)
+
+    async def _record_failure(self, tx: Transaction, branch: Branch, error: str) -> Repaired:
+        """Make a settled branch stuck after its handler has failed, so that it can be skipped.
+
+        The first failure stops the replay, so that an operator can remove its cause before the
+        order changes.
+        """
+        reading = await self._fences.read([replace(tx, branches=(branch,))])
+        await self._apply(tx, reading, refused=branch.spec.id)
+        return Repaired(Outcome.FAILED, error, is_postponed=branch.stuck)
 
 
 def _is_next(step: Step, tx: Transaction, branch: Branch, fence: FenceStatus | None) -> bool:

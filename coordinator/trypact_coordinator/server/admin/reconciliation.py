@@ -146,9 +146,11 @@ class ReconciliationMethods:
 
 
 def _response(repaired: Repaired) -> admin_pb2.RepairTransactionResponse:
-    outcome, reason, is_transient = repaired
     return admin_pb2.RepairTransactionResponse(
-        outcome=wire.number(outcome), reason=reason, is_transient=is_transient
+        outcome=wire.number(repaired.outcome),
+        reason=repaired.reason,
+        is_transient=repaired.is_transient,
+        is_postponed=repaired.is_postponed,
     )
 
 

@@ -12,7 +12,7 @@ from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import Explanation, LabelledText, Recommendation
 
 from trypact_coordinator.core.policy import SECOND
-from trypact_coordinator.core.reconciliation import proven_decision
+from trypact_coordinator.core.reconciliation import awaits_replay, proven_decision
 from trypact_coordinator.core.sentences import (
     both_sides,
     cancel_reason,
@@ -664,11 +664,18 @@ def _action_disputed(tx: Transaction) -> Recommendation:
                 "by hand."
             )
         case _:
-            spec = next(branch.spec for branch in tx.branches if branch.is_contradicted)
+            branch = next(branch for branch in tx.branches if branch.is_contradicted)
+            spec = branch.spec
             text = (
                 f"Skip the branch, and then correct the data of {spec.participant} by hand. "
                 "The decision cannot be changed."
             )
+            if awaits_replay(tx, branch):
+                text = (
+                    "Remove the cause that `trypact reconcile --apply` has printed, and repeat "
+                    "that command. If the replay cannot succeed, skip the branch, and then correct "
+                    f"the data of {spec.participant} by hand."
+                )
             return _with_command(text, tx, "skip-branch", spec.id)
 
 

@@ -572,6 +572,7 @@ def _from_wire(
         clock.to_local(call.not_after_us),
         timeout_ms,
         is_replay=call.HasField("replay"),
+        is_repeatable=call.replay.repeatable,
         tried=call.tried,
         no_cancel=call.no_cancel,
         payload=call.payload,

@@ -202,7 +202,8 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
 
     payload = members.get("payload", "null")
     not_after = field("not_after", str, "")
-    first_result = field("replay", dict, {}).get("result")
+    replay = field("replay", dict, {})
+    first_result = replay.get("result")
     return IncomingCall(
         field("xid", str),
         field("branch_id", str),
@@ -212,6 +213,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         _microseconds(not_after) if not_after else 0,
         max(0, field("timeout_ms", int, 0)),
         is_replay=members.get("replay", "null") != "null",
+        is_repeatable=replay.get("repeatable") is True,
         tried=field("tried", bool, default=False),
         no_cancel=field("no_cancel", bool, default=False),
         payload=b"" if payload == "null" else payload.encode(),

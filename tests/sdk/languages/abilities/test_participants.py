@@ -799,3 +799,8 @@ async def test_reconcile_repeats_only_the_lost_calls(
     assert effects_by_tenant(library, kept) == {"a": CONFIRMED}
     assert effects_by_tenant(library, lost) == {"b": CONFIRMED}
     check_received(library, shared, ["car"], "try", "confirm")
+    if library.column != GRPC:
+        action, xid = StockAction(library.target, WORK, library.url), new_xid()
+        answer = action.send("try", xid, work(on="try", then="refuse"), replay={"repeatable": True})
+        assert answer["refused"] == "DECLINED"
+        assert not library.query(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
