@@ -308,6 +308,8 @@ async def test_page_leads_to_sign_in_when_its_token_is_revoked(chromium: Browser
         await page.get_by_label("Token").fill(secret)
         await page.keyboard.press("Enter")
         await expect(page.get_by_role("heading", name="Transactions", exact=True)).to_be_visible()
+        # The heading appears before the script has set its timer.
+        await page.wait_for_load_state()
 
         await tokens.revoke("ada")
         await page.clock.run_for(UPDATE_INTERVAL_MS)
