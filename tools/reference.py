@@ -85,7 +85,7 @@ LIMIT_DESCRIPTIONS = {
     "REMAINING_COUNT_MAX": "Matches that are counted after a page of a search; a list then reports "
     "at least this number",
     "ENDPOINT_BYTES_MAX": "A participant's endpoint",
-    "WAITING_STARTS_MAX": "New transactions that wait for the first response of a participant.",
+    "WAITING_STARTS_MAX": "New transactions that wait for the first response of a participant",
     "CERTIFICATE_BYTES_MAX": "The certificate that an instance sends with its registration",
     "ENDPOINT_ADDRESSES_MAX": "Addresses of an endpoint's host name to which the coordinator "
     "connects",

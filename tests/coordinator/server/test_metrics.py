@@ -25,7 +25,7 @@ from trypact_coordinator.server.monitoring.metric_definitions import MetricType
 from trypact_coordinator.server.monitoring.metrics import METRICS, Metrics
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.support.harness import MESSAGE, TCC, Harness, branch
+from tests.support.harness import MESSAGE, TCC, Harness, branch, registration
 from tests.support.metrics_client import Scrape, get, scrape, scrape_until
 from tests.support.scripted_participant import (
     ScriptedParticipant,
@@ -63,7 +63,7 @@ async def run_coordinator(journal: str) -> AsyncIterator[CoordinatorProcess]:
     process, address = await asyncio.to_thread(start_coordinator, journal, arguments=FAST_SETTINGS)
     async with ScriptedParticipant() as participant:
         harness = CoordinatorProcess(process, address, participant)
-        await harness.register(participant.endpoint)
+        await harness.registry.Register(registration(participant.endpoint))
         yield harness
         await harness.channel.close()
         assert await asyncio.to_thread(process.stop) == 0
