@@ -56,13 +56,15 @@ class _Handler:
     @property
     def calls_max(self) -> int:
         """The size of the next batches."""
-        return max(min(self.calls_in_time, self.calls_in_response), 1)
+        return min(self.calls_in_time, self.calls_in_response)
 
     def on_answer(self, answer_bytes: int) -> None:
-        """Count the answer to a single call, and fit the size of batches to the largest one."""
+        """Count the answer to a single call, and fit the size of batches to the recent ones."""
         self.answers += 1
-        fitting = limits.RESULT_BYTES_MAX // max(answer_bytes, 1)
-        self.calls_in_response = min(self.calls_in_response, fitting)
+        fitting = max(limits.RESULT_BYTES_MAX // max(answer_bytes, 1), 1)
+        self.calls_in_response = min(
+            self.calls_in_response + 1, fitting, limits.HTTP_BATCH_CALLS_MAX
+        )
 
     def on_batch_ended(self, calls: int, *, has_timed_out: bool) -> None:
         """Fit the size of batches to the handler's speed, or a slow one would always time out.
@@ -125,7 +127,7 @@ class Batches:
         """Send a call, in a batch if possible."""
         handler = self._handlers.get(_handler_key(call, endpoint)) if self._handlers else None
         # A repeated call would probably fail again, and roll back another batch.
-        if handler is None or call.attempt > 1 or call.is_replay:
+        if handler is None or handler.calls_max == 1 or call.attempt > 1 or call.is_replay:
             self._send_alone(call, endpoint, done)
             return
         key = handler, frozenset(call.metadata if handler.needs_same_metadata else ())

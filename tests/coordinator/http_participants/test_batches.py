@@ -319,6 +319,25 @@ async def test_batch_ends_at_its_time_limit_and_the_next_batches_are_smaller(
     assert [*"ijkl"] in site.xids
 
 
+async def test_batches_resume_after_an_answer_that_fills_a_response(site: Site) -> None:
+    await site.run(call("x" * (limits.RESULT_BYTES_MAX - 2)))
+    await site.hold("a")
+    await site.run(call("b"))
+
+    await site.run(call("c"), call("d"))
+
+    assert ["c", "d"] in site.xids
+
+
+async def test_close_answers_each_queued_or_batched_call_once(site: Site) -> None:
+    await site.hold("a", "b")
+    site.send(call("c"))
+
+    await site.transport.close()
+
+    assert [[*map(type, site.answers[xid])] for xid in "abc"] == [[Unknown]] * 3
+
+
 async def test_disconnect_answers_each_queued_or_batched_call_once(site: Site) -> None:
     await site.hold("a", "b")
     site.send(call("c"))
