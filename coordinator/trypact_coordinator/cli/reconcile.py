@@ -479,6 +479,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
         cause = f"repairs that have failed, are pending or need an operator: {unrepaired}"
         fix = (
             "Correct the causes above and what `trypact tx stuck` lists, and repeat the command. "
+            "Skip a branch before you correct it by hand, or the next run applies it too. "
             "If another result is harmless, add `--ignore-result ACTION`."
         )
     elif any(row["kind"] != _LOST_SKIP for row in rows):

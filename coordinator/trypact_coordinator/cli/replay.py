@@ -5,7 +5,7 @@ credit was lost, a debit that has spent its money is acknowledged first. The rep
 refused, so it is postponed, and repeated after later operations.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice, takewhile
@@ -13,6 +13,9 @@ from typing import Any
 
 from trypact._protocol.limits import REPLAYS_MAX
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_REPAIRED, REPAIR_OUTCOME_UNCHANGED
+
+# After so many RETRY answers in a row, the cause is probably the participant and not the order.
+RETRIES_IN_A_ROW_MAX = 3
 
 
 @dataclass(slots=True)
@@ -26,10 +29,9 @@ class LostOperation:
     result: Any = None
 
     @property
-    def sequence(self) -> tuple[str, str, str]:
-        """Identifies the operations that keep their order: a branch, or a transaction's Cancels."""
-        is_cancel = self.item["operation"] == "OPERATION_CANCEL"
-        return self.fence, self.item["xid"], "" if is_cancel else self.item["branch_id"]
+    def sequence(self) -> tuple[str, str]:
+        """Identifies the operations that keep their order, as a step may need an earlier one."""
+        return self.fence, self.item["xid"]
 
 
 class Replayer:
@@ -47,6 +49,7 @@ class Replayer:
         self._on_done = on_done
         self._page_size = 1
         self._halted_fences: set[str] = set()
+        self._retries_in_a_row: Counter[str] = Counter()
 
     def run(self, operations: Sequence[LostOperation]) -> None:
         """Replay operations in order, and repeat postponed operations while any succeeds."""
@@ -63,7 +66,7 @@ class Replayer:
         """Attempt each operation at most once, and return the postponed operations."""
         queue = deque(operations)
         postponed: list[LostOperation] = []
-        blocked: set[tuple[str, str, str]] = set()
+        blocked: set[tuple[str, str]] = set()
 
         def fits_page(operation: LostOperation) -> bool:
             return operation.fence == queue[0].fence and operation.sequence not in blocked
@@ -84,10 +87,14 @@ class Replayer:
                 if operation.result and not result.reason:
                     # A fence that has stored its refusal is not called again.
                     result.reason = operation.result.reason
+                is_first_retry = result.is_transient and operation.result is None
+                self._retries_in_a_row[operation.fence] += is_first_retry
+                is_down = self._retries_in_a_row[operation.fence] >= RETRIES_IN_A_ROW_MAX
                 operation.result = result
                 if result.outcome in (REPAIR_OUTCOME_REPAIRED, REPAIR_OUTCOME_UNCHANGED):
+                    self._retries_in_a_row[operation.fence] = 0
                     self._on_done()
-                elif result.is_postponed:
+                elif result.is_postponed and not is_down:
                     postponed.append(operation)
                     blocked.add(operation.sequence)
                 else:

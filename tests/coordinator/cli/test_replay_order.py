@@ -3,8 +3,9 @@
 import random
 from typing import Any
 
+import pytest
 from trypact.v1 import admin_pb2
-from trypact_coordinator.cli.replay import LostOperation, Replayer
+from trypact_coordinator.cli.replay import RETRIES_IN_A_ROW_MAX, LostOperation, Replayer
 
 Result = admin_pb2.RepairTransactionResponse
 
@@ -46,7 +47,17 @@ def test_replayer_repeats_postponed_operations_while_any_succeeds() -> None:
     assert applied_amounts(*operations) == [1, -1, 2, -2]
 
 
-def test_replayer_keeps_the_order_of_compensations() -> None:
-    operations = move("x", -1, "CANCEL", "b"), move("x", 2, "CANCEL", "a"), move("y", 1)
+@pytest.mark.parametrize("names", [("CANCEL", "CANCEL"), ("TRY", "TRY"), ("TRY", "DELIVER")])
+def test_replayer_keeps_the_order_within_a_transaction(names: tuple[str, str]) -> None:
+    operations = move("x", -1, names[0], "b"), move("x", 2, names[1], "a"), move("y", 1)
 
     assert applied_amounts(*operations) == [1, -1, 2]
+
+
+def test_replayer_stops_when_every_operation_returns_retry() -> None:
+    retry = Result(outcome=admin_pb2.REPAIR_OUTCOME_FAILED, is_transient=True, is_postponed=True)
+    operations = [move(str(number), 1) for number in range(10)]
+
+    Replayer(lambda page: [retry], lambda: None).run(operations)
+
+    assert sum(each.result is not None for each in operations) == RETRIES_IN_A_ROW_MAX
