@@ -13,7 +13,7 @@ REASONS = {
         "Since 0.4.0, each Try checks that no column would alter its values, which took about half "
         "of that release's 300 further calls. The count has since grown by 10."
     ),
-    r"checkout, 64 clients: rate / unprotected": (
+    r"checkout, 64 clients: rate": (
         "All processes share two cores. The order service costs about as much CPU as with "
         "unprotected calls, but the coordinator, its journal and the Confirms are added."
     ),
@@ -25,11 +25,6 @@ REASONS = {
     r"(Go|Spring) over HTTP, 64 clients: plain": (
         "The routines need a fifth fewer instructions than in 0.5.0, but the database uses less "
         "than half of the CPU, and each call still has its own request and its own commit."
-    ),
-    r"coordinator, 75 s at three times its capacity: throughput": (
-        "The capacity is that of clients in lockstep, which form [the largest batches]"
-        "(profile.md#cost-per-batch). Single arrivals reach only 67 % of it at a load of 1 x, and "
-        "the throughput does not fall at 3 x or 5 x."
     ),
 }
 
