@@ -9,10 +9,11 @@ import griffe
 INTERNAL = {
     "Branch": "attempts_max delay_ms is_delivery result_type retry_for_ms",
     "Call": "encoded_try_result",
+    "Delivery": "on_ack",
     "Environment": "history note open_transactions participant probed transactions",
     "Fence": (
         "delete_expired dialect fail_batch groups_calls has_short_lock_waits identity inspect "
-        "list_expired now run run_and_complete runs_local_commits schemas skip store"
+        "is_async list_expired now run run_and_complete runs_local_commits schemas skip store"
     ),
     "Inbox": "other_groups store_unreadable stored",
     "Outbox": "keys now statements subscribe",
@@ -24,6 +25,7 @@ INTERNAL = {
     "Script": "next",
     "SimulationResult": "plus",
     "SqlFence": "check_isolation database fits_one_round_trip read run_in_one_round_trip",
+    "TransactionFailed": "args",
     "UnreadableMessage": "spare_id",
     "WireEnum": "number wire",
 }

@@ -73,8 +73,15 @@ def arguments(value: griffe.Object) -> str:
             continue
         if each.kind is griffe.ParameterKind.keyword_only and "*" not in "".join(names):
             names.append("*")
-        names.append(stars.get(each.kind, "") + each.name)
+        names += unpacked_keywords(value, each) or [stars.get(each.kind, "") + each.name]
     return f"({', '.join(names)})"
+
+
+def unpacked_keywords(function: griffe.Object, parameter: griffe.Parameter) -> list[str]:
+    """Return the keys of the TypedDict in `**options: Unpack[...]`; none for another parameter."""
+    if not str(parameter.annotation).startswith("Unpack["):
+        return []
+    return list(function.modules_collection[parameter.annotation.slice.canonical_path].members)
 
 
 def commands(command: click.Command, path: str) -> Iterator[str]:

@@ -96,6 +96,8 @@ class Refuse(HandlerAnswer):
         ...         raise Refuse("invalid_amount")
     """
 
+    text: str
+
     def __init__(
         self,
         reason: str = "refused without a reason",

@@ -62,7 +62,7 @@ async def main() -> None:
     async with participant.serve(coordinator=sys.argv[1]) as server:
         await server.wait_registered()
         sys.stderr.write(f"listening on {server.endpoint}\n")
-        await server.wait_closed()
+        await asyncio.Future()
 
 
 if __name__ == "__main__":

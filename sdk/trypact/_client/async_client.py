@@ -37,7 +37,7 @@ class Client(RedirectableClient):
     """A client of one or several coordinators, for asyncio.
 
     Args:
-        endpoint: the coordinator's address, HOST:PORT, or another gRPC target
+        coordinator: the coordinator's address, HOST:PORT, or another gRPC target
             ("unix:/run/trypact.sock", "dns:///coordinator:7000"). For several coordinators of one
             journal, give all their addresses ("a:7000,b:7000"), or a name with several IP
             addresses. The client picks an address at random, and moves to the next address if it
@@ -66,14 +66,14 @@ class Client(RedirectableClient):
 
     def __init__(
         self,
-        endpoint: str,
+        coordinator: str,
         *,
         request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
         participant: local_commit.OwnParticipant | None = None,
     ) -> None:
-        self._own_rpc_client = RpcClient(endpoint, request_timeout)
+        self._own_rpc_client = RpcClient(coordinator, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._local_commits = participant.local_commits() if participant else None
@@ -81,7 +81,7 @@ class Client(RedirectableClient):
         self._closed = False
 
     @property
-    def endpoint(self) -> str:
+    def coordinator(self) -> str:
         """The coordinators' addresses, as given."""
         return self._own_rpc_client.endpoint
 

@@ -40,7 +40,7 @@ class Routes:
     """
 
     def __init__(self, endpoint: str, now: float, random: Callable[[], float]) -> None:
-        addresses = split_endpoint(endpoint, "endpoint")
+        addresses = split_endpoint(endpoint)
         self._routes = [Route(each, now) for each in sorted(addresses, key=lambda _: random())]
         self._lifetime_s = LIFETIME_S * (1.0 + random())
 
@@ -81,13 +81,13 @@ class Routes:
         self._routes = [*others, current]
 
 
-def split_endpoint(endpoint: object, name: str) -> list[str]:
-    """Return the addresses of an endpoint. Raises InvalidRequest with the argument's name."""
+def split_endpoint(endpoint: object) -> list[str]:
+    """Return the addresses in the argument `coordinator`. Raises InvalidRequest."""
     # Checked before the split, because a password may contain a comma.
-    require_no_secret(endpoint, name)
+    require_no_secret(endpoint, "coordinator")
     if not isinstance(endpoint, str):
-        require_target(endpoint, name)
+        require_target(endpoint, "coordinator")
     addresses = [address.strip() for address in str(endpoint).split(",")]
     for address in addresses:
-        require_target(address, name)
+        require_target(address, "coordinator")
     return addresses

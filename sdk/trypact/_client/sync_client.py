@@ -55,14 +55,14 @@ class SyncClient(RedirectableClient):
 
     def __init__(
         self,
-        endpoint: str,
+        coordinator: str,
         *,
         request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
         participant: local_commit.OwnParticipant | None = None,
     ) -> None:
-        self._own_rpc_client = RpcClient(endpoint, request_timeout)
+        self._own_rpc_client = RpcClient(coordinator, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._local_commits = participant.local_commits() if participant else None
@@ -71,7 +71,7 @@ class SyncClient(RedirectableClient):
         self._closed = threading.Event()
 
     @property
-    def endpoint(self) -> str:
+    def coordinator(self) -> str:
         """The coordinators' addresses, as given."""
         return self._own_rpc_client.endpoint
 

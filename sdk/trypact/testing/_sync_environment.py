@@ -25,7 +25,7 @@ class SyncEnvironment(SyncClient):
 
     def __init__(self, environment: Any, loop: asyncio.AbstractEventLoop, timeout: float) -> None:
         super().__init__(
-            environment.endpoint, request_timeout=timeout, participant=environment.participant
+            environment.coordinator, request_timeout=timeout, participant=environment.participant
         )
         self._environment = environment
         self._loop = loop

@@ -32,7 +32,7 @@ def first_order() -> None:
     pending = [trypact.tcc("bank.freeze", {"pending": True})]
     threading.Thread(target=lambda: client.execute("wait", pending, xid="17"), daemon=True).start()
     # Beside a request of the same client, the request in flight would open the stream itself.
-    with trypact.SyncClient(client.endpoint) as observer:
+    with trypact.SyncClient(client.coordinator) as observer:
         while True:
             with suppress(trypact.errors.UnknownTransaction):
                 observer.get("17")

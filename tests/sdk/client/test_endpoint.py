@@ -28,7 +28,7 @@ from tests.sdk.client.scripted_rpc import DOWN, NO_CONNECTION, Script
     ],
 )
 def test_client_rejects_invalid_endpoint(client_class: type, address: object) -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"endpoint: is .*allowed: HOST:PORT"):
+    with pytest.raises(errors.InvalidRequest, match=r"coordinator: is .*allowed: HOST:PORT"):
         client_class(address)
 
 
@@ -43,7 +43,7 @@ def test_client_rejects_invalid_endpoint(client_class: type, address: object) ->
     ],
 )
 def test_client_accepts_grpc_targets(address: str) -> None:
-    assert trypact.Client(address).endpoint == address
+    assert trypact.Client(address).coordinator == address
 
 
 def test_execute_starts_no_attempt_that_would_time_out_while_it_connects() -> None:

@@ -33,7 +33,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
     "ping": lambda client: client.ping(),
 }
 # `transaction` has a test of its own.
-WITHOUT_REQUEST = {"close", "endpoint", "installation", "joined", "transaction"}
+WITHOUT_REQUEST = {"close", "coordinator", "installation", "joined", "transaction"}
 
 
 class FailingServer(grpc.GenericRpcHandler):  # type: ignore[misc]

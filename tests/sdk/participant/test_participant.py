@@ -354,7 +354,6 @@ async def test_participant_stop_waits_for_running_call(
 
         assert (await answered).answer.ok.result == b'"done"'
         await stopping
-        await server.wait_closed()
 
 
 async def test_serve_raises_endpoint_taken_for_used_port(

@@ -73,7 +73,7 @@ class InProcessClient(trypact.Client):
     def __init__(self, env: Environment, request_timeout: float) -> None:
         super().__init__("inproc:shop", request_timeout=request_timeout)
         clock = asyncio.get_running_loop().time
-        self._own_rpc_client = RpcClient(self.endpoint, request_timeout, clock, random.random)
+        self._own_rpc_client = RpcClient(self.coordinator, request_timeout, clock, random.random)
         self._env = env
 
     def _redirection(self) -> None:

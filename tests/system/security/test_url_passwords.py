@@ -141,7 +141,7 @@ COMPONENTS: dict[str, tuple[str, Use]] = {
     "inbox command": ("mysql", list_messages(inbox)),
     "participant serve": ("mysql", in_thread(check_participant_file)),
     "participant's file": ("postgresql", in_thread(partial(check_participant_file, in_file=True))),
-    "client": ("dns", in_thread(lambda url: trypact.SyncClient(url).endpoint)),
+    "client": ("dns", in_thread(lambda url: trypact.SyncClient(url).coordinator)),
     "postgresql_engine": ("postgresql", in_thread(lambda url: postgresql_engine(url).connect())),
     "sqlite_engine": ("postgresql", in_thread(lambda url: bool(sqlite_engine(url)))),
     "connect_rabbitmq": ("amqp", connect_rabbitmq),

@@ -159,7 +159,7 @@ class ParticipantServer:
     ) -> None:
         self._addresses = Addresses(listen, advertise)
         if coordinator is not None:
-            split_endpoint(coordinator, "coordinator")
+            split_endpoint(coordinator)
         self._runner = runner
         self._name = runner.actions.participant
         self._context = context
@@ -177,7 +177,6 @@ class ParticipantServer:
         self._registration: Registration | None = None
         self._local_instance: LocalInstance | None = None
         self._stopping: asyncio.Task[None] | None = None
-        self._closed = asyncio.Event()
 
     @property
     def endpoint(self) -> str:
@@ -286,7 +285,7 @@ class ParticipantServer:
         return addresses.endpoint(bound)
 
     def _needs_certificate(self, coordinator: str) -> bool:
-        addresses = split_endpoint(coordinator, "coordinator")
+        addresses = split_endpoint(coordinator)
         return self._certificate is None and any(map(tls_of_environment, addresses))
 
     def _server_name(self, endpoint: str) -> str:
@@ -335,10 +334,6 @@ class ParticipantServer:
         if self._registration is not None:
             await self._registration.registered.wait()
 
-    async def wait_closed(self) -> None:
-        """Wait until the server has stopped."""
-        await self._closed.wait()
-
     async def stop(self) -> None:
         """Deregister, wait for running calls, and stop. Repeated calls have no effect."""
         if self._stopping is None:
@@ -360,7 +355,6 @@ class ParticipantServer:
         if self._scheduler is not None:
             await self._scheduler.close(max(0.0, deadline - loop.time()))
         await self._fence_service.close()
-        self._closed.set()
 
 
 def _require_free(host: str, port: int) -> None:
