@@ -1,6 +1,6 @@
 """The interfaces between the coordinator and its environment: Journal, Transport, Clock.
 
-Each has a production adapter and one for tests. The simulator replaces all four. A Journal also
+Each has a production adapter and one for tests. The simulator replaces all three. A Journal also
 provides three smaller ports on the same database: AuditStorage, ObjectStore and Cluster.
 """
 

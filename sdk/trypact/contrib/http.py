@@ -57,10 +57,10 @@ def status_of(error: TrypactError) -> HttpAnswer:
     """Return the HTTP response for an error, and log the cause of a 400, a 500 or a 503.
 
     409 with the reason of a refusal, or after another Cancel; 503 if a participant failed; 503 with
-    a Retry-After if a retry with the same xid returns the outcome; 429 with a Retry-After if the
-    transaction was not started; 422 if the xid was used with other content; 410 if the transaction
-    is confirmed and its results are deleted; 400 for a malformed xid, or a request without the
-    transaction that its route joins; 500 otherwise.
+    a Retry-After if a participant is unavailable, or if a retry with the same xid returns the
+    outcome; 429 with a Retry-After under overload; 422 if the xid was used with other content; 410
+    if the transaction is confirmed and its results are deleted; 400 for a malformed xid, or a
+    request without the transaction that its route joins; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
