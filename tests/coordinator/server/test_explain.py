@@ -424,8 +424,15 @@ def test_explain_describes_xid_cancelled_before_start() -> None:
         Transaction order-18 was cancelled 3 seconds ago, before any request started it. A late
             request to start it is rejected.
 
-        What to do: No action is needed.
+        What to do: No action is needed. If the request was repeated with its key, a later attempt
+            such as order-18~2 may have succeeded.
     """)
+
+
+def test_explain_names_the_attempt_after_a_cancelled_attempt() -> None:
+    tx = tombstone("order-18~9", STARTED, 1, POLICY).transaction
+
+    assert "a later attempt such as order-18~10 may" in explain(tx, STARTED)
 
 
 @pytest.mark.parametrize("waiting", [6, 7])

@@ -4,6 +4,7 @@ The fields state what has failed and since when, the next attempt, and one recom
 `trypact tx explain`, `tx show` and the console show them in this order.
 """
 
+import re
 import shlex
 from collections.abc import Container, Iterable, Iterator, Sequence
 
@@ -495,7 +496,7 @@ def _action(
 ) -> Recommendation:
     """Recommend an action for a transaction that is neither frozen nor disputed."""
     if not tx.is_open:
-        return Recommendation(text=_action_closed(tx))
+        return Recommendation(text=_action_closed(tx) + _later_attempt(tx))
     branch = blocking[0] if blocking else None
     if branch and is_skip_unrecorded(branch):
         text = (
@@ -615,6 +616,18 @@ def _action_closed(tx: Transaction) -> str:
     if failed := tx.branch(tx.failed_branch_id):
         return f"Repair {failed.spec.participant}, so that later transactions do not fail too."
     return "No action is needed."
+
+
+def _later_attempt(tx: Transaction) -> str:
+    """Warn against taking a cancelled attempt for the outcome of its order."""
+    if tx.decision is not Decision.CANCEL:
+        return ""
+    numbered = re.fullmatch(r"(.+)~(\d+)", tx.xid)
+    following = f"{numbered[1]}~{int(numbered[2]) + 1}" if numbered else f"{tx.xid}~2"
+    return (
+        f" If the request was repeated with its key, a later attempt such as {following} may have "
+        "succeeded."
+    )
 
 
 def _find_report(branch: Branch) -> str:
