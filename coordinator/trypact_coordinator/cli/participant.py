@@ -225,7 +225,7 @@ def _instances(row: Any, now: int) -> str:
 @output_option
 @remote_options
 def ping(name: str, output: Format, server: str, timeout: int) -> None:
-    """Check that calls would work, by reading the fence through every instance."""
+    """Check that calls would work, by reading the fence through every live instance."""
     request = admin_pb2.PingParticipantRequest(participant=name)
     response = call_once(server, timeout, request, f"participant {name} could not be pinged")
     columns: list[Column] = [

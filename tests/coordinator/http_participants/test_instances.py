@@ -157,6 +157,20 @@ async def test_ping_omits_a_deregistered_instance_unless_it_is_the_last(site: De
     assert "2 of 2 instances" in none_left.err
 
 
+async def test_ping_omits_a_lapsed_instance_after_a_restart_on_a_new_port(tmp_path: Path) -> None:
+    old_url, new_url = (f"http://127.0.0.1:{free_port()}/trypact" for _ in range(2))
+    async with with_http(tmp_path, heartbeat_timeout_ms="1s") as site:
+        await send(site, "PUT", "1-a", url=old_url, actions=ACTIONS)
+
+        async def pings_only_the_new_instance() -> bool:
+            await send(site, "PUT", "2-b", url=new_url, actions=ACTIONS)
+            pings = await site.server.coordinator.registration.ping("limits")
+            return [ping.instance.endpoint for ping in pings] == [new_url]
+
+        await until(pings_only_the_new_instance, period_s=0.1)
+        assert len(await states(site)) == 2
+
+
 async def test_ping_and_explanation_name_a_remedy_for_http(site: Deployment) -> None:
     remedy = "give it a certificate, or correct the port in its URL"
     async with Service() as plain:

@@ -199,12 +199,15 @@ class Registration:
     async def ping(self, participant: str, timeout_ms: int = PING_TIMEOUT_MS) -> list[PingResult]:
         """Read a participant's fence through each instance. Raises UnknownParticipant.
 
-        Deregistered instances count only if there are no others, because a rolling restart onto
-        new addresses leaves them in the registry.
+        Deregistered and lapsed instances count only if there are no others, because a service
+        that restarts on a new address leaves them in the registry.
         """
+        live = {each.address for each in self._registry.live_endpoints(participant)}
         for view in self._registry.overview():
             if view.name == participant:
-                remaining = [each for each in view.instances if not each.draining]
+                remaining = [
+                    each for each in view.instances if each.endpoint in live and not each.draining
+                ]
                 pings = (self._ping(each, timeout_ms) for each in remaining or view.instances)
                 return await asyncio.gather(*pings)
         raise UnknownParticipant(f"no participant {participant!r} is registered")
