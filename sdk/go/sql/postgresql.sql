@@ -982,7 +982,9 @@ BEGIN
   IF substr(encoded, 1, 17) = decode('ff00', 'hex') || 'trypact-expires'::bytea THEN
     -- The Python SDK uses the first bit as a flag.
     instant := set_bit(('x' || encode(substr(encoded, 18, 8), 'hex'))::bit(64), 0, 0)::bigint;
-    expires_at := to_char(timestamp 'epoch' + (instant || ' microseconds')::interval,
+    -- In PostgreSQL 13, the text of an interval cannot hold this many microseconds.
+    expires_at := to_char(timestamp 'epoch' + instant / 1000000 * interval '1 second'
+      + instant % 1000000 * interval '1 microsecond',
       'YYYY-MM-DD"T"HH24:MI:SS.US"Z"');
     encoded := substr(encoded, 26);
   END IF;
