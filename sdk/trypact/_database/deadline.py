@@ -273,6 +273,8 @@ def _descriptor_of(driver: object) -> int:
     try:
         if transport := getattr(driver, "_transport", None):  # asyncpg, asyncmy
             owner = transport.get_extra_info("socket")
+        elif writer := getattr(driver, "_writer", None):  # asyncmy before 0.2.13
+            owner = writer.get_extra_info("socket")
         else:
             owner = getattr(driver, "_sock", driver)  # PyMySQL, psycopg
         return int(owner.fileno())

@@ -22,6 +22,7 @@ class Entry(NamedTuple):
     used_in: list[str]
     purpose: str
     test: str
+    removed_in: str = ""
 
 
 LIST = Path(__file__).with_suffix(".toml")
