@@ -35,8 +35,9 @@ _SERVER_ERRORS: Final = (
     OSError,
 )
 # Errors without a class in redis-py: too few replicas, a full disk, a long-running script, and a
-# blocking command on a server that has become a replica.
-_SERVER_ERROR_CODES: Final = ("NOREPLICAS", "MISCONF", "BUSY ", "UNBLOCKED")
+# blocking command on a server that has become a replica. In redis-py 5, only a cluster's client has
+# a class for CLUSTERDOWN.
+_SERVER_ERROR_CODES: Final = ("NOREPLICAS", "MISCONF", "BUSY ", "UNBLOCKED", "CLUSTERDOWN")
 
 
 def is_server_error(error: Exception) -> bool:
