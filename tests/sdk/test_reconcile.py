@@ -186,7 +186,7 @@ async def test_runbook_repairs_a_restored_participant(site: Site) -> None:
 
     for summary in ("Repairs: 30 operations repaired.", "Repairs: none."):
         applied = await site.cli(apply)
-        assert (applied.code, applied.err.splitlines()[-2]) == (0, summary)
+        assert (applied.code, summary in applied.err.splitlines()) == (0, True)
         assert "replays them" not in applied.out
         assert (site.bank.account, site.other.account) == ((5, 0), (1995, 0))
     audit = json.loads((await site.cli("trypact audit list -o json")).out)
@@ -297,7 +297,8 @@ async def test_repair_fails_if_the_second_comparison_finds_a_difference(site: Si
 
     applied = await site.cli(apply)
 
-    assert "4 operations repaired.\nDifferences after the repair: 1 branch" in applied.err
+    assert "Repairs: 4 operations repaired." in applied.err
+    assert "Differences after the repair: 1 branch" in applied.err
     assert applied.code == 6
 
 

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,8 @@ def manage(urls: dict[str, str], *commands: str) -> str:
 def schema(engine: Engine) -> dict[str, dict[str, Any]]:
     """Describe the tables of trypact, without the names that a database generates."""
     found = inspect(engine)
+    # On SQLite, SQLAlchemy 2.0.40 includes the neighbouring constraints in the text of a check.
+    can_read_checks = engine.name != "sqlite" or not version("sqlalchemy").startswith("2.0.")
     return {
         table: {
             "columns": [
@@ -69,6 +72,7 @@ def schema(engine: Engine) -> dict[str, dict[str, Any]]:
             "checks": {
                 check["name"]: re.findall(r"\w+", check["sqltext"])
                 for check in found.get_check_constraints(table)
+                if can_read_checks
             },
         }
         for table in found.get_table_names()

@@ -185,7 +185,8 @@ def test_fence_leaves_a_client_of_redis_unchanged(
 ) -> None:
     def state() -> object:
         pool, session = client.connection_pool, client.client_info()
-        pool.release(connection := pool.get_connection())
+        with client.client() as dedicated:
+            connection = dedicated.connection
         found = [session[each] for each in ("id", "name", "db", "flags", "multi")]
         return found, attributes(client, pool, connection)
 

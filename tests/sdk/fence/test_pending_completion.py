@@ -20,7 +20,7 @@ from tests.sdk.fence.stock import DATABASES, Shop
 
 TRY, CANCEL = Operation.TRY, Operation.CANCEL
 pytestmark = pytest.mark.parametrize(
-    "shop", [(store, "individually") for store in DATABASES], indirect=True
+    "shop", [(store, "individually") for store in DATABASES], ids=DATABASES, indirect=True
 )
 
 

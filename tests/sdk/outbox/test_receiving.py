@@ -120,8 +120,8 @@ async def test_redis_subscription_blocks_for_less_than_the_socket_timeout(
             async with asyncio.timeout(0.4):
                 await anext(aiter(subscription))
     ordinary = Redis().connection_pool.make_connection().socket_timeout
-    assert ordinary is not None
-    assert ordinary > BLOCK_S_MAX
+    # Older versions of redis-py have no default timeout.
+    assert ordinary is None or ordinary > BLOCK_S_MAX
 
 
 class CancellationLosingRedis(Redis):
