@@ -66,6 +66,7 @@ class Failover:
         self.current = servers[0]
         self._replaced = asyncio.Event()
         self._connected: asyncio.Future[None] | None = None
+        self._injected = asyncio.Event()
         # The client's file of trusted authorities; None without TLS.
         self.trusted = folder / "trusted.pem" if fault is Fault.CERTIFICATES else None
 
@@ -100,11 +101,15 @@ class Failover:
         self._connected = asyncio.Future()
         await self._connected
         await self.inject()
+        self._injected.set()
 
     async def note_connection(self) -> None:
         """Report that the client has opened a connection, which it uses after this call."""
         if self._connected is not None and not self._connected.done():
             self._connected.set_result(None)
+            if self.fault is Fault.READ_ONLY:
+                # Later connections reach the new primary, so only this one can meet the fault.
+                await self._injected.wait()
             await last_for(_INJECTION_S)
 
     async def _lead_to(self, server: Installation) -> None:
