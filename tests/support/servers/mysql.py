@@ -30,7 +30,8 @@ _READY = "ready for connections"
 _SETTINGS = {
     "bind-address": "127.0.0.1",
     "skip-name-resolve": "1",
-    "max-connections": "100",
+    # Ten services of the shop share a server, and each has two pools of up to 16 connections.
+    "max-connections": "400",
     "innodb-buffer-pool-size": "32M",
     # Tests crash the server process, but not the machine.
     "innodb-flush-log-at-trx-commit": "0",

@@ -25,7 +25,8 @@ from tests.support.waiting import SECONDS_MAX
 
 _SETTINGS = {
     "listen_addresses": "127.0.0.1",
-    "max_connections": "60",
+    # Five services of the shop share a server, and each has two pools of up to 16 connections.
+    "max_connections": "200",
     "shared_buffers": "32MB",
     # Tests crash the server process, but not the machine.
     "fsync": "off",
