@@ -7,11 +7,11 @@ import re
 REASONS = {
     r"statement, 1 client: banks' Python calls / in 0\.3": (
         "Since 0.4.0, each Try checks that no column would alter its values, which took about 150 "
-        "of that release's 200 further calls. The count has since fallen by 40."
+        "of that release's 200 further calls. The count has since fallen by about 60."
     ),
     r"statement, 1 client, banks on MariaDB: banks' Python calls / in 0\.3": (
         "Since 0.4.0, each Try checks that no column would alter its values, which took about half "
-        "of that release's 300 further calls. The count has since grown by 10."
+        "of that release's 300 further calls. The count has since grown by about 10."
     ),
     r"checkout, 64 clients: rate": (
         "All processes share two cores. The order service costs about as much CPU as with "
