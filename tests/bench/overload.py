@@ -4,21 +4,26 @@ Closed-loop clients measure the capacity. An open-loop client then offers multip
 times as much for longer than a transaction's deadline. This offers that load to a participant:
 
     python -m tests.bench.overload slow|fast grpc|http COORDINATORS SECONDS
+
+A coordinator's capacity depends on the speed of its core, which on a virtual machine can change by
+a third within minutes. So a reference coordinator measures the capacity during each load: it has
+closed-loop clients and its own journal, and shares one core with the overloaded coordinator.
 """
 
 import asyncio
 import contextlib
+import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
+from pathlib import Path
 
-from msgspec.structs import replace
 from trypact_coordinator.bootstrap import run
 
 from tests.bench.closed_loop_client import PARTICIPANTS, elapse
 from tests.bench.degrading_participant import NAME, WORKERS
-from tests.bench.open_loop_client import LoadStats, StreamInitiator
+from tests.bench.open_loop_client import StreamInitiator, capacity_of
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes, start_module
 from tests.bench.resource_usage import resident_mib
@@ -32,6 +37,8 @@ TIMES = (0.5, 1.0, 3.0, 5.0)
 JUDGED_TIMES = 3.0
 # The memory is read after each of so many parts of a load.
 PARTS = 5
+# So many closed-loop clients saturate a coordinator.
+CLIENTS = 256
 
 Coordinators = Sequence[tuple[ServerProcess, str]]
 
@@ -64,52 +71,89 @@ def measure(
             stack.enter_context(processes.coordinator(url, ("--owner", f"c{number}")))
             for number in range(count)
         ]
-        if subject != COORDINATOR:
+        reference = None
+        if subject == COORDINATOR:
+            other_url = stack.enter_context(processes.journal(plan.journals[-1]))
+            process, reference = stack.enter_context(processes.coordinator(other_url))
+            _pin_to_one_core(coordinators[0][0], process)
+        else:
             participant, _ = start_module("degrading_participant", coordinators[0][1], transport)
             stack.callback(participant.kill)
             if subject.startswith("slow"):
                 participant.signal(signal.SIGUSR1)
-        return run(_rows(plan, subject, coordinators, times))
+        return run(_rows(plan, subject, coordinators, reference, times))
+
+
+def _pin_to_one_core(*processes: ServerProcess) -> None:
+    core = max(os.sched_getaffinity(0))
+    for process in processes:
+        for thread in Path(f"/proc/{process.pid}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), {core})
 
 
 async def _rows(
-    plan: Plan, subject: str, coordinators: Coordinators, times: Sequence[float]
+    plan: Plan,
+    subject: str,
+    coordinators: Coordinators,
+    reference: str | None,
+    times: Sequence[float],
 ) -> list[Overload]:
-    names, clients = (PARTICIPANTS, 256) if subject == COORDINATOR else ((NAME,), 4 * WORKERS)
+    """Offer each multiple of the latest capacity, which a reference coordinator may update."""
+    names, clients = (PARTICIPANTS, CLIENTS) if subject == COORDINATOR else ((NAME,), 4 * WORKERS)
     process, first = coordinators[0]
-    closed_loop = StreamInitiator(first, names).run_closed_loop
-    capacity = (await closed_loop(clients, plan.warm_up_seconds, 3 * plan.seconds)).rate
 
-    async def memory(seconds: float) -> float:
-        await elapse(seconds / PARTS)
-        return resident_mib(process.pid)
+    async def reference_capacity(seconds: float) -> float | None:
+        return await capacity_of(reference, CLIENTS, 0, seconds) if reference else None
 
+    # The reference must take its half of the core during this load too.
+    closed_loop, _ = await asyncio.gather(
+        StreamInitiator(first, names).run_closed_loop(
+            clients, plan.warm_up_seconds, 3 * plan.seconds
+        ),
+        reference_capacity(plan.warm_up_seconds + 3 * plan.seconds),
+    )
+    capacity = closed_loop.rate
     rows = []
     for multiple in times:
-        rate, seconds = multiple * capacity / len(coordinators), _seconds(plan, multiple)
-        initiators = (StreamInitiator(address, names) for _, address in coordinators)
-        loads = asyncio.gather(*(i.run_open_loop(rate, 0, seconds) for i in initiators))
-        mib = tuple([await memory(seconds) for _ in range(PARTS)])
-        rows.append(replace(_row(subject, capacity, multiple, await loads), coordinator_mib=mib))
+        offered, seconds = multiple * capacity, _seconds(plan, multiple)
+        open_loops = (
+            StreamInitiator(address, names).run_open_loop(offered / len(coordinators), 0, seconds)
+            for _, address in coordinators
+        )
+        loads, current_capacity, mib = await asyncio.gather(
+            asyncio.gather(*open_loops), reference_capacity(seconds), _memory(process, seconds)
+        )
+        capacity = current_capacity or capacity
+        rows.append(
+            Overload(
+                subject=subject,
+                capacity=capacity,
+                times=multiple,
+                offered=offered,
+                seconds=loads[0].seconds,
+                rate=sum(each.rate for each in loads),
+                failed=sum(each.failed for each in loads),
+                p50_ms=max(each.quantile(0.50) for each in loads),
+                p99_ms=max(each.quantile(0.99) for each in loads),
+                rejection_ms=max(each.slowest_rejection_ms for each in loads),
+                coordinator_mib=mib,
+            )
+        )
     return rows
+
+
+async def _memory(process: ServerProcess, seconds: float) -> tuple[float, ...]:
+    """Return the MiB of a process after each part of a load."""
+    mib = []
+    for _ in range(PARTS):
+        await elapse(seconds / PARTS)
+        mib.append(resident_mib(process.pid))
+    return tuple(mib)
 
 
 def _seconds(plan: Plan, times: float) -> float:
     return plan.overload_seconds / (1 if times == JUDGED_TIMES else 5)
-
-
-def _row(subject: str, capacity: float, times: float, loads: Sequence[LoadStats]) -> Overload:
-    return Overload(
-        subject=subject,
-        capacity=capacity,
-        times=times,
-        seconds=loads[0].seconds,
-        rate=sum(each.rate for each in loads),
-        failed=sum(each.failed for each in loads),
-        p50_ms=max(each.quantile(0.50) for each in loads),
-        p99_ms=max(each.quantile(0.99) for each in loads),
-        rejection_ms=max(each.slowest_rejection_ms for each in loads),
-    )
 
 
 def main(speed: str, transport: str, coordinators: str, seconds: str) -> None:

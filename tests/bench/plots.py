@@ -73,10 +73,10 @@ def overload(figure: Figure, results: BenchmarkResults) -> None:
     subjects = dict.fromkeys(one.subject for one in results.overloads)
     for number, subject in enumerate(subjects, 1):
         found = [one for one in results.overloads if one.subject == subject]
-        axes, capacity = figure.add_subplot(1, len(subjects), number), found[0].capacity
-        offered = [one.times * capacity for one in found]
-        ideal = [0, capacity, offered[-1]], [0, capacity, capacity]
-        axes.plot(*ideal, color=GREY, linestyle=":", label="closed-loop capacity")
+        axes = figure.add_subplot(1, len(subjects), number)
+        offered = [one.offered for one in found]
+        capacities = [one.capacity for one in found]
+        axes.plot(offered, capacities, color=GREY, linestyle=":", label="closed-loop capacity")
         axes.plot(offered, [one.rate for one in found], "o-", color=BLUE, label="measured")
         axes.set_title(f"Overloaded {subject}")
         axes.set(xlabel="offered per second", ylabel="confirmed per second")

@@ -210,12 +210,16 @@ def _overload_table(results: BenchmarkResults) -> Table:
         "Overload",
         "An open-loop client offers multiples of the capacity that closed-loop clients have "
         "measured. The\ndeadline of a transaction is 60 s. Latency covers admitted transactions "
-        "and starts at the scheduled time.\n\n![confirmed against offered load](overload.svg)",
+        "and starts at the scheduled time.\n\nBecause the speed of a core varies, a second "
+        "coordinator on the same core measures the coordinator's capacity\nduring each load. The "
+        "coordinator's rates and latencies are therefore those of half a core."
+        "\n\n![confirmed against offered load](overload.svg)",
         [
             "bottleneck",
             "load",
             "seconds",
             "offered/s",
+            "capacity/s",
             "confirmed/s",
             "failed",
             "p50 ms",
@@ -227,7 +231,7 @@ def _overload_table(results: BenchmarkResults) -> Table:
                 one.subject,
                 f"{one.times:g} x",
                 f"{one.seconds:.0f}",
-                *(f"{n:,.0f}" for n in (one.times * one.capacity, one.rate, one.failed)),
+                *(f"{n:,.0f}" for n in (one.offered, one.capacity, one.rate, one.failed)),
                 *(f"{ms:,.0f}" for ms in (one.p50_ms, one.p99_ms, one.rejection_ms)),
             ]
             for one in results.overloads

@@ -224,8 +224,9 @@ class Overload(msgspec.Struct, frozen=True):
     # The component that limits the throughput, and its transactions per second.
     subject: str
     capacity: float
-    # The offered load, as a multiple of the capacity.
+    # The offered load: as a multiple of the capacity before it began, and per second.
     times: float
+    offered: float
     seconds: float
     # Confirmed transactions per second, and the number of admitted ones that have failed.
     rate: float

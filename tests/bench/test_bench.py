@@ -557,6 +557,8 @@ def test_overload_ends_with_five_times_the_capacity(
     last = collected.overloads[-1]
     assert [one.rate > 0 for one in collected.overloads] == [True] * 8
     assert (last.subject, last.times) == ("slow participant", 5)
+    # The coordinator's capacity is measured during each load, and the participant's only once.
+    assert len({one.capacity for one in collected.overloads}) == 4 + 1
     assert [mib > 0 for mib in last.coordinator_mib] == [True] * 5
 
 
@@ -732,9 +734,9 @@ EXAMPLE = BenchmarkResults(
     recoveries=[results.Recovery("sqlite", 10_000, 1.0, 6.0, 50.0, 60.0, 55.0, 2500.0)],
     soaks=[results.Soak("postgresql", 16, 2.0, [results.Sample(1.0, 100.0, 2.0, 4.0, 60.0)] * 2)],
     overloads=[
-        results.Overload("coordinator", 4000.0, 1.0, 30.0, 3900.0, 0, 19.0, 30.0, 0.0),
+        results.Overload("coordinator", 4000.0, 1.0, 4000.0, 30.0, 3900.0, 0, 19.0, 30.0, 0.0),
         results.Overload(
-            "coordinator", 4000.0, 3.0, 30.0, 3800.0, 0, 20.0, 31.0, 9.0, (100.0, 120.0, 132.0)
+            "coordinator", 4000.0, 3.0, 12_000.0, 30.0, 3800.0, 0, 20.0, 31.0, 9.0, (100, 120, 132)
         ),
     ],
     bursts=_bursts(720.0),
