@@ -7,7 +7,8 @@ times as much for longer than a transaction's deadline. This offers that load to
 
 A coordinator's capacity depends on the speed of its core, which on a virtual machine can change by
 a third within minutes. So a reference coordinator measures the capacity during each load: it has
-closed-loop clients and its own journal, and shares one core with the overloaded coordinator.
+closed-loop clients and its own journal, and shares one core with the overloaded coordinator. The
+comparison is fair only while the CPU limits both, so that each gets half of the core.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ TIMES = (0.5, 1.0, 3.0, 5.0)
 JUDGED_TIMES = 3.0
 # The memory is read after each of so many parts of a load.
 PARTS = 5
-# So many closed-loop clients saturate a coordinator.
+# This many closed-loop clients saturate a coordinator.
 CLIENTS = 256
 
 Coordinators = Sequence[tuple[ServerProcess, str]]
@@ -106,7 +107,7 @@ async def _rows(
     async def reference_capacity(seconds: float) -> float | None:
         return await capacity_of(reference, CLIENTS, 0, seconds) if reference else None
 
-    # The reference must take its half of the core during this load too.
+    # The first capacity must be that of half a core too, so the reference is already busy.
     closed_loop, _ = await asyncio.gather(
         StreamInitiator(first, names).run_closed_loop(
             clients, plan.warm_up_seconds, 3 * plan.seconds

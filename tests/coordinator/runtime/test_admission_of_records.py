@@ -26,6 +26,30 @@ def test_limit_falls_to_one_batch_only_while_the_cpu_stays_overloaded(lacks_cpu:
     assert admits(2_047)
 
 
+@pytest.mark.parametrize(
+    ("since_rejection_s", "since_saturation_s", "admits"),
+    [
+        # Measured on a fifth of a core, at three times its capacity.
+        pytest.param(4.6, 1.5, False, id="slow CPU"),
+        pytest.param(0.1, 2.5, True, id="slow journal"),
+    ],
+)
+def test_lower_limit_lasts_with_a_slow_cpu_but_not_with_a_slow_journal(
+    since_rejection_s: float, since_saturation_s: float, admits: bool
+) -> None:
+    load, now = Load(), 0.0
+    no_dispatcher: Any = None
+    admission = AdmissionController(load, RuntimeSettings(), no_dispatcher, lambda: now)
+    load.records_in_flight = 2_048
+    assert admission.overload()
+
+    now += since_rejection_s
+    load.records_in_flight = 512
+    load.lacked_cpu_at = now - since_saturation_s
+
+    assert (admission.overload() is None) == admits
+
+
 def test_admission_logs_its_rejections_once_a_minute() -> None:
     load, settings, times = Load(), RuntimeSettings(), iter((0, 1, 59, 60))
     load.active_transactions = settings.max_active_transactions

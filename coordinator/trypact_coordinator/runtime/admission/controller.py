@@ -21,8 +21,11 @@ log = structlog.get_logger(__name__)
 LOG_INTERVAL_S = 60.0
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
-# An overload has ended after this time without a rejection.
-CALM_SECONDS = 1.0
+# An overload has ended after this time without a rejection. The time must outlast a pass through a
+# full queue on a shared core, or each pass would admit another full queue.
+CALM_SECONDS = 5.0
+# The CPU counts as saturated for this time after it has fallen behind the journal.
+SATURATED_SECONDS = 2.0
 # The queued work of an action. It keeps the participant busy until rejected clients retry.
 WAIT_MS_MAX = 1_000
 # For a further Try at the same participant, whose earlier work would be lost by a rejection.
@@ -79,7 +82,8 @@ class AdmissionController:
     def _has_too_many_records(self) -> bool:
         """Allow a burst several batches, but only one while the CPU stays overloaded."""
         load, now = self._load, self._elapsed()
-        continues = now < min(self._rejected_at, load.lacked_cpu_at) + CALM_SECONDS
+        is_saturated = now < load.lacked_cpu_at + SATURATED_SECONDS
+        continues = is_saturated and now < self._rejected_at + CALM_SECONDS
         if continues or load.records_in_flight >= self._settings.records_in_flight_max:
             self._rejected_at = now
             return True
