@@ -212,7 +212,8 @@ def _overload_table(results: BenchmarkResults) -> Table:
         "measured. The\ndeadline of a transaction is 60 s. Latency covers admitted transactions "
         "and starts at the scheduled time.\n\nBecause the speed of a core varies, a second "
         "coordinator on the same core measures the coordinator's capacity\nduring each load. The "
-        "coordinator's rates and latencies are therefore those of half a core."
+        "coordinator's rates and latencies are therefore those of half a core. A load is a multiple"
+        "\nof the capacity before it began, which can differ from the capacity in its row."
         "\n\n![confirmed against offered load](overload.svg)",
         [
             "bottleneck",
