@@ -32,6 +32,7 @@ from trypact.errors import (
     NotPending,
     ParticipantError,
     Refuse,
+    RetryLater,
 )
 from trypact.fence import _rules as rules
 from trypact.fence._cleanup import delete_expired, expired_until, list_expired
@@ -54,7 +55,7 @@ from trypact.fence._rules import (
     Status,
     key_of,
 )
-from trypact.fence._store import HandleT, LocalTransaction, RowStore, Work, subject_of
+from trypact.fence._store import ClaimHandler, HandleT, LocalTransaction, RowStore, Work, subject_of
 
 if TYPE_CHECKING:
     from trypact._database.compiled import Schemas
@@ -72,6 +73,40 @@ COMPLETER = "the effect of a completer"
 _ID_PATTERNS = (f"[!-~]{{1,{XID_BYTES_MAX}}}", f"[!-~]{{1,{BRANCH_ID_BYTES_MAX}}}")
 
 ResultT = TypeVar("ResultT")
+
+
+class _DiscardedRun(Exception):
+    """Rolls back a run of a batch handler that has refused or postponed a call.
+
+    Args:
+        claims: the calls of that run.
+        results: the result of each call.
+    """
+
+    def __init__(self, claims: Sequence[Claim], results: Sequence[HandlerResult]) -> None:
+        super().__init__()
+        self._claims = claims
+        self._results = results
+
+    def rerun(
+        self, handler: ClaimHandler[HandleT], claims: Sequence[Claim], handle: HandleT
+    ) -> list[HandlerResult]:
+        """Run the handler for only the accepted calls, and return a result for every call.
+
+        The accepted calls may have caused the refusals, which are therefore valid only if all these
+        calls succeed again. Otherwise it raises a HandlerAnswer, so that the batch fails.
+        """
+        if claims != self._claims:
+            raise RetryLater(reason="a branch has changed or expired since the first run")
+        results = list(self._results)
+        accepted = [n for n, result in enumerate(results) if not isinstance(result, HandlerAnswer)]
+        if accepted:
+            rerun_results = handler([claims[n] for n in accepted], handle)
+            for n, result in zip(accepted, rerun_results, strict=True):
+                if isinstance(result, HandlerAnswer):
+                    raise result
+                results[n] = result
+        return results
 
 
 def bounded_slow_commit_ms(requested_ms: float) -> int:
@@ -112,9 +147,12 @@ class Fence(Generic[HandleT]):
         One local transaction holds the fence's rows and the handler's writes. The results are in
         the order of the calls.
 
-        A batch has one attempt. After any error its calls get RUN_INDIVIDUALLY, so that a failing
-        call does not affect the others. A single call is retried if the database aborts it for a
-        concurrent transaction, and raises FenceUnavailable and the errors of its handler.
+        If a batch handler refuses or postpones a call, its run is rolled back. A second transaction
+        reruns the accepted calls, and stores the refusals. After any error the calls of a batch get
+        RUN_INDIVIDUALLY, so that a failing call does not affect the others.
+
+        A single call is retried if the database aborts it for a concurrent transaction, and raises
+        FenceUnavailable and the errors of its handler.
         """
         if work.is_batch:
             return self._run_batch(calls, work)
@@ -132,8 +170,13 @@ class Fence(Generic[HandleT]):
         # The handler's writes are rolled back, and a second transaction stores the refusal.
         return self.run(calls, work._replace(handler=lambda claims, handle: [refusal]))
 
-    def _attempt(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
-        """Run one local transaction, and return the outcomes that it has committed."""
+    def _attempt(
+        self, calls: Sequence[IncomingCall], work: Work[HandleT], *, may_discard: bool = False
+    ) -> list[Outcome]:
+        """Run one local transaction, and return the outcomes that it has committed.
+
+        With `may_discard`, raises _DiscardedRun if the handler returns a Refuse or a RetryLater.
+        """
         keys = list(map(key_of, calls))
         if len(set(keys)) < len(keys):
             raise ValueError("two calls of one branch cannot share a claim")
@@ -156,6 +199,9 @@ class Fence(Generic[HandleT]):
             if new:
                 handler = partial(work.handler, list(new.values()))
                 results = transaction.run(handler, work.subject or subject_of(calls[0]))
+                # After the checks of `run`, because a hidden database error invalidates a refusal.
+                if may_discard and any(isinstance(result, HandlerAnswer) for result in results):
+                    raise _DiscardedRun(list(new.values()), results)
                 for (key, claim), result in zip(new.items(), results, strict=True):
                     answered[key] = rules.outcome_of_handler(claim, result)
                 transaction.store({key: answered[key].row for key in new}, self.now())
@@ -173,7 +219,7 @@ class Fence(Generic[HandleT]):
             return work.handler(claims, handle)
 
         try:
-            outcomes = self._attempt(calls, work._replace(handler=handler))
+            outcomes = self._attempt_batch(calls, work._replace(handler=handler))
         except Exception as error:
             is_down = self.store.classify_error(error) is ErrorClass.UNAVAILABLE
             if (is_down or isinstance(error, FenceUnavailable)) and not (
@@ -183,6 +229,16 @@ class Fence(Generic[HandleT]):
                 return [FenceUnavailable(driver_message(error))] * len(calls)
             return self.fail_batch(calls, work, error)
         return [outcome.result for outcome in outcomes]
+
+    def _attempt_batch(self, calls: Sequence[IncomingCall], work: Work[HandleT]) -> list[Outcome]:
+        """Commit a batch without any write of a refused or postponed call."""
+        try:
+            # Statements and counters undo the writes of their refused calls themselves.
+            return self._attempt(calls, work, may_discard=work.runs_user_code)
+        except _DiscardedRun as discarded:
+            # The traceback would form a reference cycle with this frame.
+            rerun = partial(discarded.with_traceback(None).rerun, work.handler)
+        return self._attempt(calls, work._replace(handler=rerun))
 
     def fail_batch(
         self, calls: Sequence[IncomingCall], work: Work[HandleT], error: Exception

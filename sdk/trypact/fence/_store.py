@@ -86,7 +86,7 @@ class Work(NamedTuple, Generic[HandleT]):
     # False for statements and counters. They receive the `SqlTransaction` instead of its
     # connection, need no guard, and must not pause between two statements.
     runs_user_code: bool = True
-    # A batch has one attempt and short waits for locks, because the next batch waits for it.
+    # A batch has no retries and short waits for locks, because the next batch waits for it.
     is_batch: bool = False
     # How long a batch may wait for a lock, if that exceeds the store's short wait.
     batch_lock_wait_ms: int = 0

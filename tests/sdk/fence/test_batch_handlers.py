@@ -1,22 +1,26 @@
 """Each fence either passes several calls to a batch handler, or rejects it at the start."""
 
 import asyncio
+import itertools
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
-from trypact import Call, Kind, Participant, Refuse, batch_handler
-from trypact._call import IncomingCall
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from trypact import PENDING, Call, Kind, Operation, Participant, Refuse, RetryLater, batch_handler
+from trypact._call import IncomingCall, Ok, Pending, Refused
 from trypact._participant.calls.scheduler import Scheduler
+from trypact.outbox import Message, Outbox
 
-from tests.sdk.fence.counters import Move, balances, codes, create, new_try
+from tests.sdk.fence.counters import XIDS, Move, balances, codes, create, new_message, new_try, then
 from tests.sdk.fence.inventory import Inventory
+from tests.sdk.fence.inventory import call as incoming
 from tests.sdk.fence.stock import ASYNC, ENGINES, LOCKING, open_store
-from tests.support.databases import execute, savepoint
+from tests.support.databases import execute
 from tests.timeouts import LONG_S
 
 
@@ -36,10 +40,9 @@ def take(call: Call[Move], handle: Any) -> None:
         raise Refuse("short")
 
 
-def take_behind_savepoint(call: Call[Move], handle: Any) -> Refuse | None:
+def take_or_return_refusal(call: Call[Move], handle: Any) -> Refuse | None:
     try:
-        with savepoint(handle):
-            take(call, handle)
+        take(call, handle)
     except Refuse as refusal:
         return refusal
     return None
@@ -79,11 +82,14 @@ def submit_together(participant: Participant, calls: Sequence[IncomingCall]) -> 
     return codes(asyncio.run(run()))
 
 
-@pytest.mark.parametrize(
+every_handle = pytest.mark.parametrize(
     ("inventory", "takes"),
     [(name, "connection") for name in LOCKING] + [(name, "session") for name in (*ENGINES, *ASYNC)],
     indirect=["inventory"],
 )
+
+
+@every_handle
 def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_call(
     inventory: Inventory,
     takes: str,
@@ -96,7 +102,7 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
     fences = dict.fromkeys(("north", "south"), inventory.fence)
     participant = Participant("inventory", fence=fences, database=lambda call: None, workers=1)
     sizes: list[int] = []
-    for verb, function in (("returns", take_behind_savepoint), ("raises", take)):
+    for verb, function in (("returns", take_or_return_refusal), ("raises", take)):
         handler = batch_handler(
             loop_over(function, sizes, takes, is_async=inventory.fence.is_async)
         )
@@ -106,20 +112,122 @@ def test_sql_fence_batches_the_calls_of_each_tenant_and_refuses_only_the_short_c
         calls = [new_try(verb, Move(1, n)) for n in amounts]
         return [call._replace(kind=Kind.SAGA, database=tenant) for call in calls]
 
-    returned = [*tries("returns", "north", 1, 99, 2), *tries("returns", "south", 99, 3)]
+    returned = [*tries("returns", "north", 1, 2, 99), *tries("returns", "south", 3, 99)]
     raised = tries("raises", "north", 4, 99, 5)
     # The second round has only duplicates, which reach no handler.
     for _ in range(2):
-        assert submit_together(participant, returned) == ["ok", "short", "ok", "short", "ok"]
+        assert submit_together(participant, returned) == ["ok", "ok", "short", "ok", "short"]
         assert submit_together(participant, raised) == ["ok", "short", "ok"]
         assert balances(inventory) == [(5, 0)]
-        assert sizes == [3, 2, 3, 1, 1, 1]
+        assert sizes == [3, 2, 2, 1, 3, 1, 1, 1]
     # A raised refusal is an ordinary event, and logs no warning.
     assert "the batch handler of" not in caplog.text
 
 
+def on_commit(handle: Any, callback: Callable[[], None]) -> bool:
+    """Register a commit hook; return False if the handle has no such hooks."""
+    if isinstance(handle, Session):
+        sa.event.listen(handle, "after_commit", lambda session: callback())
+    elif hasattr(handle, "on_commit"):
+        handle.on_commit(callback)
+    else:
+        return False
+    return True
+
+
+@every_handle
+def test_refused_or_postponed_call_leaves_no_row_message_or_commit_hook(
+    inventory: Inventory, takes: str
+) -> None:
+    inventory.sql("CREATE TABLE effect (name VARCHAR(64))")
+    outbox = Outbox()
+    with inventory.store.observer.begin() as connection:
+        outbox.create_tables(connection)
+    has_hooks: list[bool] = []
+    hooked: list[str] = []
+
+    def write_and_answer(call: Call[dict[str, str]], handle: Any) -> object:
+        # It consumes its inputs, so a rerun needs fresh ones.
+        answer = call.request.pop(call.operation, "accepts")
+        name = f"{call.request.pop('id')}.{call.operation}"
+        cast("dict[str, str]", call.metadata).pop("tenant")
+        connection = handle.connection() if isinstance(handle, Session) else handle
+        execute(connection, f"INSERT INTO effect VALUES ('{name}')")
+        outbox.add(handle, Message("effects", {}, id=name))
+        has_hooks.append(on_commit(handle, lambda: hooked.append(name)))
+        return {"refuses": Refuse("no"), "postpones": RetryLater(), "pends": PENDING}.get(answer)
+
+    sizes: list[int] = []
+    is_async = inventory.fence.is_async
+    handler = batch_handler(loop_over(write_and_answer, sizes, takes, is_async=is_async))
+    action = SimpleNamespace(try_=handler, confirm=handler, cancel=handler)
+    inventory.participant.tcc("write", request=dict, handler=action)
+    inventory.participant.message("write", request=dict, handler=handler)
+    types = {"accepts": Ok, "refuses": Refused, "postpones": RetryLater, "pends": Pending}
+    # The answers of each batch, and the sizes of its runs.
+    batches = {
+        ("refuses", "accepts", "pends"): [3, 2],
+        ("accepts", "postpones"): [2, 1],
+        ("refuses", "postpones"): [2],
+        ("accepts", "pends"): [2],
+        ("refuses",): [1],
+    }
+    expected: list[str] = []
+
+    for operation, answers in itertools.product(Operation, batches):
+        requests = [{"id": next(XIDS), str(operation): answer} for answer in answers]
+        calls = [
+            incoming(operation, request["id"], request, "write", metadata={"tenant": "north"})
+            for request in requests
+        ]
+        if operation in (Operation.CONFIRM, Operation.CANCEL):
+            inventory.together(*(then("try", call) for call in calls))
+            expected += [f"{call.xid}.try" for call in calls]
+        sizes.clear()
+
+        results = inventory.together(*calls)
+
+        assert list(map(type, results)) == [types[answer] for answer in answers]
+        assert sizes == batches[answers]
+        for call, result in zip(calls, results, strict=True):
+            if isinstance(result, Ok | Pending):
+                expected.append(f"{call.xid}.{operation}")
+
+    for query in ("SELECT name FROM effect", "SELECT id FROM trypact_outbox"):
+        assert sorted(name for (name,) in inventory.sql(query)) == sorted(expected)
+    assert hooked == (expected if any(has_hooks) else [])
+
+
+@pytest.mark.parametrize("inventory", [*ENGINES, *ASYNC], indirect=True)
+def test_call_is_refused_when_its_unflushed_change_violates_a_constraint(
+    inventory: Inventory,
+) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Purse(Base):
+        __tablename__ = "purse"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        free: Mapped[int]
+
+    def take_from_entity(call: Call[Move], session: Session) -> Refuse | None:
+        purse = session.get_one(Purse, 1, with_for_update=True)
+        purse.free -= call.request.n
+        return Refuse("short") if purse.free < 0 else None
+
+    inventory.sql("CREATE TABLE purse (id INT PRIMARY KEY, free INT CHECK (free >= 0), held INT)")
+    inventory.sql("INSERT INTO purse VALUES (1, 20, 0)")
+    handler = loop_over(take_from_entity, [], "session", is_async=inventory.fence.is_async)
+    inventory.participant.message("take", request=Move, handler=batch_handler(handler))
+
+    answers = inventory.answers(*(new_message("take", Move(1, n)) for n in (1, 99)))
+
+    assert codes(answers) == ["ok", "short"]
+    assert balances(inventory) == [(19, 0)]
+
+
 @pytest.mark.parametrize("inventory", LOCKING, indirect=True)
-def test_refusal_after_a_database_error_keeps_no_writes_even_without_a_savepoint(
+def test_refusal_after_a_database_error_keeps_no_writes(
     inventory: Inventory,
 ) -> None:
     create(inventory, 20)
@@ -153,7 +261,7 @@ def test_call_gets_its_own_answer_when_the_handler_sorts_its_list_in_place(
     def handler(calls: list[Call[Move]], handle: Any) -> object:
         sizes.append(len(calls))
         calls.sort(key=lambda call: call.request.n)
-        results = [take_behind_savepoint(call, handle) for call in calls]
+        results = [take_or_return_refusal(call, handle) for call in calls]
         return results if any(results) else None
 
     participant.saga("take", request=Move, handler=handler, compensation=False)

@@ -1,6 +1,7 @@
 """`run_many`: the calls of a batch handler in one local transaction, on every database."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -9,12 +10,14 @@ from trypact._call import PENDING, IncomingCall, Ok, Pending, Refused
 from trypact._database.adapters.guard import SqlConnection
 from trypact._enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate
+from trypact.fence import after_transaction
 from trypact.fence._rules import RUN_INDIVIDUALLY, HandlerResult
 
 from tests.sdk.fence.stock import (
     BATCHING,
     ENGINES,
     LOCKING,
+    POSTGRES,
     PSYCOPG,
     SQLITE,
     Gate,
@@ -119,14 +122,15 @@ def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
 
     results = run_batch(shop.fence, calls, run_each)
 
-    assert results[:3] == [Ok(b"result of run 1"), Refused("no"), Refused("not today")]
+    # The results of runs 1 and 2 were discarded.
+    assert results[:3] == [Ok(b"result of run 3"), Refused("no"), Refused("not today")]
     assert isinstance(results[3], RetryLater)
     assert results[4:6] == [Pending(), Ok()]
     assert isinstance(results[6], RetryLater)
     assert isinstance(results[7], TryTooLate)
     assert results[8] == Ok()
     assert isinstance(results[9], Refused)
-    assert results[10:13] == [Pending(), Ok(b"result of run 2"), Refused("closed")]
+    assert results[10:13] == [Pending(), Ok(b"result of run 4"), Refused("closed")]
     assert isinstance(results[13], Refused)
     assert results[13].reason.startswith("KEY_IN_USE")
     assert shop.stock == (8, 2, 2)
@@ -247,7 +251,7 @@ def test_batch_handler_failure_makes_its_calls_run_individually(shop: Shop) -> N
 
 
 @every_fence
-def test_batch_handler_runs_once_for_calls_without_stored_answer(shop: Shop) -> None:
+def test_batch_handler_runs_only_for_calls_without_stored_answer(shop: Shop) -> None:
     sets: list[list[str]] = []
 
     def together(calls: Sequence[BatchCall], connection: Connection) -> list[HandlerResult]:
@@ -263,12 +267,65 @@ def test_batch_handler_runs_once_for_calls_without_stored_answer(shop: Shop) -> 
     xids = ["no", "done", "later", "b", "cancelled", "pending", "a"]
     results = run_batch(shop.fence, [batch_call(shop, "try", xid) for xid in xids], together)
 
-    assert sets == [["no", "later", "b", "pending", "a"]]
+    assert sets == [["no", "later", "b", "pending", "a"], ["b", "pending", "a"]]
     assert results[:2] == [Refused("no"), Ok(b"result of run 1")]
     assert isinstance(results[2], RetryLater)
     assert results[3:] == [Ok(b"r"), results[4], Pending(), Ok(b"r")]
     assert isinstance(results[4], Refused)
     assert "later" not in statuses(shop)
+
+
+@every_fence
+@pytest.mark.parametrize(
+    ("event", "stored"),
+    [
+        ("is refused", {}),
+        ("is postponed", {}),
+        ("fails", {}),
+        ("expires", {}),
+        ("is cancelled", {"winner": "CANCELLED"}),
+        ("is overtaken", {"loser": "TRIED"}),
+    ],
+)
+def test_batch_stores_no_refusal_unless_its_accepted_call_succeeds_again(
+    shop: Shop, event: str, stored: dict[str, str]
+) -> None:
+    winner = batch_call(shop, "try", "winner", not_after_us=shop.clock_us + 1)
+    loser = batch_call(shop, "try", "loser", lambda connection: b"")
+    # The calls of another instance.
+    arrivals = {"is cancelled": batch_call(shop, "cancel", "winner"), "is overtaken": loser}
+    rerun_results = {"is refused": Refuse("no"), "is postponed": RetryLater()}
+
+    def between_runs() -> None:
+        if event == "expires":
+            shop.clock_us += 2
+        elif event in arrivals:
+            shop._threads.submit(shop.run_many, [arrivals[event]]).result(SECONDS_MAX)
+
+    def handler(calls: Sequence[BatchCall], connection: Connection) -> list[HandlerResult]:
+        shop.move_try(connection)
+        if len(calls) == 2:
+            after_transaction(between_runs)
+            return [b"", Refuse("the winner has the last piece")]
+        if event == "fails":
+            raise LookupError("a bug")
+        return [rerun_results.get(event, b"")]
+
+    assert run_batch(shop.fence, [winner, loser], handler) == [RUN_INDIVIDUALLY] * 2
+    assert (statuses(shop), shop.stock) == (stored, (10, 0, 0))
+
+
+@with_stores(POSTGRES)
+def test_batch_stores_no_refusal_when_another_call_has_aborted_the_transaction(shop: Shop) -> None:
+    def handler(calls: Sequence[BatchCall], connection: Connection) -> list[HandlerResult]:
+        with suppress(Exception):
+            execute(connection, "SELECT 1 / 0")
+        return [Refuse("unavailable")] * len(calls)
+
+    calls = [batch_call(shop, "try", xid) for xid in "ab"]
+
+    assert run_batch(shop.fence, calls, handler) == [RUN_INDIVIDUALLY] * 2
+    assert statuses(shop) == {}
 
 
 @every_fence

@@ -293,8 +293,8 @@ def test_batch_handler_returns_one_result_for_each_call(
     assert isinstance(results[2], trypact.RetryLater)
     assert results[3] == Refused("invalid payload: is a string, not an integer", failed=True)
     assert results[4:] == [Pending(), Ok()]
-    # The handler does not receive the call with the invalid payload.
-    assert handlers.batch_sizes == [5]
+    # The handler does not receive the call with the invalid payload, and reruns the accepted ones.
+    assert handlers.batch_sizes == [5, 3]
     confirms = [incoming(Operation.CONFIRM, xid) for xid in "05"]
     assert answer_many(participant, confirms) == [Ok(), Ok()]
 

@@ -124,12 +124,13 @@ class BoundHandler:
             attempt=call.attempt,
             decision=call.decision,
             trace_parent=call.trace_parent,
-            metadata=call.metadata,
+            # Both mappings are copied, so that a rerun sees no change of a discarded run.
+            metadata=dict(call.metadata),
             initiator=call.initiator,
             is_replay=call.is_replay,
             encoded_try_result=try_result and decode_result(try_result).result,
             database=call.database,
-            shared_results=call.shared_results,
+            shared_results=dict(call.shared_results),
         )
 
     def encode(

@@ -29,8 +29,7 @@ def invoke_batch(jobs: Sequence[Job], handle: Any) -> Sequence[object]:
     """Run the calls of one batch handler."""
     results = _call_batch_handler(jobs, handle)
     for result in results:
-        # The batch itself may have caused the error, so the call must run again alone. That needs a
-        # rollback, because MySQL and SQLite keep the call's writes before the failed statement.
+        # The batch itself may have caused the error, so the call must run again alone.
         if isinstance(result, HandlerAnswer) and follows_database_error(result):
             raise result
     return results

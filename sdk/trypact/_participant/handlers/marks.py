@@ -28,9 +28,9 @@ def batch_handler(handler: MarkedT) -> MarkedT:
     also share `now()`, `SET LOCAL` and the ORM session. It needs a fence in a SQL database, and is
     `async def` if that fence is async.
 
-    A returned `Refuse` or `RetryLater` rolls nothing back, so write nothing for such a call, or
-    undo its writes with a savepoint. If the handler raises, all its writes are rolled back, and it
-    runs again for each call individually.
+    A refused or postponed call leaves no writes. If the handler returns a `Refuse` or `RetryLater`,
+    all its writes are rolled back, and it runs again with only the accepted calls. If it raises, or
+    refuses a call in that rerun, it runs again for each call individually.
 
     Raises TypeError for an object that cannot be marked.
     """

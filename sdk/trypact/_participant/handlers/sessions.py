@@ -12,6 +12,7 @@ from trypact._participant.handlers.signatures import (
     handler_name,
     is_or_wraps_async_def,
 )
+from trypact.errors import HandlerAnswer
 
 # The module and the name of SQLAlchemy's class, by whether it is async.
 _SESSION_TYPES = {
@@ -51,12 +52,19 @@ def blocking_handler(
         if (session := _open_session(session_type, connection)) is None:
             return call(*arguments)
         result = call(*others, session)
-        # Before the result is encoded, which may be an entity with generated values.
-        if sessions := running_sessions():
+        # Before the result is encoded, which may be an entity with generated values. A refusal
+        # needs no flush, and the changes of its call may violate a constraint.
+        if not _has_only_refusals(result) and (sessions := running_sessions()):
             sessions.commit()
         return result
 
     return run
+
+
+def _has_only_refusals(result: object) -> bool:
+    """Whether a function or a batch handler has refused or postponed all its calls."""
+    results = result if isinstance(result, list | tuple) and result else [result]
+    return all(isinstance(each, HandlerAnswer) for each in results)
 
 
 def _annotated_handle(
